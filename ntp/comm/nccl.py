@@ -2,9 +2,12 @@
 
 Its rules, as torch 2.13 has them (ProcessGroupNCCL.cpp):
 
-- A group connects in its first operation, through the store, which is closed by then. So it is
-  told to connect at once, while the store is open.
-- A blocking connection cannot be aborted. So it does not block, and has a timeout of its own.
+- A group connects in its first operation, through the store. So it has one at once, while the store
+  is open. (`eager_connect_single_device` would connect, too, but with a connection that does not
+  block the operation after it may fail: meta-pytorch/torchft#320.)
+- A blocking connection cannot be aborted. So it does not block, and has a timeout. The same one
+  holds for the first message between two ranks, for which they connect: one of them may come to it
+  late, as kernels are compiled in a first step.
 - Messages outside of a batch connect two ranks anew, through the store. So all messages travel in
   batches (`ntp.comm.exchange`).
 - Operations are queued, and a wait returns at once; an abort ends them without an error
@@ -90,19 +93,23 @@ def connect(
     settings: GroupSettings, store: dist.Store, rank: int, members: tuple[str, ...]
 ) -> NcclCommunicator:
     """Connect to the other `members`. Raises RuntimeError if one does not appear in time."""
-    seconds = settings.build_timeout_seconds
-    limit = {"TORCH_NCCL_NONBLOCKING_TIMEOUT": str(math.ceil(seconds))}
-    for name, value in (ENVIRONMENT | limit).items():
-        # Threads of other groups read them, so they are written once.
-        if os.environ.get(name) != value:
-            os.environ[name] = value
-    store.set_timeout(timedelta(seconds=seconds))
+    _set_environment(max(settings.build_timeout_seconds, settings.operation_timeout_seconds))
+    store.set_timeout(timedelta(seconds=settings.build_timeout_seconds))
     options = dist.ProcessGroupNCCL.Options()
     options._timeout = timedelta(seconds=settings.operation_timeout_seconds)
     options.config.blocking = 0
     group: Any = dist.ProcessGroupNCCL(store, rank, len(members), options)
-    group.eager_connect_single_device(settings.device)
-    communicator = NcclCommunicator(group, members)
     # All members take part in the first operation; later batches may leave some out.
     group.allreduce([torch.zeros(1, device=settings.device)], dist.AllreduceOptions()).wait()
-    return communicator
+    return NcclCommunicator(group, members)
+
+
+def _set_environment(connect_seconds: float) -> None:
+    limit = {"TORCH_NCCL_NONBLOCKING_TIMEOUT": str(math.ceil(connect_seconds))}
+    for name, value in (ENVIRONMENT | limit).items():
+        # Threads of other groups read them, so they are written once.
+        if os.environ.get(name) != value:
+            os.environ[name] = value
+    if dist.get_debug_level() == dist.DebugLevel.DETAIL:
+        # It implies TORCH_NCCL_DESYNC_DEBUG.
+        dist.set_debug_level(dist.DebugLevel.INFO)

@@ -23,6 +23,9 @@ Logits are compared in float32 (float64 in a float64 model), and of equal ones t
 first, so that the choice is defined. Outputs and gradients are added expert by expert in storage
 order, and an expert has a token at most once: sums have one order, on GPUs too.
 
+How many tokens each expert takes is read on the host, so a layer waits for the device once in
+each microbatch.
+
 A slot whose experts no token takes must still join the collectives of backward. It does: it runs
 them on no tokens, which keeps its graph whole and gives it gradients of zero.
 """
@@ -33,10 +36,10 @@ from collections.abc import Sequence
 from typing import Any
 
 import torch
-import torch.distributed as dist
 import torch.nn.functional as functional
 from torch import Tensor, nn
 
+from everstep.ntp.comm.stable_group import StableGroup
 from everstep.ntp.layout.atoms import Axis
 from everstep.ntp.layout.geometry import ShardMap
 from everstep.ntp.layout.model_shape import ModelShape
@@ -53,7 +56,7 @@ class ExpertShard(nn.Module):
     """
 
     def __init__(
-        self, config: Any, shape: ModelShape, owned: Sequence[int], group: dist.ProcessGroup
+        self, config: Any, shape: ModelShape, owned: Sequence[int], group: StableGroup
     ) -> None:
         super().__init__()
         self._config = config
@@ -93,7 +96,9 @@ class ExpertShard(nn.Module):
         local = self._local[experts].flatten()  # type: ignore[index]
         # (token, rank) pairs as numbers, ordered by expert, then token; those of others first.
         pairs = local.argsort(stable=True)
-        elsewhere, *counts = (local + 1).bincount(minlength=self._weight1_shape[0] + 1).tolist()
+        sizes = (local + 1).bincount(minlength=self._weight1_shape[0] + 1)
+        # The device may be in a collective of the group before it gets there.
+        elsewhere, *counts = self._group.read(sizes).tolist()
         pairs = pairs[elsewhere:]
         rows = pairs // self._top_k
         inputs = _TakeRows.apply(tokens, rows, counts)  # type: ignore[no-untyped-call]
@@ -179,7 +184,7 @@ def owned_experts(shards: ShardMap, slot: int) -> tuple[int, ...]:
     return tuple(expert for atoms in owned for expert in range(atoms.start, atoms.stop))
 
 
-def expert_layer(shape: ModelShape, owned: Sequence[int], group: dist.ProcessGroup) -> type:
+def expert_layer(shape: ModelShape, owned: Sequence[int], group: StableGroup) -> type:
     """What a layer spec has in the place of the MLP: megatron-core calls it with its config.
 
     From 0.18 on it also passes process groups, a name and what only its own experts use.

@@ -13,13 +13,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
+from everstep.ntp.comm.stable_group import StableGroup
 from everstep.ntp.layout.atoms import Axis
 from everstep.ntp.layout.geometry import ShardMap
 from everstep.ntp.layout.model_shape import ModelShape
@@ -48,11 +49,13 @@ def build_chunk(
     ids (or, behind the first stage, its input tensor) and labels, both ``[batch, sequence]``, to
     per-token losses ``[batch, sequence]``, or to hidden states ``[sequence, batch, hidden]`` where
     the chunk has no output layer. With sequence parallelism the sequence must divide by `degree`.
+    A mixture of experts needs a StableGroup.
     """
     prepare()
     local = {axis: shards.local_atoms(axis, slot) for axis in Axis}
-    owned = owned_experts(shards, slot)
-    experts = expert_layer(shape, owned, tensor_group) if owned else None
+    experts = None
+    if owned := owned_experts(shards, slot):
+        experts = expert_layer(shape, owned, cast(StableGroup, tensor_group))
     model = _gpt_model_class()(
         config=transformer_config(shape, numerics, chunk.layers, local, degree),
         transformer_layer_spec=block_submodules(shape, numerics, chunk.layers, experts),

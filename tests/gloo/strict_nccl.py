@@ -4,9 +4,8 @@
 own way for NCCL (`ntp.comm.nccl`). The data travel over gloo. Its rules are those of torch 2.13,
 torch/csrc/distributed/c10d/ProcessGroupNCCL.cpp:
 
-- It connects through the store, with all members: when it is told to (eagerConnectSingleDevice),
-  else in its first operation (initNCCLComm). A message outside of a batch connects its two ranks by
-  themselves (pointToPoint).
+- It connects through the store, with all members, in its first operation (initNCCLComm). A message
+  outside of a batch connects its two ranks by themselves (pointToPoint).
 - A connection that blocks cannot be ended; one that does not has a timeout
   (TORCH_NCCL_NONBLOCKING_TIMEOUT).
 - Operations run one after the other. Messages have no tags: they match in order.
@@ -34,7 +33,6 @@ from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any
 
-import torch
 import torch.distributed as dist
 
 from everstep.ntp.comm import gloo, nccl, process_groups
@@ -110,9 +108,6 @@ class StrictGroup:
 
     def name(self) -> str:
         return "nccl"
-
-    def eager_connect_single_device(self, device: torch.device | None) -> None:
-        self._connect()
 
     def allreduce(self, tensors: list[Any], opts: Any = None) -> Work | None:
         opts = opts if opts is not None else dist.AllreduceOptions()
@@ -259,7 +254,8 @@ class StrictGroup:
             DEVICE.changed.notify_all()
 
     def _ask_for_dumps(self) -> None:
-        while not self._ended.wait(POLL_SECONDS):
+        # Without a pause at first, so that it is sure to meet the group at the store.
+        while not self._ended.wait(POLL_SECONDS if self._served else 0):
             try:
                 self._store.check(["exception_dump"])
             except Exception:

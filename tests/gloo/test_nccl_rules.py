@@ -6,6 +6,7 @@ Each test has the fault that it finds: planted again, it must fail.
 from __future__ import annotations
 
 import os
+import re
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -284,54 +285,72 @@ def blocking_connection() -> Iterator[None]:
 
 
 Story = Callable[[Rank], None]
-FAULTS: dict[str, tuple[Story, Callable[[], Any]]] = {
+FAULTS: dict[str, tuple[Story, Callable[[], Any], str]] = {
     "the store is closed before the first collective": (
         collectives_need_no_store,
         without_eager_connection,
+        "Not implemented",
     ),
     "synchronous collectives return None": (
         collectives_need_no_store,
         lambda: patch.object(StableGroup, "_observed", observed_none),
+        "'NoneType' object has no attribute 'wait'",
     ),
     "a batch begins without a device": (
         messages_are_one_batch,
         lambda: patch.object(StableGroup, "_start_coalescing", coalescing_with_a_device),
+        "takes 1 positional argument",
     ),
     "a batch that failed stays open": (
         a_failed_batch_is_ended,
         lambda: patch.object(exchange, "post", post_without_finally),
+        "instead of 2",
     ),
     "numbers are read though their group was aborted": (
         numbers_that_were_never_reduced_are_not_read,
         lambda: patch.object(StableGroup, "read", unchecked_read),
+        "was taken for a sum",
     ),
     "a barrier returns at once": (
         a_barrier_is_passed_by_all_or_none,
         lambda: patch.object(StableGroup, "read", unchecked_read),
+        "the old state goes",
     ),
     "gradients of an aborted pass are taken for sound": (
         an_aborted_backward_pass_has_not_computed,
         lambda: patch.object(StableGroup, "read", unchecked_read),
+        "gradients of an aborted pass are kept",
     ),
-    "a monitor asks the store beside its group": (collectives_need_no_store, monitored),
+    "a monitor asks the store beside its group": (
+        collectives_need_no_store,
+        monitored,
+        "rendezvous store",
+    ),
     "groups are aborted one after the other": (
         groups_that_hang_are_severed_at_once,
         lambda: patch.object(communicator, "sever", one_after_the_other),
+        "one abort waited for the other group",
     ),
     "the watchdog ends the process": (
         a_rank_whose_peer_is_lost_lives_on,
         lambda: patch.dict(nccl.ENVIRONMENT, TORCH_NCCL_ASYNC_ERROR_HANDLING="3"),
+        "rank 0 died",
     ),
-    "a connection blocks": (a_member_that_does_not_come_is_noticed, blocking_connection),
+    "a connection blocks": (
+        a_member_that_does_not_come_is_noticed,
+        blocking_connection,
+        "the connection had no timeout",
+    ),
     "reading is not reported as a wait": (
         reading_counts_as_a_wait,
         lambda: patch.object(StableGroup, "read", unchecked_read),
+        "and nobody knew",
     ),
 }
 
 
 def play(rank: Rank, fault: str, *, planted: bool) -> None:
-    story, plant = FAULTS[fault]
+    story, plant, _ = FAULTS[fault]
     if not planted:
         story(rank)
         return
@@ -346,7 +365,8 @@ def test_the_way_for_nccl_keeps_its_rules(cluster: Cluster, fault: str) -> None:
 
 @pytest.mark.parametrize("fault", FAULTS)
 def test_each_fault_is_found_if_it_is_planted(cluster: Cluster, fault: str) -> None:
-    with pytest.raises(RankFailed):
+    *_, sign = FAULTS[fault]
+    with pytest.raises(RankFailed, match=re.escape(sign)):
         cluster.run(play_planted, 2, fault)
 
 

@@ -53,6 +53,9 @@ class Alone(dist.ProcessGroup):
     def size(self) -> int:
         return 1
 
+    def read(self, tensor: torch.Tensor) -> torch.Tensor:
+        return tensor
+
 
 def shard(shape: ModelShape, owned: tuple[int, ...], dtype: torch.dtype) -> ExpertShard:
     """The layer of a slot with these experts; weights depend on the expert alone."""
