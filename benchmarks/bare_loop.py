@@ -11,8 +11,6 @@ import time
 from multiprocessing.connection import Connection
 from pathlib import Path
 
-import torch
-
 from benchmarks.bare_model import BareModel, layout_of
 from benchmarks.ranks import LOOPBACK, STORE_TIMEOUT_SECONDS, give
 from everstep.elastic.rendezvous.client import RendezvousStore
@@ -22,21 +20,27 @@ from everstep.ntp.layout.groups import groups_of
 from everstep.ntp.layout.sync_plan import plan_sync
 from everstep.ntp.sync.bucket_sync import SyncGroups
 from everstep.ntp.sync.grad_sync import GradientSync
+from everstep.trainer.config.job_shape import cluster_devices
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.step.device import take_device
 
 
 class BareLoop:
     """One rank of the loop, whose process groups are made over the store at `address`."""
 
     def __init__(self, config: RunConfig, rank: int, size: int, address: str) -> None:
-        torch.set_num_threads(1)
+        device, backend = take_device(cluster_devices(config)[rank], config)
         self.config = config
         self.layout = layout_of(config)
         self.slot = self.layout.slots()[rank]
         health = config.health
         self.groups = ProcessGroups(
             GroupSettings(
-                "gloo", LOOPBACK, health.rebuild_timeout_seconds, health.collective_timeout_seconds
+                backend,
+                LOOPBACK,
+                health.rebuild_timeout_seconds,
+                health.collective_timeout_seconds,
+                device,
             )
         )
         store = RendezvousStore(address, STORE_TIMEOUT_SECONDS)
@@ -44,7 +48,7 @@ class BareLoop:
         plan = plan_sync(self.layout)
         self.groups.adopt(groups_of(rank, self.layout, plan, 1), names, rank, 1, store, frozenset())
         self.model = BareModel(
-            config, self.slot, self.groups.tensor, lambda name: self._sync.ready(name)
+            config, self.slot, self.groups.tensor, lambda name: self._sync.ready(name), device
         )
         self._sync = GradientSync(
             plan,

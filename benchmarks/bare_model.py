@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
+import numpy as np
 import torch
 import torch.distributed as dist
 
@@ -19,11 +20,13 @@ from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout
 from everstep.ntp.layout.model_shape import atom_counts, tensor_specs
 from everstep.ntp.layout.stages import Chunk
 from everstep.ntp.model.layers import bind_parameters, build_chunk
+from everstep.ntp.model.windows import square_norm
 from everstep.trainer.config.run import RunConfig, model_shape
 from everstep.trainer.data.samples import open_samples
+from everstep.trainer.step.initial_weights import initialize
 from everstep.trainer.step.optim import Adam, adam_settings
 from everstep.trainer.step.schedule import schedule_of
-from everstep.trainer.step.shard_state import ShardState, initialize
+from everstep.trainer.step.shard_state import ShardState
 from everstep.trainer.step.training import model_numerics
 
 CPU = torch.device("cpu")
@@ -44,13 +47,14 @@ class BareModel:
         slot: SlotRef,
         tensor_group: dist.ProcessGroup,
         accumulated: Callable[[str], None] | None = None,
+        device: torch.device = CPU,
     ) -> None:
         shape, train = model_shape(config), config.train
         layout = layout_of(config).replica(slot.replica)
         numerics = model_numerics(config)
         self._train = train
         self._group = tensor_group
-        self.state = ShardState(tensor_specs(shape), layout, slot.slot, numerics.dtype, CPU)
+        self.state = ShardState(tensor_specs(shape), layout, slot.slot, numerics.dtype, device)
         initialize(self.state, train.seed, config.model.init_method_std, shape.layers)
         self._model = build_chunk(
             shape,
@@ -60,7 +64,7 @@ class BareModel:
             slot.slot,
             layout.degree,
             tensor_group,
-            CPU,
+            device,
         )
         bind_parameters(
             [self._model],
@@ -77,9 +81,6 @@ class BareModel:
         self._samples = range(start, start + share + (slot.replica < larger))
         # One slot of a replica counts what all of its slots hold.
         self._counts_replicated = slot.slot == layout.active[0]
-        self._positions = torch.arange(train.seq_length).unsqueeze(0)
-        ones = torch.ones(1, 1, train.seq_length, train.seq_length, dtype=torch.bool)
-        self._future = torch.triu(ones, diagonal=1)
 
     @property
     def passes(self) -> int:
@@ -90,26 +91,21 @@ class BareModel:
         """Forward and backward of this replica's samples of `step`; returns the sum of losses."""
         train = self._train
         self.state.gradients.zero_()
-        windows = list(self._data.read(step, self._samples).values())
-        loss_sum = 0.0
-        for start in range(0, len(windows), train.micro_batch_size):
-            rows = [
-                torch.from_numpy(window.astype("int64"))
-                for window in windows[start : start + train.micro_batch_size]
-            ]
-            batch = torch.stack(rows)
+        windows = np.stack(list(self._data.read(step, self._samples).values())).astype("int64")
+        tokens = torch.from_numpy(windows).to(self.state.gradients.device)
+        losses = []
+        for batch in tokens.split(train.micro_batch_size):
             inputs, labels = batch[:, :-1].contiguous(), batch[:, 1:].contiguous()
-            loss = self._model(inputs, self._positions, self._future, labels=labels).sum()
+            loss = self._model(inputs, None, None, labels=labels).sum()
             loss.backward()
-            loss_sum += loss.item()
-        return loss_sum
+            losses.append(loss.detach())
+        return torch.stack(losses).sum(dtype=torch.float64).item()
 
     def apply_gradients(self, step: int) -> None:
         """Clip the gradients, which are summed over all replicas by now, and update."""
         train, shards, gradients = self._train, self.state.shards, self.state.gradients
         counted = gradients if self._counts_replicated else gradients[: shards.sharded]
-        norm = torch.linalg.vector_norm(counted, dtype=torch.float64)
-        square = (norm * norm).reshape(1)
+        square = square_norm([counted]).reshape(1)
         dist.all_reduce(square, group=self._group)
         tokens = train.global_batch_size * train.seq_length
         mean_norm = math.sqrt(square.item()) / tokens

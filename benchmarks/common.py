@@ -31,7 +31,7 @@ STOP_SECONDS = 45.0
 PROGRESS_SECONDS = 5.0
 LOG_TAIL_BYTES = 3000
 
-_EVERSTEP = "import sys; from everstep.trainer.cli.main import main; sys.exit(main())"
+EVERSTEP = ("-m", "everstep")
 
 
 REFUSED = 2
@@ -161,9 +161,11 @@ class EverstepRun:
     steps: list[dict[str, Any]]
 
 
-def everstep_command(config: Path, overrides: Sequence[str], run_dir: Path) -> list[str]:
-    """The command line of `everstep run`."""
-    arguments = [sys.executable, "-c", _EVERSTEP, "run", str(config), "--run-dir", str(run_dir)]
+def everstep_command(
+    config: Path, overrides: Sequence[str], run_dir: Path, program: Sequence[str] = EVERSTEP
+) -> list[str]:
+    """The command line of `everstep run`; `program` is what Python is given for that command."""
+    arguments = [sys.executable, *program, "run", str(config), "--run-dir", str(run_dir)]
     for override in overrides:
         arguments += ["--set", override]
     return arguments
@@ -175,6 +177,7 @@ def run_everstep(
     faults: list[dict[str, Any]],
     run_dir: Path,
     limit_seconds: float = math.inf,
+    program: Sequence[str] = EVERSTEP,
 ) -> EverstepRun:
     """Run `everstep run` to its end. Faults are written as the faults file has them.
 
@@ -183,7 +186,7 @@ def run_everstep(
         BenchmarkError: the run failed, took longer than `limit_seconds`, or did not complete.
     """
     run_dir.mkdir(parents=True)
-    arguments = everstep_command(config, overrides, run_dir)
+    arguments = everstep_command(config, overrides, run_dir, program)
     if faults:
         faults_file = run_dir.with_suffix(".faults.yaml")
         # JSON is YAML.

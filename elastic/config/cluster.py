@@ -13,7 +13,7 @@ cluster section names, because a device without a use is a mistake, or a spare t
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Literal
 
 from pydantic import Field
 
@@ -58,6 +58,9 @@ class ClusterConfig(Settings):
     )
     """Bytes of a device's memory that parameters, gradients and optimizer state may take; 0:
     unlimited. Leave room for activations. A reduced replica that would not fit is left out."""
+    share_gpus: Literal["gloo", "nccl"] | None = None
+    """Let workers share GPUs, to try a job out on too few. gloo: their messages go through the
+    host; nccl needs NCCL 2.30 or newer. null: each worker has its own."""
 
     @property
     def devices(self) -> int:

@@ -20,8 +20,8 @@ class RerunConfig(Settings):
     summary.json, without a search for a device; disabled: skip the update where loss or gradient is
     not finite, and apply all others."""
     tolerance: float = Field(default=0.0, ge=0, le=1)
-    """Relative difference up to which two runs of a step on the same devices count as equal; 0
-    where the arithmetic is deterministic."""
+    """Relative difference up to which two runs of a step on the same devices count as equal. With 0
+    a GPU takes deterministic kernels, of which the attention's is slower."""
     transients_before_report: int = Field(default=3, ge=1, le=1_000_000)
     """Transient errors of a device, within transient_window_seconds, at which it is taken out."""
     transient_window_seconds: Seconds = 86_400.0

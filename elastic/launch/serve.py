@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import json
 import math
 import os
 import socket
@@ -30,6 +31,7 @@ from typing import Any, TypeVar
 from everstep.elastic.agent.agent import Agent
 from everstep.elastic.agent.events import Departure
 from everstep.elastic.agent.spawn import Spawner
+from everstep.elastic.config.differences import differing
 from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.controller.events import Finish
 from everstep.elastic.launch.init_process import init_duties
@@ -145,11 +147,17 @@ async def _check_same_job(store: Store, run: RunSpec) -> None:
         await store.create(key, run.payload.encode())
     except AlreadyExists:
         theirs = await store.get(key)
-        if theirs is not None and theirs.decode() != run.payload:
+        lines = [
+            f"\n  {name.removeprefix('config.')}: the job has {there}, this process {here}"
+            for name, (there, here) in differing(
+                json.loads(theirs or "{}"), json.loads(run.payload)
+            )
+        ]
+        if lines:
             raise OtherJob(
                 f"job {run.job} runs with another configuration or other data than this process "
                 "has; start all of them with the same file and the same data, or give this job "
-                "another name"
+                "another name" + "".join(lines)
             ) from None
 
 

@@ -3,8 +3,8 @@
 Pure. A step takes as long as its slowest replica, so the best split is the one that minimises
 ``max(share * cost)``. `apportion` gives the samples out one by one, each to the replica that would
 finish it first, which does exactly that. A replica takes at least one sample, as it takes part in
-every step. Only the rest of an interrupted step may leave nothing for a replica (`split_rest`, for
-`elastic.planning.salvage`).
+every step. Only the rest of an interrupted step may leave nothing for a replica
+(`elastic.planning.salvage`).
 
 The slots of a replica compute at the same time and wait for each other, so a sample takes as long
 as the most loaded slot needs for it. Work is counted in elements of the sharded tensors that a slot
@@ -36,7 +36,7 @@ def split_batch(
     measured. Raises ValueError as `apportion`.
     """
     costs = sample_costs(shape, works, speeds)
-    return apportion(shape.global_batch_size, costs, shape.least_share)
+    return apportion(shape.global_batch_size, costs)
 
 
 def apportion(total: int, costs: Sequence[float], least: int = 1) -> tuple[int, ...]:
@@ -65,25 +65,6 @@ def apportion(total: int, costs: Sequence[float], least: int = 1) -> tuple[int, 
         shares[replica] += 1
         heapq.heapreplace(queue, ((shares[replica] + 1) * costs[replica], replica))
     return tuple(shares)
-
-
-def split_rest(total: int, costs: Sequence[float], least: int) -> tuple[int, ...]:
-    """Shares of `total` samples, each 0 or at least `least`, whose largest ``share * cost`` is low.
-
-    It is the lowest possible where `least` is 1. Raises ValueError for a total between 0 and
-    `least`, which is no sum of such shares.
-    """
-    if 0 < total < least:
-        raise ValueError(f"{total} samples cannot be split into shares of {least} or more")
-    by_cost = sorted(range(len(costs)), key=costs.__getitem__)
-    replicas = sorted(by_cost[: max(1, total // least)])
-    while True:
-        shares = apportion(total, [costs[replica] for replica in replicas], 0)
-        short = [r for r, share in zip(replicas, shares, strict=True) if 0 < share < least]
-        if not short:
-            share_of = dict(zip(replicas, shares, strict=True))
-            return tuple(share_of.get(replica, 0) for replica in range(len(costs)))
-        replicas.remove(max(short, key=costs.__getitem__))
 
 
 def split_reason(

@@ -31,6 +31,7 @@ from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import AtomSizes
 from everstep.ntp.layout.geometry import ParallelLayout, ShardMap, SlotRef
 from everstep.ntp.layout.groups import Coordinate
+from everstep.ntp.layout.micro_batches import in_flight, micro_batch_sizes, most_in_flight
 from everstep.ntp.reshard.plan import Move
 
 
@@ -117,6 +118,21 @@ class Forecast:
     def moved(self) -> int:
         """Elements moved in all."""
         return sum(transfer.elements for transfer in self.transfers)
+
+    @property
+    def activations(self) -> tuple[float, float, float]:
+        """Of how many samples a stage keeps the activations at once: at full strength, after, and
+        at most, whatever fails and whenever."""
+        shape = self.shape
+        grid, most = (shape.stages, shape.chunks), shape.micro_batch_size
+
+        def of(samples: int) -> float:
+            sizes = micro_batch_sizes(samples, most, *grid)
+            return min(samples, sizes[0] * in_flight(len(sizes), *grid))
+
+        before, after = (max(map(of, set(plan.batch_split))) for plan in (self.before, self.after))
+        batch = shape.global_batch_size
+        return before, after, min(batch, most * most_in_flight(batch, *grid))
 
     def sent(self) -> dict[SlotRef, int]:
         """Elements that each sending slot sends."""
@@ -288,8 +304,8 @@ def _throughput(shape: JobShape, before: Plan, after: Plan) -> Throughput:
     full = tuple(replica_works(before.layout, shape.sizes).values())
     whole = [works[each.replica] for each in after.layout.replicas if each.degree == shape.tensor]
     at_full_strength = _slowest(before.batch_split, full)
-    equal = apportion(shape.global_batch_size, (1,) * len(works), shape.least_share)
-    among_whole = apportion(shape.global_batch_size, whole, shape.least_share) if whole else ()
+    equal = apportion(shape.global_batch_size, (1,) * len(works))
+    among_whole = apportion(shape.global_batch_size, whole) if whole else ()
     return Throughput(
         planned=after.throughput,
         equal_split=at_full_strength / _slowest(equal, tuple(works.values())),

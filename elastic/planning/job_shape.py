@@ -46,15 +46,15 @@ class PlacementRules:
 class JobShape:
     """The model in atoms, the grid, the batch, the job's length, and the rules of placement.
 
-    `sizes` are those of each pipeline stage, whose number is `stages`. `least_share`: samples that
-    each replica must take. `max_skipped_updates`: steps in a row without an update that end the
+    `sizes` are those of each pipeline stage, whose number is `stages`; each has `chunks` chunks
+    of layers. `max_skipped_updates`: steps in a row without an update that end the
     job. `each_replica_reads`: where a job goes back to a checkpoint, every replica reads all of its
     state, instead of getting it from the first one. `left_out`: data steps that no step takes.
     `unsettled`: what an earlier run of the job left for this one to find out. `start_seconds`: how
     long a new job waits for all devices before it begins with fewer; None: it does not.
     `optimizer_copies`: how many replicas hold each part of the optimizer's state; 0: each replica
     holds all of it. `return_seconds`: how long a job that cannot go on waits for nodes to come
-    back; None: it ends for one that drains.
+    back; None: it ends for one that drains. `draws_by_counters`: as in a plan.
     """
 
     counts: AtomCounts
@@ -66,7 +66,7 @@ class JobShape:
     micro_batch_size: int
     steps: int
     split_batch_by: SplitBatchBy = SplitBatchBy.DEGREE
-    least_share: int = 1
+    chunks: int = 1
     max_skipped_updates: int = 20
     each_replica_reads: bool = False
     left_out: tuple[Range, ...] = ()
@@ -75,6 +75,7 @@ class JobShape:
     start_seconds: float | None = None
     return_seconds: float | None = None
     optimizer_copies: int = 0
+    draws_by_counters: bool = True
 
     @property
     def workers(self) -> int:

@@ -301,6 +301,7 @@ def _plan(shape: JobShape, situation: Situation, state: RecoverableState) -> Pla
         salvage=salvage,
         checkpoint=situation.checkpoint if state.kind is StateSource.CHECKPOINT else None,
         left_out=situation.left_out,
+        draws_by_counters=shape.draws_by_counters,
         holders=holders,
         part_moves=part_moves,
     )

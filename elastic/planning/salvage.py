@@ -8,7 +8,7 @@ them; so what it reports is never of a time before such a plan.
 
 Which samples a gradient stands for follows from the plan of its generation, whose replica may have
 kept some of them from an earlier one, and so on back. The other samples of the batch are computed
-again, split so that all replicas are done early (`elastic.planning.batch_split.split_rest`).
+again, split so that all replicas are done early (`elastic.planning.batch_split.apportion`).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from operator import itemgetter
 
-from everstep.elastic.planning.batch_split import sample_costs, split_rest
+from everstep.elastic.planning.batch_split import apportion, sample_costs
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.placement import Row
 from everstep.elastic.planning.recoverable_state import RecoverableState
@@ -48,7 +48,7 @@ def plan_salvage(
         return None
     costs = sample_costs(shape, works, situation.replica_speeds)
     rest = shape.global_batch_size - sum(count(each.samples) for each in kept)
-    return Salvage(kept, split_rest(rest, costs, shape.least_share))
+    return Salvage(kept, apportion(rest, costs, least=0))
 
 
 def kept_gradients(

@@ -62,17 +62,17 @@ def fullest_slot(counts: AtomCounts, sizes: AtomSizes, degree: int) -> int:
     return sum(-(-counts.of(axis) // degree) * sizes.of(axis) for axis in counts.axes)
 
 
-def makespan(total: int, replicas: Sequence[tuple[int, int]], least: int) -> int | None:
+def makespan(total: int, replicas: Sequence[tuple[int, int]]) -> int | None:
     """Time until `total` samples are done; `replicas` are (time of a sample, number of replicas).
 
-    Each replica takes at least `least` samples, and the split is the best possible, that of
+    Each replica takes at least one sample, and the split is the best possible, that of
     `elastic.planning.batch_split`. None if there are too few samples for that, or no replica.
     """
     number = sum(count for _, count in replicas)
-    if not number or number * least > total:
+    if not number or number > total:
         return None
-    moment = (total - least * number) / sum(count / cost for cost, count in replicas)
-    shares = [max(least, int(moment / cost)) for cost, _ in replicas]
+    moment = (total - number) / sum(count / cost for cost, count in replicas)
+    shares = [max(1, int(moment / cost)) for cost, _ in replicas]
     given = sum(share * count for share, (_, count) in zip(shares, replicas, strict=True))
     end = max(share * cost for share, (cost, _) in zip(shares, replicas, strict=True))
     queue = [
@@ -97,7 +97,6 @@ class ThroughputModel:
 
     works: tuple[int, ...]
     batch: int
-    least_share: int
     split_batch_by: SplitBatchBy
     full_step: int = 0
 
@@ -107,9 +106,9 @@ class ThroughputModel:
             (self.works[k.degree] * k.slowness, n) for k, n in counts.items() if k.degree and n
         ]
         if self.split_batch_by is not SplitBatchBy.EQUAL:
-            return makespan(self.batch, sorted(costs), self.least_share)
+            return makespan(self.batch, sorted(costs))
         replicas = sum(count for _, count in costs)
-        if not replicas or replicas * self.least_share > self.batch:
+        if not replicas or replicas > self.batch:
             return None
         return -(-self.batch // replicas) * max(costs)[0]
 
@@ -138,7 +137,7 @@ def throughput_model(shape: JobShape, slowness: Mapping[int, int]) -> Throughput
     whole = Counter(ReplicaKind(shape.tensor, each) for each in slowness.values())
     whole[ReplicaKind(shape.tensor)] += shape.replicas - len(slowness)
     batch = shape.global_batch_size
-    model = ThroughputModel((0, *works), batch, shape.least_share, shape.split_batch_by)
+    model = ThroughputModel((0, *works), batch, shape.split_batch_by)
     full_step = model.step(whole)
     assert full_step, f"{batch} samples are too few for {shape.replicas} replicas"
     return replace(model, full_step=full_step)

@@ -131,6 +131,7 @@ class Decision(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     throughput: float
     alternatives: tuple[Alternative, ...]
     reason: str
+    unbroken: bool = False  # Nothing reads it: see `Plan`.
     checkpoint: CheckpointId | None = None
     sources: tuple[Source, ...] = ()
     left_out: tuple[Range, ...] = ()
@@ -180,11 +181,12 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
     `source_layout` is that of `source_generation` (None where no worker's state is used).
     `kept_replicas` are those whose tensor-parallel and pipeline communicators go on. `batch_split`
     is samples per replica, in the layout's order. `salvage` is what is kept of `resume_step` (None:
-    nothing).
+    nothing). `draws_by_counters`: how initial weights are drawn (`trainer.step.initial_weights`).
 
-    A new field of the job as a whole belongs to `Decision`. One of each replica belongs here, and
-    `elastic.protocol.plan_delta` must say how it differs from that of the plan before. What follows
-    from a plan and is asked for often is cached in its `__dict__`.
+    Processes of two versions work together while a new one is rolled out, and fields are known by
+    their places. So none is removed; a new one comes last, here and in
+    `elastic.protocol.plan_delta`, and is no part of the digest. What follows from a plan and is
+    asked for often is cached in its `__dict__`.
 
     Raises ValueError on construction where fields contradict each other.
     """
@@ -196,6 +198,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
     kept_replicas: tuple[int, ...]
     batch_split: tuple[int, ...]
     salvage: Salvage | None = None
+    draws_by_counters: bool = False
 
     def __post_init__(self) -> None:
         # A job may have a hundred thousand places, so the loops over them are left to C.
@@ -259,6 +262,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
     def digest(self) -> str:
         """SHA-256 over the plan's canonical encoding."""
         encoded = asdict(self)
+        del encoded["draws_by_counters"]
         encoded["layout"] = _brief(self.layout)
         encoded["source_layout"] = _brief(self.source_layout, self.layout)
         # The places follow from the layout.

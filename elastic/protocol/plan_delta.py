@@ -57,6 +57,7 @@ class PlanChange(Decision, frozen=True, tag=True, array_like=True, kw_only=True)
     shares: tuple[tuple[int, int], ...]
     rebuilt: tuple[int, ...]
     salvage: SalvageChange | None
+    draws_by_counters: bool = False
 
 
 def difference(base: Plan, plan: Plan) -> PlanChange | None:
@@ -78,6 +79,7 @@ def difference(base: Plan, plan: Plan) -> PlanChange | None:
         shares=tuple((n, share) for n, share in shares.items() if old_shares.get(n) != share),
         rebuilt=tuple(number for number in rows if number not in kept),
         salvage=_salvage_change(base, plan),
+        draws_by_counters=plan.draws_by_counters,
     )
 
 
@@ -102,6 +104,7 @@ def changed(base: Plan, change: PlanChange) -> Plan:
         kept_replicas=tuple(number for number in numbers if number not in rebuilt),
         batch_split=tuple(shares.get(number, 0) for number in numbers),
         salvage=_salvage(base, change, numbers),
+        draws_by_counters=change.draws_by_counters,
     )
     if plan.digest != change.digest:
         raise ValueError(

@@ -35,8 +35,8 @@ CPU: Final = torch.device("cpu")
 class GroupSettings:
     """How communicators are made.
 
-    ``backend``: "nccl" or "gloo". ``host``: this worker's address. Timeouts are in seconds.
-    ``device``: where this worker computes.
+    ``backend``: "nccl", "gloo" or "staged". ``host``: this worker's address. Timeouts are in
+    seconds. ``device``: where this worker computes.
     """
 
     backend: str

@@ -13,6 +13,7 @@ Its rules, as torch 2.13 has them (ProcessGroupNCCL.cpp):
 - Operations are queued, and a wait returns at once; an abort ends them without an error
   (`ntp.comm.communicator`).
 - An abort waits for the device, and throws when it takes longer than the group's timeout.
+- `shrink` needs a clone of the store, which is closed. So a group that loses members is made anew.
 - Threads of the group watch its operations, and by default end the process where one fails: also
   after an abort, and so after a recovery. `ENVIRONMENT` says otherwise.
 """
@@ -99,9 +100,15 @@ def connect(
     options._timeout = timedelta(seconds=settings.operation_timeout_seconds)
     options.config.blocking = 0
     group: Any = dist.ProcessGroupNCCL(store, rank, len(members), options)
-    # All members take part in the first operation; later batches may leave some out.
-    group.allreduce([torch.zeros(1, device=settings.device)], dist.AllreduceOptions()).wait()
-    return NcclCommunicator(group, members)
+    communicator = NcclCommunicator(group, members)
+    try:
+        # All members take part in the first operation; later batches may leave some out.
+        group.allreduce([torch.zeros(1, device=settings.device)], dist.AllreduceOptions()).wait()
+    except RuntimeError:
+        # NCCL's own thread would go on connecting.
+        communicator.end()
+        raise
+    return communicator
 
 
 def _set_environment(connect_seconds: float) -> None:

@@ -29,6 +29,8 @@ from everstep.ntp.comm.stable_group import StableGroup
 
 FORWARD_TAG = 8
 BACKWARD_TAG = 9
+TAGS = 16
+"""More than any tag of a pipeline's group."""
 
 Pair = tuple[Tensor | None, Tensor | None]
 
@@ -36,38 +38,40 @@ Pair = tuple[Tensor | None, Tensor | None]
 class Neighbours:
     """The stages before and after this one, in the ring of `group`.
 
-    `dtype` is that of received tensors. `carries_shapes`: a header with its shape precedes each
-    tensor, as microbatches differ in size. Exchanges that are under way are added to `sent`. `sums`
-    sees what is exchanged, if there is one.
+    `arrivals` are the samples of each tensor that will come forward, and of each that will come
+    backward, in order: to ask the sender would stop the host until its device has caught up.
+    `dtype` is that of these tensors. Exchanges that are under way are added to `sent`. `sums` sees
+    what is exchanged, if there is one. Stages get each other's messages only if they have the same
+    number `order` for the order of their microbatches.
     """
 
     def __init__(
         self,
         group: StableGroup,
         dtype: torch.dtype,
-        carries_shapes: bool,
+        arrivals: tuple[Sequence[int], Sequence[int]],
         sent: list[MarkedExchange],
-        sums: PartialSums | None = None,
+        sums: PartialSums | None,
+        order: int,
     ) -> None:
         self.group = group
         self._sums = sums
         self.next = (group.rank() + 1) % group.size()
         self.previous = (group.rank() - 1) % group.size()
         self._dtype = dtype
-        self._carries_shapes = carries_shapes
+        self._arrivals = tuple(map(iter, arrivals))
         self._sent = sent
+        self._first_tag = order * TAGS
 
     def exchange(self, sends: Pair, wanted: tuple[bool, bool], shape: Sequence[int]) -> Pair:
-        """Send what there is, and return what is wanted; headers, if any, overrule its `shape`.
+        """Send what there is, and return what is wanted: ``[sequence, samples, hidden]``, as
+        `shape` but for the samples, or ``[0]`` for an empty microbatch.
 
         Raises RuntimeError when a neighbour's connection breaks.
         """
-        shapes = self._exchange_shapes(sends, wanted) if self._carries_shapes else (shape, shape)
         forward, backward = (
-            torch.empty(tuple(each), requires_grad=True, device=_device(), dtype=self._dtype)
-            if comes
-            else None
-            for each, comes in zip(shapes, wanted, strict=True)
+            self._room_for(next(samples), shape) if comes else None
+            for samples, comes in zip(self._arrivals, wanted, strict=True)
         )
         self._swap(sends, (forward, backward))
         if self._sums is not None:
@@ -79,29 +83,18 @@ class Neighbours:
                     self._sums.got(got)
         return forward, backward
 
-    def _exchange_shapes(
-        self, sends: Pair, wanted: tuple[bool, bool]
-    ) -> tuple[Sequence[int], Sequence[int]]:
-        forward, backward = (
-            None if tensor is None else torch.tensor(tensor.shape, device=_device())
-            for tensor in sends
-        )
-        ahead, behind = (torch.empty(3, dtype=torch.long, device=_device()) for _ in wanted)
-        self._swap(
-            (forward, backward), (ahead if wanted[0] else None, behind if wanted[1] else None)
-        )
-        if not any(wanted):
-            return (), ()
-        shapes = self.group.read(torch.stack((ahead, behind))).tolist()
-        return shapes[0], shapes[1]
+    def _room_for(self, samples: int, shape: Sequence[int]) -> Tensor:
+        size = (shape[0], samples, shape[2]) if samples else (0,)
+        device = torch.cuda.current_device()
+        return torch.empty(size, requires_grad=True, device=device, dtype=self._dtype)
 
     def _swap(self, sends: Pair, receives: Pair) -> None:
         under_way = [
             MarkedExchange(
                 self.group,
-                [] if sent is None else [Message(to, sent.detach().contiguous())],
-                [] if received is None else [Message(source, received.detach())],
-                tag,
+                _messages(to, sent),
+                _messages(source, received),
+                self._first_tag + tag,
             )
             for to, source, tag, sent, received in (
                 (self.next, self.previous, FORWARD_TAG, sends[0], receives[0]),
@@ -113,8 +106,10 @@ class Neighbours:
         self._sent += under_way
 
 
-def _device() -> torch.device | int:
-    return torch.cuda.current_device()
+def _messages(peer: int, tensor: Tensor | None) -> list[Message]:
+    if tensor is None or not tensor.numel():
+        return []
+    return [Message(peer, tensor.detach().contiguous())]
 
 
 @cache

@@ -16,13 +16,17 @@ from typing import Final
 
 import torch.distributed as dist
 
-from everstep.ntp.comm import communicator, gloo, nccl
+from everstep.ntp.comm import communicator, gloo, nccl, staged
 from everstep.ntp.comm.communicator import Communicator, GroupSettings, GroupSevered
 from everstep.ntp.comm.stable_group import NoObserver, StableGroup, WaitObserver
 from everstep.ntp.layout.groups import GroupAxis, GroupKey, GroupSpec
 
 Connect = Callable[[GroupSettings, dist.Store, int, tuple[str, ...]], Communicator]
-BACKENDS: Final[dict[str, Connect]] = {"gloo": gloo.connect, "nccl": nccl.connect}
+BACKENDS: Final[dict[str, Connect]] = {
+    "gloo": gloo.connect,
+    "nccl": nccl.connect,
+    "staged": staged.connect,
+}
 """How each backend connects a rank to the other members of a group."""
 
 

@@ -201,6 +201,11 @@ class StableGroup(dist.ProcessGroup):
         self._gives(args[1])
         return self._observed(self.inner.alltoall_base(*args))
 
+    # Their names in older versions.
+    _allgather_base: Any = all_gather_single
+    _reduce_scatter_base: Any = reduce_scatter_single
+    alltoall_base: Any = all_to_all_single
+
     def send(self, tensors: Any, rank: int, tag: int) -> Any:
         """Delegate."""
         return self._message(self.inner.send(tensors, rank, tag))

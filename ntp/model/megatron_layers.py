@@ -23,6 +23,7 @@ from torch import nn
 from everstep.ntp.layout.atoms import Axis
 from everstep.ntp.layout.model_shape import ModelShape
 from everstep.ntp.layout.stages import TransformerImplementation
+from everstep.ntp.model.attention import CausalAttention
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,8 +127,9 @@ def block_submodules(
             modules.input_layernorm = modules.pre_mlp_layernorm = _TorchNorm
             if experts is not None:
                 modules.mlp = experts
+            attention = modules.self_attention.submodules
+            attention.core_attention = CausalAttention
             if shape.qk_norm:
-                attention = modules.self_attention.submodules
                 attention.q_layernorm = attention.k_layernorm = _TorchNorm
             return TransformerBlockSubmodules(layer_specs=[layer] * layers, layer_norm=_TorchNorm)
 

@@ -4,8 +4,8 @@ The schedules are megatron-core's: one-forward-one-backward, and the interleaved
 has several chunks. They communicate through `ntp.comm.pipeline_link`, on a stable group, so that
 stages keep their connections in recoveries that leave their replica whole. A stage waits for its
 sent messages in the next step, whose beginning proves that all were received. Until then its
-ForwardBackward must stay alive: the sends end with it. Messages carry a header with their shape
-only while microbatches differ in size.
+ForwardBackward must stay alive: the sends end with it. `ntp.layout.micro_batches` has the order of
+the microbatches.
 
 The sequence is padded to a multiple of the degree where it is cut (sequence parallelism). Padding
 comes last and attention is causal, so no token sees it; its losses are dropped, so it has no
@@ -28,6 +28,7 @@ from everstep.ntp.comm.marked_exchange import MarkedExchange
 from everstep.ntp.comm.partial_sums import PartialSums
 from everstep.ntp.comm.pipeline_link import Neighbours, pipeline_link_class
 from everstep.ntp.comm.stable_group import StableGroup
+from everstep.ntp.layout.micro_batches import arrivals, group_size
 
 TIED_TAG = 10
 
@@ -61,7 +62,6 @@ class ForwardBackward:
         self._tensor_group = tensor_group
         self._pipeline = pipeline
         self._device = device
-        self._positions_and_masks: dict[int, tuple[Tensor, Tensor]] = {}
         self._sent: list[MarkedExchange] = []
 
     def run(
@@ -155,9 +155,9 @@ class ForwardBackward:
         # Padding by nothing would copy, and cutting nothing off is a step of backward too.
         if padding := self._padded(length) - length:
             inputs, labels = (functional.pad(each, (0, padding)) for each in (inputs, labels))
-        positions, future = self._positions_and_mask(length + padding)
         has_output = model.chunk.has_output  # type: ignore[union-attr]
-        output: Tensor = model(inputs, positions, future, labels=labels if has_output else None)
+        # Rotary embeddings need no positions, and causal attention no mask.
+        output: Tensor = model(inputs, None, None, labels=labels if has_output else None)
         if has_output and padding:
             output = output[:, :length]
         # Most are 1, and a multiplication would be a step of backward too.
@@ -167,13 +167,6 @@ class ForwardBackward:
         config: Any = self._chunks[0].config
         degree = self._tensor_group.size() if config.sequence_parallel else 1
         return -(-length // degree) * degree
-
-    def _positions_and_mask(self, length: int) -> tuple[Tensor, Tensor]:
-        if length not in self._positions_and_masks:
-            positions = torch.arange(length, device=self._device).unsqueeze(0)
-            ones = torch.ones(1, 1, length, length, dtype=torch.bool, device=self._device)
-            self._positions_and_masks[length] = positions, torch.triu(ones, diagonal=1)
-        return self._positions_and_masks[length]
 
     def _scheduled(
         self,
@@ -187,16 +180,24 @@ class ForwardBackward:
         from megatron.core.process_groups_config import ProcessGroupCollection
 
         config: Any = self._chunks[0].config
-        chunks, stages, count = len(self._chunks), pipeline.size(), len(sizes)
-        same_size = len(set(sizes)) == 1
+        chunks, stages, stage = len(self._chunks), pipeline.size(), pipeline.rank()
+        group = stages
+        if chunks > 1:
+            group = group_size(len(sizes), stages)
+            sizes = [*sizes, *[0] * (stages - len(sizes))]
+        # Nothing comes to the first chunk of the model, and nothing back to its last one.
+        coming = (
+            arrivals(sizes, group, chunks - (stage == 0)),
+            arrivals(sizes, group, chunks - (stage == stages - 1)),
+        )
         neighbours = Neighbours(
-            pipeline, config.pipeline_dtype, not same_size, self._sent, self._sums
+            pipeline, config.pipeline_dtype, coming, self._sent, self._sums, group - stages
         )
         link = pipeline_link_class()(neighbours, config, chunks)
         alone = dist.ProcessGroup(0, 1)  # type: ignore[call-arg]
         arguments: dict[str, Any] = {
             "forward_step_func": self._forward_step,
-            "num_microbatches": count,
+            "num_microbatches": len(sizes),
             "forward_only": not trains,
             "seq_length": self._padded(length),
             "micro_batch_size": sizes[0],
@@ -211,10 +212,7 @@ class ForwardBackward:
         else:
             for model in self._chunks:
                 model.config.virtual_pipeline_model_parallel_size = chunks  # type: ignore[union-attr]
-                # Groups of any other size may leave a rest that the schedule refuses.
-                model.config.microbatch_group_size_per_vp_stage = (  # type: ignore[union-attr]
-                    stages if count % stages == 0 else count
-                )
+                model.config.microbatch_group_size_per_vp_stage = group  # type: ignore[union-attr]
             run = schedules.forward_backward_pipelining_with_interleaving
             iterators = [batches() for _ in self._chunks]
             losses = run(model=self._chunks, data_iterator=iterators, **arguments)
@@ -222,12 +220,13 @@ class ForwardBackward:
 
     def _forward_step(self, batches: Iterator[MicroBatch], model: nn.Module) -> tuple[Tensor, Any]:
         """What megatron-core's schedules call: the chunk's output, and how to make a loss of it."""
-        batch = next(batches)
-
+        batch = next(batches, None)
         precision = None if torch.is_grad_enabled() else torch.float64
 
         def sum_losses(losses: Tensor) -> tuple[Tensor, Tensor, Tensor]:
             total = losses.sum(dtype=precision)
             return total, torch.tensor(losses.numel(), dtype=torch.int), total.detach()
 
+        if batch is None:
+            return torch.zeros(0, device=self._device, requires_grad=True).clone(), sum_losses
         return self._forward(model, batch), sum_losses

@@ -162,8 +162,9 @@ class GradientSync:
             specs, self._layout.tp_base, element_bytes, self._bucket_bytes, self._apart
         )
         syncs = tuple(self._sync_of(bucket, gradients) for bucket in buckets)
-        stream = torch.cuda.Stream(gradients.device) if gradients.is_cuda else None
-        return _Bound(gradients, buckets, syncs, stream, self._groups.stage.queues)
+        queues = self._groups.stage.queues
+        stream = torch.cuda.Stream(gradients.device) if queues and gradients.is_cuda else None
+        return _Bound(gradients, buckets, syncs, stream, queues)
 
     def _sync_of(self, bucket: Bucket, gradients: Tensor) -> BucketSync:
         if bucket.replicated:

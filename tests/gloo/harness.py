@@ -1,4 +1,4 @@
-"""Runs a top-level function on n real processes that talk over gloo, or over NCCL on GPUs.
+"""Runs a top-level function on n real processes that talk over gloo.
 
 One fork server per test session imports torch and megatron-core once; every rank of every test is
 forked from it, in a process group of its own, and killed when its test ends. A test hands
@@ -18,7 +18,7 @@ import pickle
 import time
 import traceback
 from collections.abc import Callable, Collection
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import timedelta
 from multiprocessing.connection import Connection, wait
 from pathlib import Path
@@ -55,7 +55,7 @@ class RankFailed(RuntimeError):
 class Rank:
     """What a rank knows of its run.
 
-    `generation` is larger than any that an earlier run used. `backend`: gloo or nccl.
+    `generation` is larger than any that an earlier run used.
     """
 
     rank: int
@@ -63,12 +63,6 @@ class Rank:
     address: str
     generation: int
     meeting: Path
-    backend: str
-
-    @property
-    def device(self) -> torch.device:
-        """Where the rank computes: over NCCL each rank has a GPU of its own."""
-        return torch.device("cuda", self.rank) if self.backend == "nccl" else torch.device("cpu")
 
     def groups(
         self, settings: GroupSettings = SETTINGS, observer: WaitObserver | None = None
@@ -77,7 +71,7 @@ class Rank:
 
         If it went when its rank returns, its sockets would close while peers still connect or read.
         """
-        _owners.append(ProcessGroups(replace(settings, backend=self.backend), observer))
+        _owners.append(ProcessGroups(settings, observer))
         return _owners[-1]
 
     def store(self) -> dist.Store:
@@ -119,9 +113,8 @@ class Rank:
 class Cluster:
     """The fork server, the store, and the ranks of the run at hand."""
 
-    def __init__(self, logs: Path, backend: str = "gloo") -> None:
+    def __init__(self, logs: Path) -> None:
         self._logs = logs
-        self._backend = backend
         self._server = ForkServer(("tests.gloo.preload",), logs / "fork_server.log")
         self._store = self._server.start(serve, logs / "store.log", HOST)
         self._runs = 0
@@ -156,8 +149,7 @@ class Cluster:
         log = self._logs / f"run-{self._runs}.log"
         meeting = self._logs / f"run-{self._runs}.store"
         ranks = [
-            Rank(rank, size, self._address, self._runs * 1000, meeting, self._backend)
-            for rank in range(size)
+            Rank(rank, size, self._address, self._runs * 1000, meeting) for rank in range(size)
         ]
         children: list[Child] = []
         try:
@@ -172,8 +164,6 @@ def _enter(
     connection: Connection, rank: Rank, function: Callable[..., Any], arguments: tuple[Any, ...]
 ) -> None:
     torch.set_num_threads(1)
-    if rank.device.type == "cuda":
-        torch.cuda.set_device(rank.device)
     try:
         outcome: tuple[bool, Any] = (True, function(rank, *arguments))
     except BaseException:

@@ -29,7 +29,8 @@ from everstep.ntp.sync.bucket_sync import TO_HOLDER_TAG, TO_PROXY_TAG
 from everstep.ntp.sync.buckets import Countdown
 from everstep.ntp.sync.bundles import Bundle
 from everstep.ntp.sync.grad_sync import GradientSync
-from everstep.trainer.step.shard_state import ShardState, initialize
+from everstep.trainer.step.initial_weights import initialize
+from everstep.trainer.step.shard_state import ShardState
 from everstep.trainer.step.training import Training, TrainState
 
 

@@ -14,7 +14,7 @@ torch/csrc/distributed/c10d/ProcessGroupNCCL.cpp:
   result; later calls raise. It waits while another group has an operation under way, as it waits
   for the device, and raises after the group's timeout.
 - A batch that was begun and never ended (ncclGroupStart, for each thread) swallows what follows.
-- `Backend._start_coalescing` takes no device.
+- `Backend._start_coalescing` takes no device. `shrink` clones the store.
 - The watchdog ends the process after an abort (TORCH_NCCL_ASYNC_ERROR_HANDLING), and a thread asks
   the store for dumps, on the connection of the others (TORCH_NCCL_DUMP_ON_TIMEOUT).
 
@@ -156,6 +156,11 @@ class StrictGroup:
 
         return self._enqueue(run)
 
+    def shrink(self, ranks_to_exclude: list[int]) -> StrictGroup:
+        ranks = [rank for rank in range(self._size) if rank not in ranks_to_exclude]
+        store = dist.PrefixStore("shrunk", self._store.clone())
+        return StrictGroup(store, ranks.index(self._rank), len(ranks), self._options)
+
     def abort(self) -> None:
         if self._ends_process:
             os._exit(WATCHDOG_EXIT)
@@ -254,8 +259,7 @@ class StrictGroup:
             DEVICE.changed.notify_all()
 
     def _ask_for_dumps(self) -> None:
-        # Without a pause at first, so that it is sure to meet the group at the store.
-        while not self._ended.wait(POLL_SECONDS if self._served else 0):
+        while not self._ended.wait(POLL_SECONDS):
             try:
                 self._store.check(["exception_dump"])
             except Exception:

@@ -10,7 +10,7 @@ import re
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
@@ -23,6 +23,7 @@ from harness import SETTINGS, Cluster, Mismatch, Rank, RankFailed
 from strict_nccl import install, wait_until_busy
 
 from everstep.elastic.rendezvous.client import RendezvousStore
+from everstep.elastic.wire.client import MessageConnection
 from everstep.elastic.worker.events import Order
 from everstep.elastic.worker.runtime import Worker
 from everstep.ntp.comm import communicator, exchange, nccl
@@ -77,6 +78,20 @@ def collectives_need_no_store(rank: Rank) -> None:
     both = torch.ones(3)
     dist.all_reduce(both, group=groups.world)
     same(groups.world.read(both), 2)
+
+
+def the_store_is_asked_by_one_thread_at_a_time(rank: Rank) -> None:
+    ask, both = MessageConnection.ask, threading.Barrier(2)
+
+    def watched(connection: MessageConnection, request: Any) -> Any:
+        # The first question waits for a second one.
+        with suppress(threading.BrokenBarrierError):
+            both.wait(LIMIT_SECONDS / 2)
+            raise Mismatch("two questions on one connection")
+        return ask(connection, request)
+
+    with patch.object(MessageConnection, "ask", watched):
+        collectives_need_no_store(rank)
 
 
 def messages_are_one_batch(rank: Rank) -> None:
@@ -206,6 +221,23 @@ def reading_counts_as_a_wait(rank: Rank) -> None:
         raise Mismatch("the device was waited for, and nobody knew")
 
 
+def a_group_that_loses_a_member_needs_its_store_no_more(rank: Rank) -> None:
+    groups = connected(rank, WORLD)
+    if rank.rank == 1:
+        return
+    store = RendezvousStore(rank.address, LIMIT_SECONDS)
+    groups.adopt([replace(WORLD, ranks=(0,))], ["a"], 0, rank.generation + 1, store, frozenset())
+    alone = torch.ones(1)
+    dist.all_reduce(alone, group=groups.world)
+    same(groups.world.read(alone), 1)
+
+
+def shrinking(self: ProcessGroups, *arguments: Any, adopt: Any = ProcessGroups.adopt) -> None:
+    if self.world.communicator is not None:
+        self.world.inner.shrink([1])
+    adopt(self, *arguments)
+
+
 @contextmanager
 def without_eager_connection() -> Iterator[None]:
     def connect(settings: Any, store: Any, rank: int, members: Any) -> Any:
@@ -322,9 +354,9 @@ FAULTS: dict[str, tuple[Story, Callable[[], Any], str]] = {
         "gradients of an aborted pass are kept",
     ),
     "a monitor asks the store beside its group": (
-        collectives_need_no_store,
+        the_store_is_asked_by_one_thread_at_a_time,
         monitored,
-        "rendezvous store",
+        "two questions on one connection",
     ),
     "groups are aborted one after the other": (
         groups_that_hang_are_severed_at_once,
@@ -340,6 +372,11 @@ FAULTS: dict[str, tuple[Story, Callable[[], Any], str]] = {
         a_member_that_does_not_come_is_noticed,
         blocking_connection,
         "the connection had no timeout",
+    ),
+    "a group is shrunk, for which its store is cloned": (
+        a_group_that_loses_a_member_needs_its_store_no_more,
+        lambda: patch.object(ProcessGroups, "adopt", shrinking),
+        "clone",
     ),
     "reading is not reported as a wait": (
         reading_counts_as_a_wait,

@@ -79,7 +79,7 @@ def trainer_of(rank: Rank, config: RunConfig, plan: Plan) -> tuple[Training, Coo
     place = plan.placement[rank.rank].coordinate
     groups = rank.groups()
     rank.adopt(groups, plan.layout, place.slot_ref, stage=place.stage, stages=plan.stages)
-    return Training(config, groups, rank.device, in_optimizer=lambda: None), place
+    return Training(config, groups, torch.device("cpu"), in_optimizer=lambda: None), place
 
 
 def restored_on(rank: Rank, config: RunConfig, plan: Plan) -> Training:

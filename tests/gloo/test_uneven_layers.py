@@ -94,6 +94,13 @@ STAGED = {
     "pp3_unequal_micro_batches": Variant(DEEP, stages=3, micro_batches=(2, 2, 2, 1)),
     "pp2_interleaved": Variant(DEEP, stages=2, chunks=2, micro_batches=(1, 1, 1, 1)),
     "pp2_interleaved_odd": Variant(TIED, stages=2, chunks=2, micro_batches=(2, 2, 1)),
+    "pp2_interleaved_groups_of_3_and_2": Variant(
+        replace(GQA, layers=6), stages=2, chunks=3, micro_batches=(2, 1, 3, 2, 1)
+    ),
+    "pp2_interleaved_one_micro_batch": Variant(TIED, stages=2, chunks=2, sequence_parallel=True),
+    "pp3_interleaved_two_micro_batches": Variant(
+        replace(GQA, layers=6), stages=3, chunks=2, micro_batches=(2, 1)
+    ),
     "pp2_sequence_parallel_recompute": Variant(
         TIED, stages=2, sequence_parallel=True, recompute="full", micro_batches=(1, 1)
     ),

@@ -2,11 +2,13 @@
 
 A folder beside this file is named after the commit of a release. `surface.json` has the names that
 it offered (see `surface.py`); `runs` has jobs that it ran, of which one lost a worker, and
-`JOB.steps.jsonl` the steps that it then took from their checkpoints.
+`JOB.steps.jsonl` the steps that it then took from their checkpoints. `plans.json` is what it wrote
+to the store, which a version that is rolled out beside it reads.
 """
 
 from __future__ import annotations
 
+import base64
 import json
 import shutil
 import subprocess
@@ -15,6 +17,8 @@ from pathlib import Path
 
 import pytest
 
+from everstep.elastic.protocol.keys import decode
+from everstep.elastic.protocol.plan_delta import changed
 from tests.released.surface import surface
 
 HERE = Path(__file__).parent
@@ -70,3 +74,27 @@ def test_a_stored_job_goes_on_as_it_did_then(job: Path, tmp_path: Path) -> None:
     later = json.loads((folder / run / "summary.json").read_text())
     assert later.keys() >= summary.keys()
     assert later["committed_steps"] == 12 and later["failures"] == summary["failures"]
+
+
+@pytest.mark.parametrize("store", ["memory", pytest.param("etcd", marks=pytest.mark.chaos)])
+def test_a_stored_job_begins_again_with_the_weights_that_it_had(store: str, tmp_path: Path) -> None:
+    folder, run = Path(shutil.copytree(HERE / "34fa3e2", tmp_path / "release")), "runs/dense"
+    steps = folder / run / "steps.jsonl"
+    then = [*map(json.loads, steps.read_text().splitlines())]
+    shutil.rmtree(folder / run / "checkpoints")
+    settings = "--set", "train.steps=9", "--set", f"store.kind={store}"
+    everstep(folder, "run", "dense.yaml", "--run-dir", run, *settings)
+    now = [*map(json.loads, steps.read_text().splitlines())][:-1]
+    assert now[0]["at"] != then[0]["at"]
+    losses = [[step["loss"] for step in each] for each in (now, then)]
+    assert losses[0] == pytest.approx(losses[1], rel=ROUNDING["dense"])
+
+
+@pytest.mark.parametrize(
+    "file", sorted(HERE.glob("*/plans.json")), ids=lambda path: path.parent.name
+)
+def test_plans_in_the_store_of_a_running_job_are_read_with_their_digests(file: Path) -> None:
+    stored = json.loads(file.read_text())
+    first, change = (decode("job", key, base64.b64decode(value)) for key, value in stored.items())
+    assert changed(first.plan, change).digest == change.digest
+    assert not first.plan.draws_by_counters

@@ -22,11 +22,10 @@ from xxhash import xxh3_64_intdigest
 
 from everstep.ntp.layout.atoms import TensorSpec
 from everstep.ntp.layout.ranges import Range
+from everstep.ntp.model.windows import window_on
 
 Numbers = NDArray[np.uint64]
 
-WINDOW = 1 << 16
-"""Words that are multiplied at once: their products stay in a processor's cache."""
 LEAST_COLUMNS = 256
 """Shorter rows take more time than their elements do."""
 
@@ -71,14 +70,13 @@ def region_digest(values: torch.Tensor, keys: RegionKeys) -> torch.Tensor:
     scalar of int64."""
     rows, columns = keys
     table = values.view(torch.int32).reshape(len(rows), len(columns))
-    most = max(1, WINDOW // len(columns))
+    most = max(1, window_on(values.device) // len(columns))
     # Memory that is used again is in the cache already, and has been cleared.
     products = torch.empty_like(table[:most], dtype=torch.int64)
-    total = rows.new_zeros(())
-    for window, part in zip(table.split(most), rows.split(most), strict=True):
-        sums = products[: len(window)].copy_(window).mul_(columns).sum(-1)
-        total += sums.mul_(part).sum()
-    return total
+    sums = torch.empty_like(rows)
+    for window, part in zip(table.split(most), sums.split(most), strict=True):
+        torch.sum(products[: len(window)].copy_(window).mul_(columns), -1, out=part)
+    return sums.mul_(rows).sum()
 
 
 def _random(name: str, indexes: Numbers) -> Numbers:

@@ -101,10 +101,12 @@ class Staging:
         self.parts = list(_grouped(share.staged(self._mapped), state))
         self._stream: torch.cuda.Stream | None = None
         if state and state[0].values.is_cuda:
-            # Untested, as all that is here for GPUs: the tests have none.
-            self._stream = torch.cuda.Stream(state[0].values.device)
-            address, length = self._mapped.data_ptr(), self._mapped.nbytes
-            torch.cuda.check_error(torch.cuda.cudart().cudaHostRegister(address, length, 0))
+            device, address = state[0].values.device, self._mapped.data_ptr()
+            # A new thread's device is the first one, where each worker would get a context.
+            with torch.cuda.device(device):
+                runtime = torch.cuda.cudart()
+                torch.cuda.check_error(runtime.cudaHostRegister(address, self._mapped.nbytes, 0))
+                self._stream = torch.cuda.Stream(device)
 
     def copy(self, part: Copies, after: torch.cuda.Event | None) -> None:
         """Copy one of the `parts`; on a GPU, as the state is after this event."""
@@ -112,11 +114,11 @@ class Staging:
         if self._stream is None:
             torch._foreach_copy_(targets, sources)
             return
-        with torch.cuda.stream(self._stream):
+        with torch.cuda.device(self._stream.device), torch.cuda.stream(self._stream):
             if after is not None:
                 self._stream.wait_event(after)
             torch._foreach_copy_(targets, sources, non_blocking=True)
-        self._stream.synchronize()
+            self._stream.synchronize()
 
     def forget_state(self) -> None:
         """Hold on to the state no longer; there is nothing to copy any more."""
@@ -126,7 +128,8 @@ class Staging:
         """Leave the memory to the next share."""
         if self._stream is not None:
             address = self._mapped.data_ptr()
-            torch.cuda.check_error(torch.cuda.cudart().cudaHostUnregister(address))
+            with torch.cuda.device(self._stream.device):
+                torch.cuda.check_error(torch.cuda.cudart().cudaHostUnregister(address))
 
 
 def _grouped(staged: Iterable[StateRegion], state: Iterable[StateRegion]) -> Iterator[Copies]:

@@ -30,7 +30,6 @@ from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.launch.signals import outlive_terminal
 from everstep.elastic.launch.stored_job import OtherJob
 from everstep.elastic.linux.system_calls import end_with
-from everstep.elastic.protocol.data_order import merged
 from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.lines import read_summary
 from everstep.elastic.run_files.output import log_error
@@ -49,6 +48,7 @@ from everstep.trainer.cli.console import console
 from everstep.trainer.cli.exit_codes import ExitCode
 from everstep.trainer.cli.needs import Start, missing, whole_job
 from everstep.trainer.cli.resume import (
+    DRAW,
     NotResumable,
     Resumable,
     Unreadable,
@@ -171,13 +171,8 @@ def _going_on(run: RunSpec, config: RunConfig, found: Resumable) -> RunSpec:
         run = dataclasses.replace(run, checkpoint=ignore.under(run.run_dir))
     settings = _dumped(config)
     inputs = _inputs(settings, run.faults)
-    shape = dataclasses.replace(
-        run.shape,
-        left_out=merged((*run.shape.left_out, *found.left_out)),
-        unsettled=found.unsettled,
-    )
     restart = found.restart(settings)
-    return dataclasses.replace(run, shape=shape, inputs=inputs, restart=restart)
+    return dataclasses.replace(run, shape=found.shaped(run.shape), inputs=inputs, restart=restart)
 
 
 def _checked(start: Start, problems: Sequence[str], found: Resumable = NOTHING) -> RunSpec:
@@ -225,7 +220,7 @@ def _run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path) -> Ru
         payload=Payload(config=sent, corpus=samples.fingerprint).model_dump_json(),
         checkpoint=checkpoint,
         rerun=config.rerun,
-        settings=mathematics(config, samples.fingerprint),
+        settings=mathematics(config, samples.fingerprint) | {DRAW: "counters"},
         metrics=config.metrics,
         kubernetes=config.kubernetes,
         tensorboard=config.train.tensorboard,
@@ -317,7 +312,10 @@ def run_controller(
     start = Start(config, faults, run_dir, nodes=range(0))
     if is_launched:
         # The launcher has looked at what is there, and written what the run begins with.
-        run = dataclasses.replace(_checked(start, missing(start)), inputs=read_inputs(run_dir))
+        run = _checked(start, missing(start))
+        newest = config.checkpoint.model_copy(update={"from_step": None})
+        found = look_beside_job(config.model_copy(update={"checkpoint": newest}), run_dir)
+        run = dataclasses.replace(run, shape=found.shaped(run.shape), inputs=read_inputs(run_dir))
     else:
         found = look_beside_job(config, run_dir)
         run = _going_on(_checked(start, missing(start), found), config, found)

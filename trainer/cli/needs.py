@@ -95,11 +95,11 @@ def _accelerators(start: Start) -> Iterator[str]:
             "model.transformer_impl: Transformer Engine runs on GPUs, and torch would find none "
             "here; set it to local, or start the job where there are some"
         )
-    if start.whole and 0 < present < cluster.devices:
+    if start.whole and 0 < present < cluster.devices and not cluster.share_gpus:
         yield (
             f"this machine has {present} GPUs for {cluster.devices} workers (cluster.nodes x "
-            "cluster.devices_per_node), and each needs its own; lower these, or hide the GPUs to "
-            "run on CPUs: CUDA_VISIBLE_DEVICES="
+            "cluster.devices_per_node), and each needs its own; lower these, set "
+            "cluster.share_gpus to gloo, or hide the GPUs to run on CPUs: CUDA_VISIBLE_DEVICES="
         )
         return
     try:

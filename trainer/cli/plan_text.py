@@ -41,7 +41,7 @@ MODEL = (
     "Throughput is that of a model: a step takes as long as its slowest replica computes, samples x"
     " work of the most loaded slot. It leaves out communication, a pipeline's bubble and the"
     " rounding to whole microbatches, and takes all devices to be equally fast. Memory leaves out"
-    " activations."
+    " activations, of which a slot has more for each sample as it has more of the model."
 )
 
 
@@ -192,6 +192,11 @@ def _figures(forecast: Forecast, element: ElementBytes) -> Iterator[tuple[str, s
         "memory of the fullest slot",
         f"{amount(int(memory.before * element.held(forecast.before)))} at full strength, "
         f"{amount(int(memory.after * element.held(forecast.after)))} after",
+    )
+    before, after, most = (f"{samples:.4g}" for samples in forecast.activations)
+    yield (
+        "samples with activations",
+        f"{before} at full strength, {after} after, {most} at most whatever fails",
     )
     split = forecast.after.batch_split
     few = len(split) <= SHARES_SHOWN

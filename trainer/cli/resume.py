@@ -24,7 +24,10 @@ from everstep.elastic.checkpoint.manifest import (
 )
 from everstep.elastic.checkpoint.node_directory import list_parts
 from everstep.elastic.checkpoint.parts import whole_checkpoints
+from everstep.elastic.config.differences import differing
 from everstep.elastic.launch.restart import Restart
+from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.protocol.data_order import merged
 from everstep.elastic.run_files.earlier_run import EarlierRun, read_earlier
 from everstep.elastic.run_files.run_dir import RunDirTaken, check_free
 from everstep.ntp.layout.ranges import Range
@@ -35,6 +38,8 @@ from everstep.trainer.config.run import RunConfig, model_shape
 MOST_DIFFERENCES: Final = 10
 """Tensors of a checkpoint that are shown to differ from the model's."""
 SCHEDULE: Final = "train.decay_steps"
+DRAW: Final = "initial_weights"
+"""Among the settings in a journal: how the run draws them. Without it, tensor by tensor."""
 
 
 class NotResumable(ValueError):
@@ -79,6 +84,16 @@ class Resumable:
         """What the run before left for this one to find out."""
         return self.checkpoints[0].manifest.unsettled if self.checkpoints else None
 
+    def shaped(self, shape: JobShape) -> JobShape:
+        """A job with what it takes over from the run before."""
+        earlier = self.earlier
+        return replace(
+            shape,
+            left_out=merged((*shape.left_out, *self.left_out)),
+            unsettled=self.unsettled,
+            draws_by_counters=earlier is None or earlier.job is None or DRAW in earlier.settings,
+        )
+
     def is_done(self, config: RunConfig) -> bool:
         """Whether the run has all steps that are asked for, and the user does not go back."""
         earlier = None if self.is_chosen else self.earlier
@@ -91,7 +106,7 @@ class Resumable:
         fields = {
             "committed_steps": self.earlier.committed_steps,
             "checkpoint": self.newest.folder if self.newest else None,
-            "changed": dict(_differing(self.earlier.config, now)),
+            "changed": dict(differing(self.earlier.config, now)),
         }
         return Restart(self.earlier, fields)
 
@@ -337,15 +352,3 @@ def _changed(before: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
         else:
             lines.append(f"  set {setting} back to {there}: it is {here} now")
     return lines
-
-
-def _differing(
-    before: Mapping[str, Any], now: Mapping[str, Any], prefix: str = ""
-) -> Iterator[tuple[str, tuple[Any, Any]]]:
-    """The dotted names of all settings that differ, with both values."""
-    for key in sorted(before.keys() & now.keys()):
-        old, new = before[key], now[key]
-        if isinstance(old, dict) and isinstance(new, dict):
-            yield from _differing(old, new, f"{prefix}{key}.")
-        elif old != new:
-            yield f"{prefix}{key}", (old, new)

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping
-from itertools import chain
+from itertools import accumulate, chain, pairwise, starmap
 from math import prod
 
 import torch
 
 from everstep.elastic.protocol.salvage import StepShare
+from everstep.ntp.layout.micro_batches import micro_batch_sizes
 from everstep.ntp.model.pipeline import MicroBatch
 from everstep.trainer.config.run import TrainConfig
 from everstep.trainer.data.samples import Samples
-from everstep.trainer.data.sampling import micro_batches, sample_digest
+from everstep.trainer.data.sampling import sample_digest
 
 
 def indices_of(share: StepShare) -> tuple[int, ...]:
@@ -25,9 +26,9 @@ class ReplicaBatch:
     """The `share` that a replica has of a data step; each of its slots and stages builds the same.
 
     Samples whose gradients the replica keeps from an interrupted attempt are in no microbatch, but
-    are counted and digested like the others. There are at least `least_micro_batches` microbatches
-    if there are as many samples to compute; there may be none. Iterating gives the microbatches:
-    token ids and labels, int64, ``[samples, seq_length]``, on `device`. `bad_samples` says
+    are counted and digested like the rest, which is cut for `stages` stages of `chunks`
+    chunks each; there may be none. Iterating gives the microbatches: token ids and labels, int64,
+    ``[samples, seq_length]``, on `device`, where all go in one copy. `bad_samples` says
     by what the losses of these samples of a step are multiplied, if one of them is injected.
 
     Attributes: ``sizes`` are the numbers of samples of its microbatches, ``tokens`` counts labels.
@@ -39,26 +40,31 @@ class ReplicaBatch:
         samples: Samples,
         share: StepShare,
         step: int,
-        least_micro_batches: int,
+        stages: int,
+        chunks: int,
         device: torch.device,
         bad_samples: Callable[[int, Collection[int]], Mapping[int, float]],
     ) -> None:
         indices = indices_of(share)
         fresh = indices[sum(map(len, share.kept)) :]
         self._windows = samples.read(step, indices)
-        size = min(train.micro_batch_size, max(1, len(fresh) // least_micro_batches))
-        self._micro_batches = micro_batches(fresh, size)
-        self._device = device
-        self._factors = bad_samples(step, fresh)
-        self.sizes = [len(indices) for indices in self._micro_batches]
+        self.sizes = micro_batch_sizes(len(fresh), train.micro_batch_size, stages, chunks)
         self.tokens = len(indices) * train.seq_length
+        # A copy from memory that is not pinned would hold the host up until the device is idle.
+        shape = (2, len(fresh), train.seq_length)
+        tokens = torch.empty(shape, dtype=torch.int64, pin_memory=device.type == "cuda")
+        rows = tokens.numpy()
+        for row, index in enumerate(fresh):
+            rows[0, row], rows[1, row] = self._windows[index][:-1], self._windows[index][1:]
+        inputs, labels = tokens.to(device, non_blocking=True)
+        factors = bad_samples(step, fresh)
+        self._micro_batches = [
+            MicroBatch(inputs[part], labels[part], prod(factors.get(i, 1.0) for i in fresh[part]))
+            for part in starmap(slice, pairwise(accumulate(self.sizes, initial=0)))
+        ]
 
     def __iter__(self) -> Iterator[MicroBatch]:
-        for indices in self._micro_batches:
-            rows = [torch.from_numpy(self._windows[index].astype("int64")) for index in indices]
-            batch = torch.stack(rows).to(self._device)
-            factor = prod(self._factors.get(index, 1.0) for index in indices)
-            yield MicroBatch(batch[:, :-1].contiguous(), batch[:, 1:].contiguous(), factor)
+        return iter(self._micro_batches)
 
     def digests(self) -> list[int]:
         """Digest of each sample, in order."""

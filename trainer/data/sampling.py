@@ -16,7 +16,7 @@ would round.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import Final
 
 import numpy as np
@@ -24,19 +24,6 @@ import numpy.typing as npt
 
 MAXIMUM_COMBINED: Final = 2**21
 """Digests that can be combined exactly: 2**21 values below 2**32 stay below 2**53."""
-
-
-def micro_batches(samples: Sequence[int], micro_batch_size: int) -> list[Sequence[int]]:
-    """Cut the samples of a replica into microbatches, in order; the last one may be smaller.
-
-    Raises ValueError unless the size of a microbatch is positive.
-    """
-    if micro_batch_size < 1:
-        raise ValueError(f"micro_batch_size is {micro_batch_size}; it must be at least 1")
-    return [
-        samples[start : start + micro_batch_size]
-        for start in range(0, len(samples), micro_batch_size)
-    ]
 
 
 def sample_offsets(

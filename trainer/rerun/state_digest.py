@@ -23,15 +23,16 @@ up to 2**37 of them."""
 def state_digest(state: Iterable[Tensor], sharded: int) -> tuple[tuple[int, int], ...]:
     """For each flat tensor of `state`: the sum over the slot's own atoms, which are the first
     `sharded` elements, and that over replicated tensors."""
-    return tuple((_sum(each[:sharded]), _sum(each[sharded:])) for each in state)
+    parts = [part for each in state for part in (each[:sharded], each[sharded:])]
+    sums = [total % MODULUS for total in torch.stack([*map(_sum, parts)]).tolist()]
+    return tuple(zip(sums[::2], sums[1::2], strict=True))
 
 
-def _sum(values: Tensor) -> int:
+def _sum(values: Tensor) -> Tensor:
     width = WIDTHS[values.itemsize]
     # In their own width, as a wider sum takes twenty times as long; its upper half is then filled,
     # so that what is a multiple of the width's range is one of 2**64 too.
-    total = int(values.view(width).sum(dtype=width).item())
-    return (total << (64 - 8 * width.itemsize)) % MODULUS
+    return values.view(width).sum(dtype=width).long() << (64 - 8 * width.itemsize)
 
 
 def limbs(number: int) -> list[float]:

@@ -13,12 +13,13 @@ from everstep.health.events import DeviceId
 def accelerator_of(device: DeviceId, cluster: ClusterConfig, present: int) -> int | None:
     """The index among the host's `present` accelerators; None: the CPU.
 
-    Raises ValueError where there are some, but too few for one node.
+    Raises ValueError where there are some, but too few for one node, and workers may not share
+    them.
     """
     if present == 0:
         return None
-    if present >= cluster.devices:
-        return device.node * cluster.devices_per_node + device.index
+    if present >= cluster.devices or cluster.share_gpus:
+        return (device.node * cluster.devices_per_node + device.index) % present
     if present >= cluster.devices_per_node:
         return device.index
     raise ValueError(

@@ -7,7 +7,7 @@ vote, or something breaks; then it waits for the next plan. It never restarts an
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from multiprocessing.connection import Connection
 
@@ -17,7 +17,6 @@ from torch import Tensor, nn
 
 from everstep.elastic.agent.processes import WorkerSpec
 from everstep.elastic.checkpoint.manifest import Tier
-from everstep.elastic.config.cluster import ClusterConfig
 from everstep.elastic.faults.in_worker import FaultHook
 from everstep.elastic.faults.schema import RECOVERY_PHASES, Fault, FaultInjection, FaultPhase
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
@@ -29,10 +28,10 @@ from everstep.elastic.protocol.topology import Member
 from everstep.elastic.worker.heartbeat import HeartbeatSender
 from everstep.elastic.worker.link import AgentLink
 from everstep.elastic.worker.runtime import StepAborted, Worker
-from everstep.health.events import DeviceId
 from everstep.ntp.comm.communicator import GroupSettings
 from everstep.ntp.comm.process_groups import ProcessGroups, is_connection_error
 from everstep.ntp.layout.ranges import EvenParts, Range
+from everstep.ntp.model.windows import square_norm
 from everstep.trainer.burn_in.admission import accelerator_name, find_defect, in_training
 from everstep.trainer.checkpoint.saved_job import SavedJob
 from everstep.trainer.checkpoint.saver import Saver
@@ -47,7 +46,8 @@ from everstep.trainer.data.samples import Samples, open_samples, open_validation
 from everstep.trainer.data.sampling import combine
 from everstep.trainer.rerun.machine import Finding, Next, Ruling
 from everstep.trainer.rerun.results import ShareResult, StepResult
-from everstep.trainer.step.accelerators import accelerator_of
+from everstep.trainer.step.device import take_device
+from everstep.trainer.step.megatron_import import import_megatron
 from everstep.trainer.step.training import DTYPES, Training, Vote
 from everstep.trainer.step.wrong_numbers import WrongNumbers
 
@@ -66,9 +66,8 @@ def run_worker(connection: Connection, spec: WorkerSpec) -> None:
     writer = None
     if config.checkpoint.is_on:
         writer = Writer(new_memory(), spec.health.spawn_timeout_seconds)
-    torch.set_num_threads(1)
-    device = _device(spec.member.device, config.cluster)
-    backend = "nccl" if device.type == "cuda" else "gloo"
+    device, backend = take_device(spec.member.device, config)
+    import_megatron()
     agent = AgentLink(connection)
     heartbeats = HeartbeatSender(spec.member, agent, spec.health.heartbeat_seconds)
     settings = GroupSettings(
@@ -235,9 +234,10 @@ class StepLoop:
         bad_samples: Callable[[int, Collection[int]], Mapping[int, float]],
     ) -> ReplicaBatch:
         current = self.training.current
-        # The interleaved schedule needs a microbatch for each stage.
-        least = current.plan.stages if len(current.chunks) > 1 else 1
-        return ReplicaBatch(self._train, samples, share, step, least, self._device, bad_samples)
+        stages, chunks = current.plan.stages, len(current.chunks)
+        return ReplicaBatch(
+            self._train, samples, share, step, stages, chunks, self._device, bad_samples
+        )
 
     def _read_ahead(self, step: int) -> None:
         """Have the samples of the steps behind `step` read, as this plan shares them."""
@@ -506,27 +506,13 @@ class StepLoop:
 
 
 def validation_slices(samples: int, micro_batch_size: int, stages: int) -> list[Range]:
-    """The validation samples in slices of a few microbatches, as many as there are stages or more:
-    the interleaved schedule needs that."""
+    """The validation samples in slices of a few microbatches, as many as there are stages or more,
+    which keeps all of them busy."""
     size = micro_batch_size * stages
     parts = EvenParts(samples, max(1, samples // size))
     return [Range(parts.bound(n), parts.bound(n + 1)) for n in range(parts.parts)]
 
 
-def square_norm(parts: Iterable[Tensor]) -> Tensor:
-    """The squared norm of tensors that belong together, on their device."""
-    norms = [torch.linalg.vector_norm(part, dtype=torch.float64) for part in parts]
-    return torch.stack(norms).square().sum()
-
-
 def share_results(numbers: Tensor) -> tuple[ShareResult, ...]:
     """What each replica computed, by the sums of `StepLoop._numbers` over all ranks."""
     return tuple(ShareResult(loss, math.sqrt(square)) for loss, square in numbers.tolist())
-
-
-def _device(device: DeviceId, cluster: ClusterConfig) -> torch.device:
-    index = accelerator_of(device, cluster, torch.cuda.device_count())
-    if index is None:
-        return torch.device("cpu")
-    torch.cuda.set_device(index)
-    return torch.device("cuda", index)

@@ -11,7 +11,6 @@ ShardState for each part that its replica holds, and its model computes with buf
 
 from __future__ import annotations
 
-import zlib
 from collections.abc import Sequence
 from math import prod
 
@@ -23,9 +22,6 @@ from everstep.ntp.layout.parts import Part
 from everstep.ntp.model.local_shards import LocalShards
 from everstep.ntp.reshard.layout_change import free
 from everstep.ntp.reshard.run import FlatState
-
-RESIDUAL_PROJECTIONS = ("linear_proj.weight", "linear_fc2.weight", "experts.weight2")
-
 
 WINDOW = 1 << 22
 """Elements that are computed at once where a step goes through all of the state: results on the way
@@ -163,27 +159,3 @@ class ShardState(SlotBuffers):
             for atoms in self.shards.atoms(spec)
         ]
         return torch.cat(parts, spec.atom_dim) if parts else whole.narrow(spec.atom_dim, 0, 0)
-
-
-def initialize(state: ShardState, seed: int, deviation: float, layers: int) -> None:
-    """Give parameters their initial values, a function of the seed and the tensor's name alone.
-
-    Norm weights are 1, biases 0, all else normal with `deviation`, divided by sqrt(2 * layers) for
-    the projections back to the residual stream (Megatron's scaled initialisation). A tensor is
-    generated whole, so every layout, stage and replica cuts the same values. `layers` are those
-    of the whole model.
-    """
-    for placement in state.shards.placements:
-        spec = placement.spec
-        target = state.shards.tensor(state.master, placement)
-        if "norm" in spec.name and spec.name.endswith("weight"):
-            target.fill_(1.0)
-        elif spec.name.endswith("bias"):
-            target.zero_()
-        elif target.numel():
-            residual = spec.name.endswith(RESIDUAL_PROJECTIONS)
-            scale = deviation / (2 * layers) ** 0.5 if residual else deviation
-            generator = torch.Generator().manual_seed(seed + zlib.crc32(spec.name.encode()))
-            whole = torch.randn(spec.shape, generator=generator, dtype=torch.float64) * scale
-            target.copy_(state.local_part(spec, whole))
-    state.publish()

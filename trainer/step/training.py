@@ -55,6 +55,7 @@ from everstep.trainer.rerun.runtime import Reruns
 from everstep.trainer.rerun.spike import Bounds, SpikeDetector
 from everstep.trainer.rerun.state_check import HeldState, StateCheck
 from everstep.trainer.step.held_parts import HeldPart, weights_digests
+from everstep.trainer.step.initial_weights import initialize
 from everstep.trainer.step.loss_scale import LossScale, initial_scale
 from everstep.trainer.step.optim import adam_settings
 from everstep.trainer.step.resharding import Resharding
@@ -64,7 +65,6 @@ from everstep.trainer.step.shard_state import (
     ModelBuffers,
     ShardState,
     SlotBuffers,
-    initialize,
     state_dtype,
 )
 
@@ -361,7 +361,7 @@ class Training:
                 model = self._config.model
                 seed, layers = self._config.train.seed, model.num_layers
                 for state in fresh.values():
-                    initialize(state, seed, model.init_method_std, layers)
+                    initialize(state, seed, model.init_method_std, layers, plan.draws_by_counters)
             case StateSource.CHECKPOINT:
                 manifest = self._restoring.read(plan, place, tuple(fresh.values()))
                 known = manifest is not None and manifest.loss_scale

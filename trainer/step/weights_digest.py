@@ -34,7 +34,7 @@ class WeightsDigest:
         sums = torch.zeros(2, dtype=torch.int64, device=master.device)
         for placement, keys in self._keys:
             is_replicated = placement.spec.axis is None
-            sums[int(is_replicated)] += region_digest(shards.tensor(master, placement), keys)
+            sums[int(is_replicated)].add_(region_digest(shards.tensor(master, placement), keys))
         own, replicated = sums.tolist()
         return own % (1 << 64), replicated % (1 << 64)
 

@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 from everstep.trainer.data.sampling import (
     combine,
     format_digest,
-    micro_batches,
     sample_digest,
     sample_offsets,
 )
@@ -76,20 +75,6 @@ def test_unusable_arguments_are_refused() -> None:
         sample_offsets(1, 0, 1, 16, 16)
     with pytest.raises(ValueError, match="step -1"):
         sample_offsets(1, -1, 1, 100, 16)
-
-
-@given(start=st.integers(0, 9), samples=st.integers(0, 40), size=st.integers(1, 12))
-def test_microbatches_are_full_but_for_the_last(start: int, samples: int, size: int) -> None:
-    taken = range(start, start + samples)
-    cut = micro_batches(taken, size)
-    assert [index for each in cut for index in each] == list(taken)
-    assert all(len(each) == size for each in cut[:-1])
-    assert not cut or 1 <= len(cut[-1]) <= size
-
-
-def test_a_microbatch_without_samples_is_refused() -> None:
-    with pytest.raises(ValueError, match="micro_batch_size is 0"):
-        micro_batches(range(4), 0)
 
 
 @given(index=st.integers(0, 2**40), tokens=st.binary(max_size=64))

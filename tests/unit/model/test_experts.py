@@ -35,7 +35,8 @@ from everstep.ntp.model.megatron_layers import ModelNumerics, transformer_config
 from everstep.trainer.config.file import ConfigError, load
 from everstep.trainer.config.job_shape import job_shape
 from everstep.trainer.config.run import RunConfig, model_shape
-from everstep.trainer.step.shard_state import ShardState, initialize
+from everstep.trainer.step.initial_weights import initialize
+from everstep.trainer.step.shard_state import ShardState
 
 CPU = torch.device("cpu")
 SHAPE = builders.model_shape(

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from everstep.elastic.planning.forecast import Forecast, failed_places, forecast, imbalance
-from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.job_shape import JobShape, PlacementRules
 from everstep.elastic.protocol.plan import Action, NoPlan
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import AtomCounts, AtomSizes
@@ -219,3 +219,17 @@ def test_a_divided_optimizer_takes_more_where_replicas_are_missing(dtype: str, f
     expected = found.memory.after * element_bytes(config).held(found.after)
     # Atoms do not divide evenly, and each part has the replicated tensors.
     assert most == pytest.approx(expected, rel=0.02)
+
+
+def test_a_reduced_replica_may_have_fewer_samples_than_stages_and_activations_are_told() -> None:
+    grid = "parallel.pipeline=4", "parallel.virtual_pipeline=2", "cluster.nodes=8"
+    config = load(DEMO, (*grid, "model.num_layers=8", "train.micro_batch_size=1"))
+    lost = [Coordinate(1, stage, slot) for stage in range(4) for slot in (1, 2)]
+    found = forecast(
+        replace(shape_of(config), rules=PlacementRules(least_gain=1000)),
+        cluster_devices(config),
+        lost,
+    )
+    assert isinstance(found, Forecast)
+    assert found.after.batch_split == (6, 2)
+    assert found.activations == (4, 6, 7)

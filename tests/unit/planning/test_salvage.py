@@ -18,7 +18,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec import structs
 
-from everstep.elastic.planning.batch_split import split_rest
+from everstep.elastic.planning.batch_split import apportion
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.planner import plan_generation
 from everstep.elastic.planning.situation import Answers, Situation
@@ -43,8 +43,8 @@ def replicas_of(plan: Plan) -> list[int]:
 # The split of what is left.
 
 
-def splits(total: int, bearers: int, least: int) -> Iterator[tuple[int, ...]]:
-    shares = [0, *range(least, total + 1)]
+def splits(total: int, bearers: int) -> Iterator[tuple[int, ...]]:
+    shares = range(total + 1)
     return (each for each in product(shares, repeat=bearers) if sum(each) == total)
 
 
@@ -52,32 +52,15 @@ def splits(total: int, bearers: int, least: int) -> Iterator[tuple[int, ...]]:
 def test_the_rest_is_split_so_that_all_are_done_as_early_as_can_be(
     total: int, costs: list[int]
 ) -> None:
-    shares = split_rest(total, costs, least=1)
-    done = [max(s * c for s, c in zip(e, costs, strict=True)) for e in splits(total, len(costs), 1)]
+    shares = apportion(total, costs, least=0)
+    done = [max(s * c for s, c in zip(e, costs, strict=True)) for e in splits(total, len(costs))]
     assert sum(shares) == total
     assert max(s * c for s, c in zip(shares, costs, strict=True)) == min(done)
 
 
-@given(
-    total=st.integers(0, 40),
-    costs=st.lists(st.integers(1, 9), min_size=1, max_size=8),
-    least=st.integers(1, 4),
-)
-def test_whoever_takes_a_share_takes_enough_for_its_schedule(
-    total: int, costs: list[int], least: int
-) -> None:
-    if 0 < total < least:
-        with pytest.raises(ValueError, match="cannot be split"):
-            split_rest(total, costs, least)
-        return
-    shares = split_rest(total, costs, least)
-    assert sum(shares) == total and all(share == 0 or share >= least for share in shares)
-
-
 def test_a_slow_replica_is_spared_when_little_is_left() -> None:
-    assert split_rest(2, [3, 3, 10], 1) == (1, 1, 0)
-    assert split_rest(5, [1, 1, 1, 1], 2) == (3, 2, 0, 0)
-    assert split_rest(0, [1, 1], 2) == (0, 0)
+    assert apportion(2, [3, 3, 10], 0) == (1, 1, 0)
+    assert apportion(0, [1, 1], 0) == (0, 0)
 
 
 def test_nothing_kept_is_no_salvage() -> None:
@@ -205,11 +188,9 @@ class Chain:
 @given(data=st.data())
 def test_every_sample_counts_once_whatever_fails(data: st.DataObject) -> None:
     replicas, stages = data.draw(st.integers(2, 4)), data.draw(st.integers(1, 2))
-    least = data.draw(st.integers(1, 2))
     shape = replace(
         job_shape(data.draw(st.integers(1, 3)), replicas, stages=stages),
-        global_batch_size=replicas * least + data.draw(st.integers(0, 5)),
-        least_share=least,
+        global_batch_size=replicas + data.draw(st.integers(0, 9)),
     )
     chain = Chain(shape)
     for _ in range(data.draw(st.integers(1, 4))):

@@ -28,21 +28,18 @@ from everstep.ntp.layout.geometry import full_layout, with_active
 @given(
     st.lists(st.tuples(st.integers(1, 40), st.integers(1, 4)), min_size=1, max_size=5),
     st.integers(0, 60),
-    st.integers(1, 3),
 )
-def test_the_makespan_is_that_of_the_split(
-    replicas: list[tuple[int, int]], extra: int, least: int
-) -> None:
+def test_the_makespan_is_that_of_the_split(replicas: list[tuple[int, int]], extra: int) -> None:
     costs = [cost for cost, count in replicas for _ in range(count)]
-    total = least * len(costs) + extra
-    shares = apportion(total, costs, least)
+    total = len(costs) + extra
+    shares = apportion(total, costs)
     slowest = max(share * cost for share, cost in zip(shares, costs, strict=True))
-    assert makespan(total, replicas, least) == slowest
+    assert makespan(total, replicas) == slowest
 
 
 def test_too_few_samples_or_nobody_make_no_step() -> None:
-    assert makespan(3, [(1, 4)], 1) is None
-    assert makespan(3, [], 1) is None
+    assert makespan(3, [(1, 4)]) is None
+    assert makespan(3, []) is None
 
 
 @given(st.integers(1, 6), st.integers(0, 20), st.integers(0, 20), st.data())

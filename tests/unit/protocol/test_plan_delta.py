@@ -177,7 +177,7 @@ def test_a_field_added_to_the_decision_is_published_by_itself(
     for name in ("plan", "plan_delta"):
         text = (PROTOCOL / f"{name}.py").read_text()
         text = text.replace(
-            "    reason: str\n    checkpoint", "    reason: str\n    budget: int\n    checkpoint"
+            "    reason: str\n    unbroken", "    reason: str\n    budget: int\n    unbroken"
         )
         text = text.replace("everstep.elastic.protocol.plan import", "longer.plan import")
         (package / f"{name}.py").write_text(text)

@@ -9,8 +9,9 @@ from everstep.ntp.layout.atoms import TensorSpec
 from everstep.ntp.layout.geometry import ReplicaLayout
 from everstep.ntp.layout.model_shape import ModelShape, tensor_specs
 from everstep.trainer.step import optim
+from everstep.trainer.step.initial_weights import initialize
 from everstep.trainer.step.optim import Adam, AdamSettings
-from everstep.trainer.step.shard_state import ShardState, initialize
+from everstep.trainer.step.shard_state import ShardState
 
 SHAPE = ModelShape(2, 24, 10, 5, 4, 43, 67, gated=True, bias=True, tied=False, norm_bias=True)
 SPECS = tensor_specs(SHAPE)

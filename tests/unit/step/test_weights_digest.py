@@ -11,8 +11,9 @@ from hypothesis import strategies as st
 from everstep.ntp.layout.geometry import ReplicaLayout
 from everstep.ntp.layout.model_shape import ModelShape, tensor_specs
 from everstep.ntp.layout.stages import copied_names, stage_chunks, stage_specs
-from everstep.trainer.checkpoint import region_digest
-from everstep.trainer.step.shard_state import ShardState, initialize
+from everstep.ntp.model import windows
+from everstep.trainer.step.initial_weights import initialize
+from everstep.trainer.step.shard_state import ShardState
 from everstep.trainer.step.weights_digest import WeightsDigest
 
 SHAPE = ModelShape(1, 8, 10, 5, 2, 11, 13, gated=True, bias=True, tied=False, norm_bias=True)
@@ -53,7 +54,7 @@ def test_windows_add_up_and_leave_the_weights(
     state = state_of(replica((0, 1, 2, 3)), 1, dtype)
     before = state.master.clone()
     whole = WeightsDigest(state).parts()
-    monkeypatch.setattr(region_digest, "WINDOW", 7)
+    monkeypatch.setattr(windows, "CACHED", 7)
     assert WeightsDigest(state).parts() == whole
     assert torch.equal(state.master, before)
 

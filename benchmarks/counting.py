@@ -1,0 +1,55 @@
+"""Counts what a GPU would have to do and to hold, on any device: torch's ``meta`` has no memory."""
+
+from __future__ import annotations
+
+import gc
+import weakref
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves
+
+
+class Counted(TorchDispatchMode):
+    """Within ``with``: `launches` are the operations that compute, and `peak_bytes` is the most
+    that the tensors which are made there take at once."""
+
+    def __init__(self) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self.launches = self.peak_bytes = self._bytes = 0
+
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        return False  # Nothing is compiled here, and its import takes seconds.
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = func(*args, **(kwargs or {}))
+        self.launches += not func.is_view and "empty" not in func.__name__
+        known = {id(each) for each in _storages((args, kwargs))}
+        for storage in _storages(result):
+            if id(storage) not in known:
+                known.add(id(storage))
+                self._take(storage.nbytes())
+                weakref.finalize(storage, self._take, -storage.nbytes())
+        wider = (kwargs or {}).get("dtype")
+        if func is torch.ops.aten.linalg_vector_norm.default and wider not in (None, args[0].dtype):
+            # It converts what it is given, unseen from here.
+            self.launches += 1
+            self.peak_bytes = max(self.peak_bytes, self._bytes + args[0].numel() * result.itemsize)
+        return result
+
+    def _take(self, size: int) -> None:
+        self._bytes += size
+        self.peak_bytes = max(self.peak_bytes, self._bytes)
+
+
+def held_bytes() -> int:
+    """What all tensors of this process take."""
+    tensors = [each for each in gc.get_objects() if type(each) is Tensor]
+    return sum({each.data_ptr(): each.nbytes() for each in _storages(tensors)}.values())
+
+
+def _storages(tree: Any) -> list[torch.UntypedStorage]:
+    return [each.untyped_storage() for each in tree_leaves(tree) if isinstance(each, Tensor)]

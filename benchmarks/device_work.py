@@ -1,0 +1,93 @@
+"""Memory and kernel launches that a slot asks of its GPU besides the model's own, counted on a CPU.
+
+    python -m benchmarks.device_work
+
+The slot is one of eight of a model of 3 billion parameters. Its state is on torch's device
+``meta``, for which everstep takes the ways of a GPU; each is counted beside the plain way to do the
+same. Then its initial weights are drawn for real, on one core, which needs 7 GB.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from functools import partial
+from unittest.mock import patch
+
+import torch
+from rich.console import Console
+from rich.table import Table
+
+from benchmarks.common import progress, run_main
+from benchmarks.counting import Counted
+from everstep.ntp.layout import micro_batches
+from everstep.ntp.layout.geometry import full_layout
+from everstep.ntp.layout.model_shape import ModelShape, atom_counts, tensor_specs
+from everstep.ntp.model import windows
+from everstep.ntp.model.attention import CausalAttention
+from everstep.trainer.checkpoint.region_digest import region_digest, region_keys
+from everstep.trainer.step.initial_weights import initialize
+from everstep.trainer.step.shard_state import ShardState
+
+SHAPE = ModelShape(28, 3072, 24, 8, 128, 8192, 32_000, gated=True, bias=False, tied=False)
+TARGET_SECONDS = 20
+
+
+def main() -> None:
+    """Count, time and print."""
+    torch.set_num_threads(1)
+    state = _state("meta")
+    table = Table("", "everstep", "plain", "which is", title=f"{state.shards.total:,} parameters")
+    progress("counting")
+    norm, digest = partial(windows.square_norm, [state.gradients]), partial(_digest, state)
+    with patch.object(windows, "LAUNCHED", state.shards.total):
+        plain = _counted(norm)
+    table.add_row("norm", _counted(norm), plain, "all at once")
+    with patch.object(windows, "LAUNCHED", windows.CACHED):
+        plain = _counted(digest)
+    table.add_row("digest", _counted(digest), plain, "in windows of a CPU")
+    draw = partial(initialize, state, 1, 0.02, SHAPE.layers)
+    progress("drawing whole tensors, which takes minutes")
+    began = time.perf_counter()
+    plain = _counted(partial(draw, by_counters=False))
+    whole_seconds = time.perf_counter() - began
+    table.add_row("initial weights", _counted(draw), plain, "whole tensors, on the host")
+    with torch.nn.attention.sdpa_kernel(torch.nn.attention.SDPBackend.MATH):
+        plain = _counted(_attend)
+    table.add_row("attention, 4,096 tokens", _counted(_attend), plain, "with all scores")
+    kept = partial(micro_batches.in_flight, count=33, stages=8, chunks=5)
+    with patch.object(micro_batches, "group_size", lambda count, _stages: count):
+        plain = str(kept())
+    table.add_row("microbatches kept of 33, PP8 x 5", str(kept()), plain, "in one group")
+    progress("drawing by counters")
+    began = time.perf_counter()
+    initialize(_state("cpu"), 1, 0.02, SHAPE.layers)
+    seconds = f"{time.perf_counter() - began:.1f} s; target {TARGET_SECONDS}"
+    table.add_row("to begin, on one core", seconds, f"{whole_seconds:.0f} s", "whole tensors")
+    Console().print(table)
+
+
+def _state(device: str) -> ShardState:
+    layout = full_layout(atom_counts(SHAPE), 8, 1).replicas[0]
+    return ShardState(tensor_specs(SHAPE), layout, 0, torch.bfloat16, torch.device(device))
+
+
+def _counted(work: Callable[[], object]) -> str:
+    with Counted() as counted:
+        work()
+    return f"{counted.peak_bytes / 1e6:,.0f} MB, {counted.launches:,} launches"
+
+
+def _digest(state: ShardState) -> None:
+    for each in state.shards.placements:
+        values = state.shards.tensor(state.master, each)
+        region_digest(values, region_keys(each.spec, state.shards.atoms(each.spec), values))
+
+
+def _attend() -> None:
+    given = (torch.ones(4096, 1, heads, 128, requires_grad=True) for heads in (3, 1, 1))
+    CausalAttention()(*given, None).sum().backward()
+
+
+if __name__ == "__main__":
+    run_main(main)

@@ -1,0 +1,36 @@
+"""The device of a worker process, and the backend of its groups."""
+
+from __future__ import annotations
+
+import os
+
+import torch
+
+from everstep.health.events import DeviceId
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.step.accelerators import accelerator_of
+
+
+def take_device(device: DeviceId, config: RunConfig) -> tuple[torch.device, str]:
+    """Have this process compute on `device`; returns it as torch names it, and the backend."""
+    torch.set_num_threads(1)
+    sharing = config.cluster.share_gpus
+    index = accelerator_of(device, config.cluster, torch.cuda.device_count())
+    backend = "staged" if sharing == "gloo" else "gloo" if index is None else "nccl"
+    if index is None:
+        return torch.device("cpu"), backend
+    if sharing == "nccl":
+        os.environ["NCCL_MULTI_RANK_GPU_ENABLE"] = "1"
+    if config.rerun.mode != "disabled" and not config.rerun.tolerance:
+        _repeat_to_the_bit()
+    torch.cuda.set_device(index)
+    return torch.device("cuda", index), backend
+
+
+def _repeat_to_the_bit() -> None:
+    """Take kernels that give the same each time. Those of the attention's backward pass add in any
+    order otherwise, and a device would be blamed for the difference between two runs of a step."""
+    os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
+    os.environ.setdefault("NVTE_ALLOW_NONDETERMINISTIC_ALGO", "0")
+    torch.use_deterministic_algorithms(True)
+    torch.utils.deterministic.fill_uninitialized_memory = False  # type: ignore[attr-defined]

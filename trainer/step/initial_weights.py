@@ -1,0 +1,101 @@
+"""The weights that a run begins with: a function of the seed, a tensor's name, and an index.
+
+Each element is drawn from its own counter, its index in the *global* tensor (Salmon et al. 2011,
+"Parallel random numbers: as easy as 1, 2, 3"). So a slot draws only what it holds, on its device,
+and every layout, stage and replica has the same values.
+
+They must be the same to the last bit, also between a vectorised loop and its tail, and between two
+kinds of device; logarithms and cosines are not. So all is done in whole numbers: splitmix64
+(Steele, Lea & Flood 2014) makes two numbers of 16 bits of a counter, a table gives their normal
+quantiles a and b, and (3 a + 4 b) / 5 is normal again, with 10**8 values and tails up to 6
+deviations.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Sequence
+from math import prod
+
+import torch
+from torch import Tensor
+from xxhash import xxh3_64_intdigest
+
+from everstep.ntp.layout.atoms import TensorSpec
+from everstep.ntp.layout.ranges import Range
+from everstep.ntp.model.windows import window_on
+from everstep.trainer.step.shard_state import ShardState
+
+RESIDUAL_PROJECTIONS = ("linear_proj.weight", "linear_fc2.weight", "experts.weight2")
+QUANTILES = 1 << 16
+ONE = 1 << 22
+"""One deviation in the table of quantiles."""
+
+# torch multiplies whole numbers with a sign; the products have the same bits.
+_GOLDEN = 0x9E3779B97F4A7C15 - 2**64
+_ROUNDS = ((30, 0xBF58476D1CE4E5B9 - 2**64), (27, 0x94D049BB133111EB - 2**64))
+
+
+def initialize(
+    state: ShardState, seed: int, deviation: float, layers: int, by_counters: bool = True
+) -> None:
+    """Give parameters their initial values.
+
+    Norm weights are 1, biases 0, all else normal with `deviation`, divided by sqrt(2 * layers) for
+    the projections back to the residual stream (Megatron's scaled initialisation). `layers` are
+    those of the whole model. Not `by_counters`: each tensor is drawn whole by torch's generator,
+    for a run that began that way.
+    """
+    middles = (torch.arange(QUANTILES, dtype=torch.float64) + 0.5) / QUANTILES
+    quantiles = (torch.special.ndtri(middles) * ONE).round().to(state.master.device, torch.int32)
+    for placement in state.shards.placements:
+        spec = placement.spec
+        target = state.shards.tensor(state.master, placement)
+        residual = spec.name.endswith(RESIDUAL_PROJECTIONS)
+        scale = deviation / (2 * layers) ** 0.5 if residual else deviation
+        if "norm" in spec.name and spec.name.endswith("weight"):
+            target.fill_(1.0)
+        elif spec.name.endswith("bias") or not target.numel():
+            target.zero_()
+        elif by_counters:
+            rows, columns = _counters(spec, state.shards.atoms(spec), seed)
+            _draw(target, rows.to(target.device), columns.to(target.device), quantiles, scale)
+        else:
+            generator = torch.Generator().manual_seed(seed + zlib.crc32(spec.name.encode()))
+            whole = torch.randn(spec.shape, generator=generator, dtype=torch.float64) * scale
+            target.copy_(state.local_part(spec, whole))
+    state.publish()
+
+
+def _counters(spec: TensorSpec, owned: Sequence[Range], seed: int) -> tuple[Tensor, Tensor]:
+    """The generator's states for the atoms `owned` of a tensor, as a table: that of an element is
+    the sum of a number for its row, ``[rows, 1]``, and one for its column, ``[columns]``."""
+    rows = torch.tensor([[xxh3_64_intdigest(spec.name.encode(), seed) >> 1]])
+    columns = torch.tensor([0])
+    for dim, size in enumerate(spec.shape):
+        rows = (rows + columns).view(-1, 1)
+        ranges = owned if dim == spec.atom_dim else [Range(0, size)]
+        indexes = torch.cat([torch.arange(part.start, part.stop) for part in ranges])
+        columns = indexes * prod(spec.shape[dim + 1 :]) * _GOLDEN
+    return rows, columns
+
+
+def _draw(target: Tensor, rows: Tensor, columns: Tensor, quantiles: Tensor, scale: float) -> None:
+    """Fill a contiguous tensor with the normal numbers of these counters, times `scale`."""
+    most = max(1, window_on(target.device) // len(columns))
+    scratch = rows.new_empty(2, min(most, len(rows)) * len(columns))
+    for window, some in zip(
+        target.view(-1).split(most * len(columns)), rows.split(most), strict=True
+    ):
+        bits, other = scratch[:, : len(window)]
+        torch.add(some, columns, out=bits.view(len(some), -1))
+        for shift, factor in _ROUNDS:
+            bits.bitwise_xor_(_field(bits, shift, 64 - shift, other)).mul_(factor)
+        drawn = quantiles.index_select(0, _field(bits, 48, 16, other)).mul_(3)
+        drawn.add_(quantiles.index_select(0, _field(bits, 32, 16, other)), alpha=4)
+        window.copy_(other.view(torch.float64).copy_(drawn).mul_(scale / (5 * ONE)))
+
+
+def _field(bits: Tensor, lowest: int, width: int, out: Tensor) -> Tensor:
+    """`width` bits of each number, from the `lowest` one on."""
+    return torch.bitwise_right_shift(bits, lowest, out=out).bitwise_and_((1 << width) - 1)
