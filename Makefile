@@ -25,7 +25,7 @@ CPU_INDEX := https://download.pytorch.org/whl/cpu
 STAMP := $(VENV)/.everstep-$(TORCH)-$(firstword $(shell cat pyproject.toml constraints.txt | cksum))
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo conda-demo test planted kube-setup kube-test observe-tools image check bench chaos clean
+.PHONY: help setup demo conda-demo gpu-check gpu-wheels test planted kube-setup kube-test observe-tools image check bench chaos clean
 
 help: ## Show this help
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sort \
@@ -71,6 +71,27 @@ conda-demo: $(CONDA_STAMP) ## Install the last commit with conda-forge's Python,
 		&& echo 'raise SystemExit("this is the trainer of a user")' > trainer.py \
 		&& $(abspath $(CONDA))/bin/python -m everstep demo && rm -r $$folder
 
+# What a machine with Python 3.12 and torch may lack, for one without a package index.
+WHEELS := build/wheels
+gpu-wheels: ## Collect in build/wheels what gpu-check needs on a machine without a package index
+	rm -rf $(WHEELS) $(WHEELS).part
+	$(PYTHON) -m pip download --quiet --no-deps --only-binary :all: --python-version 3.12 \
+		$(foreach each,2014 _2_24 _2_28,--platform manylinux$(each)_$(shell uname -m)) \
+		--dest $(WHEELS).part megatron-core==$(CONDA_MEGATRON) $$(grep -E \
+		'^(annotated-|etcd3aio|msgspec|pydantic|shellingham|typer|typing[-_]|xxhash)' constraints.txt)
+	mv $(WHEELS).part $(WHEELS)
+
+$(WHEELS)/unpacked:
+	for each in $(WHEELS)/*.whl; do $(PYTHON) -m zipfile --extract $$each $@.part || exit; done
+	mv $@.part $@
+
+# With those wheels and no environment, it runs on the machine's own Python.
+BARE := $(if $(wildcard $(STAMP)),,$(wildcard $(WHEELS)))
+gpu-check: $(if $(CPU)$(DRIVER),$(if $(BARE),$(WHEELS)/unpacked,$(STAMP))) ## Try the promises on this machine's GPUs (8 minutes); CPU=1: without
+	$(if $(CPU)$(DRIVER),,$(error no NVIDIA GPU here; make gpu-check CPU=1 runs the same checks on CPUs))
+	@$(if $(BARE),PYTHONPATH=$(CURDIR)/src:$(CURDIR)/$(WHEELS)/unpacked$${PYTHONPATH:+:$$PYTHONPATH} $(PYTHON),$(BIN)/python) \
+		-m benchmarks.gpu_check $(if $(CPU),--cpu --seconds 1500)
+
 # What the tests of the Helm chart need, 120 MB to download.
 KUBE := $(VENV)/.kube-$(firstword $(shell cat pyproject.toml constraints.txt | cksum))
 $(KUBE): $(STAMP)
@@ -85,7 +106,7 @@ test: $(STAMP) $(KUBE) ## Run the tests, with a sample of killed workers
 	$(BIN)/python -m pytest -q -n auto \
 		tests/unit tests/sim tests/store tests/shells tests/chart tests/images
 	$(BIN)/python -m pytest -q -n 2 --dist loadfile \
-		tests/gloo tests/gpu tests/observe tests/released tests/chaos
+		tests/gloo tests/observe tests/released tests/chaos
 
 kube-test: $(STAMP) $(KUBE) ## Run the tests on a real control plane, which EVERSTEP_KUBE names
 	PATH="$(abspath $(BIN)):$$PATH" $(BIN)/python -m pytest -q tests/kube
@@ -139,6 +160,7 @@ bench: $(STAMP) $(KUBE) $(PEERS)/.installed ## Measure recovery, overhead, wrong
 	$(BIN)/python -m benchmarks.gradient_sync
 	$(BIN)/python -m benchmarks.recovery --runs $(RUNS)
 	$(BIN)/python -m benchmarks.overhead
+	$(BIN)/python -m benchmarks.device_work
 	$(BIN)/python -m benchmarks.sanity
 	$(BIN)/python -m benchmarks.data
 	$(BIN)/python -m benchmarks.optimizer

@@ -1,0 +1,118 @@
+"""Hold everstep's promises against the NVIDIA GPUs of this machine, in at most eight minutes.
+
+Prints a table and writes it to a file. Exit codes: 0 all holds, 1 something does not, 2 no GPU.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import asdict
+from functools import partial
+from pathlib import Path
+
+from rich.console import Console
+from rich.table import Table
+from rich.text import Text
+
+from benchmarks.common import ROOT, BenchmarkError, progress, run_main
+from benchmarks.gpu_check.session import ON_CPU, Row, Session, Verdict
+from benchmarks.ranks import rank_server
+from everstep.trainer.cli.compare import CompareError
+from everstep.trainer.cli.needs import count_accelerators
+
+LIMIT_SECONDS = 470.0
+NO_GPU = "torch finds no NVIDIA GPU here; --cpu runs the same checks on CPUs, by the rules of NCCL"
+Check = Callable[[Session], Iterator[Row]]
+
+
+def main() -> None:
+    """Check, print, write and exit."""
+    parser = argparse.ArgumentParser("python -m benchmarks.gpu_check", description=__doc__)
+    parser.add_argument("--cpu", action="store_true", help="on CPUs, by the rules of NCCL")
+    parser.add_argument("--only", default="", help="the checks whose names have this text")
+    parser.add_argument("--output", type=Path, default="gpu-check.json", help="(%(default)s)")
+    parser.add_argument(
+        "--seconds", type=float, default=LIMIT_SECONDS, help="for all (%(default)g)"
+    )
+    options = parser.parse_args()
+    if options.cpu:
+        os.environ.update({ON_CPU: "1", "CUDA_VISIBLE_DEVICES": ""})
+    elif count_accelerators() == 0:
+        parser.exit(2, NO_GPU + "\n")
+    began = time.monotonic()
+    (ROOT / "runs").mkdir(exist_ok=True)
+    folder = Path(tempfile.mkdtemp(prefix="gpu-check-", dir=ROOT / "runs"))
+    progress(f"runs and logs are in {folder}")
+    with rank_server(folder) as server:
+        # Only here, as they load torch.
+        from benchmarks.gpu_check.machine import look
+
+        checks = {name: check for name, check in _checks().items() if options.only in name}
+        if not checks:
+            parser.error(f"--only {options.only}: the checks are {', '.join(_checks())}")
+        session = Session(look(server, folder), server, folder, began + options.seconds)
+        if not session.machine.cards:
+            parser.exit(2, NO_GPU + "\n")
+        rows = [
+            (name, row) for name, check in checks.items() for row in _rows(name, check, session)
+        ]
+    holds = all(row.verdict is not Verdict.FAILS for _, row in rows)
+    seconds = round(time.monotonic() - began)
+    _print(f"{session.machine}; {seconds} s", rows)
+    listed = [{"check": name, **asdict(row)} for name, row in rows]
+    report = {
+        "holds": holds,
+        "seconds": seconds,
+        "machine": asdict(session.machine),
+        "rows": listed,
+    }
+    options.output.write_text(json.dumps(report, indent=2) + "\n")
+    print(f"{'all that was tried holds' if holds else 'not all holds'}: {options.output}, {folder}")
+    sys.exit(0 if holds else 1)
+
+
+def _checks() -> dict[str, Check]:
+    from benchmarks.gpu_check import aborts, jobs, precisions
+
+    return {
+        "one worker": jobs.alone,
+        "abort beside a kernel": aborts.beside_a_kernel,
+        "bfloat16": partial(precisions.uneven, fp8=False),
+        "FP8": partial(precisions.uneven, fp8=True),
+        "shared card, gloo": jobs.sharing_over_gloo,
+        "shared card, NCCL": jobs.sharing_over_nccl,
+        "between cards": jobs.between_cards,
+        "kill in an all-reduce": partial(aborts.peer_killed, connecting=False),
+        "kill while connecting": partial(aborts.peer_killed, connecting=True),
+    }
+
+
+def _rows(name: str, check: Check, session: Session) -> Iterator[Row]:
+    """What a check finds; one that breaks off fails, and the next ones are made all the same."""
+    progress(name)
+    try:
+        yield from check(session)
+    except (BenchmarkError, CompareError, OSError) as error:
+        progress(str(error))
+        yield Row("runs to its end", Verdict.FAILS, str(error).strip().splitlines()[-1])
+
+
+def _print(title: str, rows: list[tuple[str, Row]]) -> None:
+    table = Table("check", "what", "figure", "", title=title, title_justify="left")
+    before = None
+    for name, row in rows:
+        figure = f"{row.figure:.4g}" if isinstance(row.figure, float) else str(row.figure)
+        verdict = Text(row.verdict, "bold red" if row.verdict is Verdict.FAILS else "")
+        table.add_row("" if name == before else name, row.what, Text(figure), verdict)
+        before = name
+    Console().print(table)
+
+
+if __name__ == "__main__":
+    run_main(main)

@@ -1,0 +1,146 @@
+"""NCCL's groups at their worst moments: the survivor believes no result, and connects again."""
+
+from __future__ import annotations
+
+import os
+import select
+import signal
+import time
+from collections.abc import Iterator
+from multiprocessing.connection import Connection
+from threading import Thread
+
+import torch
+import torch.distributed as dist
+
+from benchmarks.gpu_check.session import Row, Session, is_on_cpu, needs, promise
+from benchmarks.ranks import LOOPBACK, STORE_TIMEOUT_SECONDS, give
+from everstep.elastic.linux.system_calls import pidfd_open
+from everstep.elastic.rendezvous.client import RendezvousStore
+from everstep.ntp.comm.communicator import GroupSettings
+from everstep.ntp.comm.process_groups import ProcessGroups, is_connection_error
+from everstep.ntp.layout.groups import GroupAxis, GroupSpec
+
+BUSY_CYCLES = 1 << 30
+"""Of a kernel that takes about half a second."""
+ELEMENTS = 1 << 22
+
+
+def beside_a_kernel(session: Session) -> Iterator[Row]:
+    """A group is severed while its all-reduce waits behind a kernel that computes."""
+    (found,) = session.ranks("abort", _beside_a_kernel, 1)
+    yield from found
+
+
+def peer_killed(session: Session, *, connecting: bool) -> Iterator[Row]:
+    """One of two ranks is killed while the other one is `connecting`, or in an all-reduce."""
+    if len(session.machine.cards) < 2:
+        yield needs("two cards")
+        return
+    name = "connecting" if connecting else "all-reduce"
+    yield from session.ranks(name, _peer_killed, 2, connecting)[0]
+
+
+def connect_on_one_card(session: Session) -> None:
+    """Raises BenchmarkError unless two ranks can do that."""
+    session.ranks("one-card", _on_one_card, 2)
+
+
+class _Rank:
+    """A process with one group, on a card."""
+
+    def __init__(self, rank: int, card: int, address: str) -> None:
+        self.device = torch.device("cpu") if is_on_cpu() else torch.device("cuda", card)
+        if not is_on_cpu():
+            torch.cuda.set_device(card)
+        self.values = torch.ones(ELEMENTS, device=self.device)
+        seconds = 3.0 if is_on_cpu() else 15.0
+        self.groups = ProcessGroups(GroupSettings("nccl", LOOPBACK, seconds, seconds, self.device))
+        self._rank, self._address, self._generation = rank, address, 0
+
+    def connect(self, size: int) -> None:
+        self._generation += 1
+        world = GroupSpec(GroupAxis.WORLD, (), tuple(range(size)))
+        store = RendezvousStore(self._address, self.groups.build_timeout_seconds)
+        names = [str(rank) for rank in world.ranks]
+        self.groups.adopt([world], names, self._rank, self._generation, store, frozenset())
+        store.close()
+
+    def add_up(self) -> None:
+        dist.all_reduce(self.values.fill_(1), group=self.groups.world)
+
+    def result(self) -> float:
+        return float(self.groups.world.read(self.values)[-1])
+
+    def goes_on(self, error: Exception | None, since: float) -> list[Row]:
+        """What is to be said of a rank whose work ended with `error`, and that goes on alone."""
+        self.connect(1)
+        self.add_up()
+        return [
+            promise("no result is believed", is_connection_error(error), type(error).__name__),
+            promise("a new group works, after s", self.result() == 1, time.monotonic() - since),
+        ]
+
+
+def _beside_a_kernel(connection: Connection, rank: int, size: int, address: str) -> None:
+    me = _Rank(rank, rank, address)
+    me.connect(size)
+    if not is_on_cpu():
+        torch.cuda._sleep(BUSY_CYCLES)
+    me.add_up()
+    since, error = time.monotonic(), None
+    me.groups.sever()
+    try:
+        me.result()
+    except RuntimeError as raised:
+        error = raised
+    give(connection, me.goes_on(error, since))
+
+
+def _peer_killed(
+    connection: Connection, rank: int, size: int, address: str, connecting: bool
+) -> None:
+    me, store = _Rank(rank, rank, address), RendezvousStore(address, STORE_TIMEOUT_SECONDS)
+    store.set(f"process {rank}", str(os.getpid()))
+    peer = pidfd_open(int(store.get(f"process {1 - rank}")))
+    if not connecting:
+        me.connect(size)
+        me.add_up()
+        assert me.result() == size
+    if rank == 1:
+        connection.send(("result", []))
+        store.get("begun")
+        if not connecting:
+            dist.all_reduce(me.values, group=me.groups.world, async_op=True)
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    def as_the_agent() -> None:
+        select.select([peer], [], [])
+        me.groups.sever()
+
+    agent = Thread(target=as_the_agent)
+    agent.start()
+    since, error = time.monotonic(), None
+    store.set("begun", "")
+    try:
+        if connecting:
+            me.connect(size)
+        # The peer may have given its part of the first one.
+        me.add_up()
+        me.add_up()
+        me.result()
+    except Exception as raised:
+        error = raised
+    agent.join()
+    give(connection, me.goes_on(error, since))
+
+
+def _on_one_card(connection: Connection, rank: int, size: int, address: str) -> None:
+    os.environ["NCCL_MULTI_RANK_GPU_ENABLE"] = "1"
+    me = _Rank(rank, 0, address)
+    store = RendezvousStore(address, STORE_TIMEOUT_SECONDS)
+    store.set(f"ready {rank}", "")
+    store.get(f"ready {1 - rank}")
+    me.connect(size)
+    me.add_up()
+    give(connection, me.result())

@@ -1,0 +1,35 @@
+"""Which cards and versions there are, as a worker finds them."""
+
+from __future__ import annotations
+
+from importlib.metadata import version
+from importlib.util import find_spec
+from multiprocessing.connection import Connection
+from pathlib import Path
+
+import torch
+
+from benchmarks.gpu_check.session import Machine, is_on_cpu
+from benchmarks.ranks import give, run_forked
+from everstep.elastic.agent.spawn import ForkServer
+
+FP8_CAPABILITY = (8, 9)
+
+
+def look(server: ForkServer, folder: Path) -> Machine:
+    """Ask a process of `server`, so that this one takes no memory of a card."""
+    machine: Machine = run_forked(server, _look, 1, folder / "machine", limit_seconds=60)[0]
+    return machine
+
+
+def _look(connection: Connection, *_: object) -> None:
+    cards = tuple(map(torch.cuda.get_device_name, range(torch.cuda.device_count())))
+    can_fp8 = bool(cards) and torch.cuda.get_device_capability() >= FP8_CAPABILITY
+    machine = Machine(
+        cards=("CPU", "CPU") if is_on_cpu() else cards,
+        torch=str(torch.__version__),
+        megatron=version("megatron-core"),
+        nccl=tuple(torch.cuda.nccl.version()[:3]) if cards else (),
+        has_fp8=can_fp8 and find_spec("transformer_engine") is not None,
+    )
+    give(connection, machine)

@@ -1,0 +1,106 @@
+"""Uneven shards in narrow formats: a replica that lost one of four slots, against TP1."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import nullcontext
+from importlib import import_module
+from multiprocessing.connection import Connection
+from typing import Any
+
+import torch
+
+from benchmarks.common import DEMO_CONFIG
+from benchmarks.gpu_check.session import Row, Session, is_on_cpu, needs, promise
+from benchmarks.ranks import LOOPBACK, STORE_TIMEOUT_SECONDS, give
+from everstep.elastic.rendezvous.client import RendezvousStore
+from everstep.health.events import DeviceId
+from everstep.ntp.comm.communicator import GroupSettings
+from everstep.ntp.comm.process_groups import ProcessGroups
+from everstep.ntp.layout.geometry import ReplicaLayout, full_layout, with_active
+from everstep.ntp.layout.groups import GroupAxis, GroupSpec
+from everstep.ntp.layout.model_shape import atom_counts, tensor_specs
+from everstep.ntp.layout.stages import Chunk
+from everstep.ntp.model.layers import bind_parameters, build_chunk
+from everstep.trainer.config.file import load
+from everstep.trainer.config.run import RunConfig, model_shape
+from everstep.trainer.step.device import take_device
+from everstep.trainer.step.initial_weights import initialize
+from everstep.trainer.step.shard_state import ShardState
+from everstep.trainer.step.training import model_numerics
+
+ACTIVE = (0, 1, 3)
+MODEL = (
+    *("model.num_layers=2", "model.kv_channels=32", "model.ffn_hidden_size=384"),
+    *("train.dtype=bfloat16", "cluster.share_gpus=gloo"),
+)
+"""Slots have 3, 3 and 2 KV groups. FP8 needs their MLP columns in multiples of 16."""
+LOSS_ROUNDING = 1e-2
+GRADIENT_ROUNDING = {False: 0.05, True: 0.4}
+"""Relative, in the norm of a tensor, in bfloat16 and FP8; a shard in a wrong place is off by 1."""
+
+
+def uneven(session: Session, *, fp8: bool) -> Iterator[Row]:
+    """Loss and gradients of one microbatch."""
+    if fp8 and not session.machine.has_fp8:
+        yield needs("Transformer Engine, and a card with FP8")
+        return
+    found = session.ranks("fp8" if fp8 else "bfloat16", _rank, len(ACTIVE), fp8)
+    # Unlike Python's, torch's maximum is nan if any is.
+    loss, gradient, repeated = torch.tensor(found).amax(0).tolist()
+    yield promise("TP3 of 4 beside TP1: loss", loss <= LOSS_ROUNDING, loss)
+    yield promise("the worst gradient", gradient <= GRADIENT_ROUNDING[fp8], gradient)
+    yield promise("a second run has the same bits", repeated == 0)
+
+
+def _rank(connection: Connection, rank: int, size: int, address: str, fp8: bool) -> None:
+    layers = f"model.transformer_impl={'transformer_engine' if fp8 else 'local'}"
+    config = load(DEMO_CONFIG, (*MODEL, layers, f"train.seq_length={32 if is_on_cpu() else 1024}"))
+    device, backend = take_device(DeviceId(0, 0), config)
+    seconds = STORE_TIMEOUT_SECONDS
+    groups = ProcessGroups(GroupSettings(backend, LOOPBACK, seconds, seconds, device))
+    specs = [
+        GroupSpec(GroupAxis.WORLD, (), tuple(range(size))),
+        GroupSpec(GroupAxis.TENSOR, (rank,), (rank,)),
+    ]
+    groups.adopt(
+        specs, [*map(str, ACTIVE)], rank, 1, RendezvousStore(address, seconds), frozenset()
+    )
+    counts = atom_counts(model_shape(config))
+    one, four = (full_layout(counts, degree, 1).replicas[0] for degree in (1, 4))
+    reduced = with_active(four, ACTIVE)
+    wanted, whole = _computed(config, one, 0, groups.tensor, device)
+    loss, part = _computed(config, reduced, ACTIVE[rank], groups.world, device)
+    _, again = _computed(config, reduced, ACTIVE[rank], groups.world, device)
+    errors = []
+    for here, there in zip(part.shards.placements, whole.shards.placements, strict=True):
+        right = part.local_part(here.spec, whole.shards.tensor(whole.gradients, there))
+        errors.append((part.shards.tensor(part.gradients, here) - right).norm() / right.norm())
+    differs = not torch.equal(part.gradients, again.gradients)
+    give(connection, (abs(loss - wanted), float(torch.stack(errors).max()), float(differs)))
+
+
+def _computed(
+    config: RunConfig, layout: ReplicaLayout, slot: int, group: Any, device: torch.device
+) -> tuple[float, ShardState]:
+    """The mean loss of a fixed microbatch, and a new state with its gradients."""
+    shape, numerics = model_shape(config), model_numerics(config)
+    state = ShardState(tensor_specs(shape), layout, slot, numerics.dtype, device)
+    initialize(state, config.train.seed, config.model.init_method_std, shape.layers)
+    chunk = Chunk(0, shape.layers, has_embedding=True, has_output=True)
+    model = build_chunk(shape, numerics, chunk, layout.shards, slot, layout.degree, group, device)
+    bind_parameters(
+        [model], state.shards, state.parameters, state.gradients, numerics.implementation
+    )
+    size, generator = (2, 2, config.train.seq_length), torch.Generator().manual_seed(0)
+    inputs, labels = torch.randint(shape.vocab, size, generator=generator).to(device)
+    with nullcontext() if config.model.transformer_impl == "local" else _in_fp8():
+        losses = model(inputs, None, None, labels=labels)
+    losses.sum().backward()
+    return float(losses.detach().mean()), state
+
+
+def _in_fp8() -> Any:
+    """Scales follow from each tensor as it is, so they are no state."""
+    recipe = import_module("transformer_engine.common.recipe").Float8CurrentScaling()
+    return import_module("transformer_engine.pytorch").fp8_autocast(fp8_recipe=recipe)
