@@ -11,6 +11,7 @@ import os
 import sys
 import tempfile
 import time
+import traceback
 from collections.abc import Callable, Iterator
 from dataclasses import asdict
 from functools import partial
@@ -20,10 +21,9 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from benchmarks.common import ROOT, BenchmarkError, progress, run_main
+from benchmarks.common import ROOT, progress, run_main
 from benchmarks.gpu_check.session import ON_CPU, Row, Session, Verdict
 from benchmarks.ranks import rank_server
-from everstep.trainer.cli.compare import CompareError
 from everstep.trainer.cli.needs import count_accelerators
 
 LIMIT_SECONDS = 470.0
@@ -98,9 +98,13 @@ def _rows(name: str, check: Check, session: Session) -> Iterator[Row]:
     progress(name)
     try:
         yield from check(session)
-    except (BenchmarkError, CompareError, OSError) as error:
-        progress(str(error))
-        yield Row("runs to its end", Verdict.FAILS, str(error).strip().splitlines()[-1])
+    except Exception as error:
+        progress(traceback.format_exc())
+        yield Row(
+            "runs to its end",
+            Verdict.FAILS,
+            f"{type(error).__name__}: {error}".strip().splitlines()[-1],
+        )
 
 
 def _print(title: str, rows: list[tuple[str, Row]]) -> None:

@@ -8,7 +8,7 @@ import signal
 import time
 from collections.abc import Iterator
 from multiprocessing.connection import Connection
-from threading import Thread
+from threading import Thread, Timer
 
 import torch
 import torch.distributed as dist
@@ -21,8 +21,8 @@ from everstep.ntp.comm.communicator import GroupSettings
 from everstep.ntp.comm.process_groups import ProcessGroups, is_connection_error
 from everstep.ntp.layout.groups import GroupAxis, GroupSpec
 
-BUSY_CYCLES = 1 << 30
-"""Of a kernel that takes about half a second."""
+BUSY_CYCLES = 1 << 31
+"""Of a kernel that takes about a second."""
 ELEMENTS = 1 << 22
 
 
@@ -89,11 +89,15 @@ def _beside_a_kernel(connection: Connection, rank: int, size: int, address: str)
         torch.cuda._sleep(BUSY_CYCLES)
     me.add_up()
     since, error = time.monotonic(), None
-    me.groups.sever()
+    severing = Timer(0.1, me.groups.sever)
+    severing.start()
+    if is_on_cpu():
+        severing.join()  # Nothing keeps it from the result there.
     try:
         me.result()
     except RuntimeError as raised:
         error = raised
+    severing.join()
     give(connection, me.goes_on(error, since))
 
 
@@ -110,7 +114,10 @@ def _peer_killed(
     if rank == 1:
         connection.send(("result", []))
         store.get("begun")
-        if not connecting:
+        if connecting:
+            Timer(0.05, os.kill, (os.getpid(), signal.SIGKILL)).start()
+            me.connect(size)
+        else:
             dist.all_reduce(me.values, group=me.groups.world, async_op=True)
         os.kill(os.getpid(), signal.SIGKILL)
 
@@ -125,6 +132,9 @@ def _peer_killed(
     try:
         if connecting:
             me.connect(size)
+            # As a worker does, which may have heard of it before it had this group.
+            agent.join()
+            me.groups.sever()
         # The peer may have given its part of the first one.
         me.add_up()
         me.add_up()

@@ -45,7 +45,7 @@ PATIENT = (
     "health.quarantine_max_seconds=0.01",
 )
 """For workers that wait for a lost one, or for the profiler."""
-KILLED = (*SMALL, f"train.steps={watched.ROUND * len(PHASES) + 2}", "health.burn_in='off'")
+KILLED = (*SMALL, f"train.steps={watched.ROUND * len(PHASES) + 2}")
 
 
 def grid(tensor: int, replicas: int) -> tuple[str, ...]:
@@ -129,6 +129,8 @@ def _killed(session: Session, name: str, tensor: int, *settings: str) -> Iterato
         }
         for number, phase in enumerate(PHASES)
     ]
+    # A device that comes back would be checked for a minute.
+    settings += ("health.burn_in='off'",)
     summary = _run(session, name, (*KILLED, *grid(tensor, 2), *settings), faults).summary
     failures, lost = summary["failures"], summary["lost_steps"] + summary["restored_steps"]
     in_each = tuple(each["phase"] for each in failures) == PHASES

@@ -16,6 +16,7 @@ from everstep.elastic.agent.spawn import ForkServer
 
 ON_CPU = "EVERSTEP_CHECK_ON_CPU"
 """In the environment of all processes where CPUs take the place of two cards."""
+MOST_SECONDS = 180.0
 
 
 class Verdict(StrEnum):
@@ -84,7 +85,7 @@ class Session:
         left = self.deadline - time.monotonic()
         if left < 10:
             raise BenchmarkError("no time is left for it; --seconds gives more")
-        return 0.7 * left
+        return min(left - 5, MOST_SECONDS)
 
     def ranks(self, name: str, main: RankMain, size: int, *arguments: Any) -> list[Any]:
         """As `benchmarks.ranks.run_ranks`, with the logs under `name`."""

@@ -203,7 +203,6 @@ class Worker:
                     self._trainable.seal(plan, seal)
 
     def _sever(self, effect: events.SeverGroups) -> None:
-        # First, as an abort of groups may take its time.
         rendezvous = self._rendezvous
         if rendezvous is not None:
             rendezvous.sever()
@@ -270,7 +269,7 @@ class Worker:
                 flag = torch.zeros(1, device=self._device)
                 dist.all_reduce(flag, group=self.groups.meeting)
                 # Only now is it known that all have received what was sent to them.
-                self.groups.meeting.read(flag)
+                self.groups.meeting.read_together(flag)
                 return Progress.BARRIER_PASSED
             case events.Apply(step, vote):
                 trainable.apply(step, vote)
@@ -310,6 +309,6 @@ class Worker:
         mine = int.from_bytes(hashlib.sha256(plan.digest.encode()).digest()[:6], "big")
         both = torch.tensor([mine, -mine], dtype=torch.float64, device=self._device)
         dist.all_reduce(both, op=dist.ReduceOp.MAX, group=self.groups.meeting)
-        most, least = self.groups.meeting.read(both).tolist()
+        most, least = self.groups.meeting.read_together(both).tolist()
         if most != -least:
             raise PlanMismatch(f"generation {plan.generation}: the ranks hold different plans")

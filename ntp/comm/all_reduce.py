@@ -30,7 +30,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import torch
-import torch.distributed as dist
 from torch import Tensor
 
 from everstep.ntp.comm import gloo
@@ -50,7 +49,7 @@ def all_reduce(group: StableGroup, tensor: Tensor, answers: list[MarkedExchange]
     when a peer's connection breaks.
     """
     if group.queues:
-        work = group.inner.allreduce([tensor], dist.AllreduceOptions())
+        work = group.allreduce([tensor])
         yield
         yield
         work.wait()

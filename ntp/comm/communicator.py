@@ -5,9 +5,11 @@ thread. Backends differ in what a wait says, and everything that reads a result 
 
 - Gloo waits. When a wait returns, the result is there; when a peer is lost, it raises.
 - NCCL *queues*. A wait only orders what the device does later, and returns at once. An operation
-  that is aborted ends without an error, and leaves numbers that were never reduced.
+  that is aborted ends without an error, and leaves numbers that were never reduced. It may even
+  pass on what its buffers had, so that the operation of a peer ends with wrong numbers.
 
-So nobody reads what came out of a group but by `ntp.comm.stable_group.StableGroup.read`.
+So nobody reads what came out of a group but by `ntp.comm.stable_group.StableGroup.read`, and
+nobody decides on it but by `read_together`.
 """
 
 from __future__ import annotations
@@ -51,6 +53,7 @@ class Communicator(ABC):
 
     `wait_timeout` bounds the wait for a message; None leaves it to the backend. `queues`: see the
     module. `severed` is set before the group is ended, so that who reads a result can tell.
+    `confirmed` counts the results that were read together.
     """
 
     queues: ClassVar[bool]
@@ -62,6 +65,7 @@ class Communicator(ABC):
         self.members = members
         self.wait_timeout = wait_timeout
         self.severed = False
+        self.confirmed = 0
 
     @abstractmethod
     def end(self) -> None:
@@ -85,15 +89,13 @@ def sever(communicators: Sequence[Communicator]) -> None:
     """End every operation of these communicators. May be called from any thread.
 
     All are marked first. Then those that queue are ended side by side: an abort of NCCL may wait
-    for the device, and so for a kernel that hangs in another one of them.
+    for the device, and so for a kernel that hangs in another one of them. Nobody waits for that
+    here: it may hang in a group that only the next failure severs.
     """
     for each in communicators:
         each.severed = True
-    threads = [Thread(target=each.end) for each in communicators if each.queues]
-    for thread in threads:
-        thread.start()
     for each in communicators:
-        if not each.queues:
+        if each.queues:
+            Thread(target=each.end, daemon=True).start()
+        else:
             each.end()
-    for thread in threads:
-        thread.join()

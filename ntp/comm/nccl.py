@@ -78,6 +78,8 @@ class NcclCommunicator(Communicator):
 
     def close(self) -> None:
         """Let go of the group, once its operations have ended."""
+        if self.severed:
+            self.end()
         with self._ending:
             group, self.group = self.group, None
             self.severed = True

@@ -10,7 +10,8 @@ store prefix that carries the generation, in one order on all ranks, with an exp
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from time import monotonic
 from typing import Final
 
@@ -58,6 +59,28 @@ class ProcessGroups:
         """Whether `key` is served by an unsevered communicator of exactly `members`."""
         live = self._live.get(key)
         return live is not None and not live.severed and live.members == members
+
+    @contextmanager
+    def launching(self) -> Iterator[None]:
+        """Forward and backward are launched within it: one wait, if the replica's groups queue.
+
+        Behind an operation whose peer hangs the device's queue fills, and then any launch blocks.
+        So all of a replica would seem to hang. This way all wait, their groups are severed, and the
+        one that does not answer then is the one that hangs.
+        """
+        if not self.tensor.queues or (self.tensor.size() == 1 and self.pipeline is None):
+            yield
+            return
+        groups = [each for each in (self.tensor, self.pipeline, self.stage, self.home) if each]
+        for group in groups:
+            group.observer = NoObserver()
+        self.observer.wait(monotonic())
+        try:
+            yield
+        finally:
+            self.observer.resume(monotonic())
+            for group in groups:
+                group.observer = self.observer
 
     def sever(self, *, keep: frozenset[GroupKey] = frozenset()) -> None:
         """End every operation on the groups not in `keep`. May be called from any thread."""

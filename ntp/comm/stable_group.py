@@ -11,6 +11,7 @@ why.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from datetime import timedelta
 from time import monotonic
 from typing import Any, Protocol
@@ -61,25 +62,21 @@ class _Done:
 
 
 class _ObservedWork:
-    """Work whose wait `observer` sees.
+    """Work whose wait the observer of `group` sees.
 
     `timeout` bounds the wait for one of gloo's messages, which by itself lasts as long as the group
     was given to build; None leaves it to the backend.
     """
 
-    def __init__(self, work: Any, observer: WaitObserver, timeout: timedelta | None = None) -> None:
+    def __init__(self, work: Any, group: StableGroup, timeout: timedelta | None = None) -> None:
         self._work = work
-        self._observer = observer
+        self._group = group
         self._timeout = timeout
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         """Wait until the work is done."""
         limit = timeout or self._timeout
-        self._observer.wait(monotonic())
-        try:
-            return bool(self._work.wait(limit) if limit is not None else self._work.wait())
-        finally:
-            self._observer.resume(monotonic())
+        return bool(self._group._waiting(self._work.wait, *([limit] if limit else [])))
 
     def is_completed(self) -> bool:
         """Whether a wait would return at once."""
@@ -98,7 +95,7 @@ class StableGroup(dist.ProcessGroup):
     def __init__(self, axis: GroupAxis, observer: WaitObserver | None = None) -> None:
         super().__init__(0, 1)  # type: ignore[call-arg]  # torch also has this form
         self.axis = axis
-        self._observer = observer or NoObserver()
+        self.observer = observer or NoObserver()
         self.communicator: Communicator | None = None
         self.sums: PartialSums | None = None
 
@@ -139,13 +136,26 @@ class StableGroup(dist.ProcessGroup):
         communicator = self._serving
         if not communicator.queues:
             return tensor.cpu()
-        self._observer.wait(monotonic())
-        try:
-            values = tensor.cpu()
-        finally:
-            self._observer.resume(monotonic())
+        values: Tensor = self._waiting(tensor.cpu)
         if communicator.severed:
             raise GroupSevered(f"the {self.axis} group was severed before its result was there")
+        return values
+
+    def read_together(self, tensor: Tensor) -> Tensor:
+        """`read`, for what is decided on; all members call it. Also raises GroupSevered if another
+        one severed the group before it had the result.
+
+        So each confirms that it has read, with a number that no earlier operation had, which
+        therefore cannot be what was left in a buffer.
+        """
+        values, communicator = self.read(tensor), self._serving
+        if communicator.queues:
+            communicator.confirmed += 1
+            number = communicator.confirmed * 2654435761 % 2**32
+            receipt = torch.full((1,), number, device=tensor.device)
+            dist.all_reduce(receipt, group=self)
+            if self.read(receipt) != number * len(communicator.members):
+                raise GroupSevered(f"a peer severed the {self.axis} group before it had the result")
         return values
 
     def settle(self, device: torch.device) -> None:
@@ -164,13 +174,9 @@ class StableGroup(dist.ProcessGroup):
         self._gives(tensor)
         if communicator.takes_at_once(tensor):
             # One wait for all of its messages: a step has a dozen of these and more.
-            self._observer.wait(monotonic())
-            try:
-                communicator.reduce_at_once(tensor, opts.reduceOp)
-            finally:
-                self._observer.resume(monotonic())
+            self._waiting(communicator.reduce_at_once, tensor, opts.reduceOp)
             return _Done()
-        return self._observed(communicator.group.allreduce([tensor], opts))
+        return self._observed(self._waiting(communicator.group.allreduce, [tensor], opts))
 
     def broadcast(self, tensors: Any, *args: Any) -> Any:
         """Delegate."""
@@ -218,20 +224,28 @@ class StableGroup(dist.ProcessGroup):
         if self.sums is not None:
             self.sums.gave(tensor)
 
+    def _waiting(self, call: Callable[..., Any], *arguments: Any) -> Any:
+        """Make a call that may wait for peers; NCCL's do where they first connect to one."""
+        self.observer.wait(monotonic())
+        try:
+            return call(*arguments)
+        finally:
+            self.observer.resume(monotonic())
+
     def _observed(self, work: Any) -> Any:
         # NCCL returns nothing for an operation that the caller does not wait for itself.
-        return None if work is None else _ObservedWork(work, self._observer)
+        return None if work is None else _ObservedWork(work, self)
 
     def _message(self, work: Any) -> Any:
         if work is None:
             return None
-        return _ObservedWork(work, self._observer, self._serving.wait_timeout)
+        return _ObservedWork(work, self, self._serving.wait_timeout)
 
     def _start_coalescing(self, device: torch.device | None = None) -> None:
         self.inner._start_coalescing()
 
     def _end_coalescing(self, device: torch.device | None = None) -> Any:
-        return self._observed(self.inner._end_coalescing())
+        return self._observed(self._waiting(self.inner._end_coalescing))
 
     def barrier(self, opts: Any = None) -> Any:
         """Delegate."""

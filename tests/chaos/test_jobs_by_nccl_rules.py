@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.chaos.checks import check_like_calm
-from tests.chaos.launcher import Run, run_job
+from tests.chaos.launcher import Run, pause, run_job
 from tests.chaos.test_kills import PHASES, kills
 
 STAGES = ("parallel.tensor=2", "parallel.pipeline=2", "parallel.sequence_parallel=true")
@@ -35,3 +35,13 @@ def test_stages_lose_a_worker_and_get_it_back(
 ) -> None:
     run = run_job(tmp_path / "killed", kills([((1, 1), "backward")]), STAGES)
     check_like_calm(run, calm_run("float64"), tolerance=1e-9, failures=1)
+
+
+@pytest.mark.chaos
+def test_a_worker_that_hangs_is_the_only_one_to_be_killed(
+    tmp_path: Path, calm_run: Callable[[str], Run], _strict: None
+) -> None:
+    hang = pause(12, 1000.0) | {"phase": "forward"}
+    run = run_job(tmp_path / "hung", [hang], ["health.progress_floor_seconds=3"])
+    check_like_calm(run, calm_run("float64"), tolerance=1e-9, failures=1)
+    assert [failure["device"] for failure in run.summary["failures"]] == ["node0/0"]

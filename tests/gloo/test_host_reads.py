@@ -15,9 +15,9 @@ from benchmarks.counting import Counted
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.step.loop import StepLoop
 
-MOST = 6
-"""Two at the boundary and two behind the sync, of which only the first ones wait; the vote; the
-digest of the weights."""
+MOST = 7
+"""Two at the boundary and two behind the sync, of which only the first ones wait; the vote and its
+receipt; the digest of the weights."""
 
 
 def reads(rank: Rank, config: RunConfig, chapters: list[Chapter]) -> list[int]:

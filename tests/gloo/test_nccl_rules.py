@@ -134,6 +134,21 @@ def numbers_that_were_never_reduced_are_not_read(rank: Rank) -> None:
     raise Mismatch(f"{mine.tolist()} was taken for a sum")
 
 
+def what_an_aborted_peer_passes_on_is_not_believed(rank: Rank) -> None:
+    group = connected(rank, WORLD).world
+    vote = torch.ones(1)
+    dist.all_reduce(vote, group=group)
+    same(group.read_together(vote), 2)
+    if rank.rank == 1:
+        # As an aborted kernel may (prims_ll.h): what its buffers had of the operations before.
+        for stale in (vote, torch.tensor([2654435761])):
+            dist.all_reduce(stale, group=group, async_op=True)
+        return
+    dist.all_reduce(vote.fill_(1), group=group)
+    with suppress(GroupSevered):
+        raise Mismatch(f"{group.read_together(vote).tolist()} came from a stale buffer")
+
+
 def groups_that_hang_are_severed_at_once(rank: Rank) -> None:
     groups = connected(rank, WORLD, TENSOR)
     if rank.rank == 1:
@@ -144,6 +159,8 @@ def groups_that_hang_are_severed_at_once(rank: Rank) -> None:
     ]
     wait_until_busy(2)
     began = time.monotonic()
+    # As for two failures, one right after the other.
+    groups.sever(keep=frozenset({(TENSOR.axis, TENSOR.index)}))
     groups.sever()
     if time.monotonic() - began > LIMIT_SECONDS / 2:
         raise Mismatch("one abort waited for the other group")
@@ -254,7 +271,7 @@ def without_eager_connection() -> Iterator[None]:
 def observed_none(self: StableGroup, work: Any) -> Any:
     from everstep.ntp.comm.stable_group import _ObservedWork
 
-    return _ObservedWork(work, self._observer)
+    return _ObservedWork(work, self)
 
 
 def coalescing_with_a_device(self: StableGroup, device: Any = None) -> None:
@@ -343,9 +360,14 @@ FAULTS: dict[str, tuple[Story, Callable[[], Any], str]] = {
         lambda: patch.object(StableGroup, "read", unchecked_read),
         "was taken for a sum",
     ),
+    "numbers are believed though a peer aborted": (
+        what_an_aborted_peer_passes_on_is_not_believed,
+        lambda: patch.object(StableGroup, "read_together", StableGroup.read),
+        "came from a stale buffer",
+    ),
     "a barrier returns at once": (
         a_barrier_is_passed_by_all_or_none,
-        lambda: patch.object(StableGroup, "read", unchecked_read),
+        lambda: patch.object(StableGroup, "read_together", unchecked_read),
         "the old state goes",
     ),
     "gradients of an aborted pass are taken for sound": (

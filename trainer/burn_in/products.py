@@ -64,8 +64,9 @@ def known_products(dtype: torch.dtype, device: torch.device) -> Iterator[Product
             torch.randn(size, generator=generator, dtype=torch.float64).to(dtype).double()
             for size in sizes
         ]
-        # The terms are around 1, and so a sum is around the root of their number.
-        bound = inner**0.5 * (4 * torch.finfo(dtype).eps + 32 * exact)
+        # The terms are around 1, and so a sum is around the root of their number. Of millions of
+        # sums, some are off by 36 such roundings in another order.
+        bound = inner**0.5 * (4 * torch.finfo(dtype).eps + 128 * exact)
         for (left, right), tolerance in ((whole, 0.0), (random, bound)):
             expected = left @ right
             yield Product(

@@ -128,7 +128,7 @@ class Reruns:
         signs = {
             place: FirstWrong(int(number) - 1 if number else None, bool(is_foreign))
             for place, (number, is_foreign) in zip(
-                places, self._groups.world.read(table).tolist(), strict=True
+                places, self._groups.world.read_together(table).tolist(), strict=True
             )
         }
         culprit = find_culprit(signs)
@@ -141,11 +141,11 @@ class Reruns:
         length = torch.tensor([len(mine.sums)], device=self._device)
         dist.all_reduce(length, dist.ReduceOp.MAX, group=self._groups.world)
         places = [(place.stage, place.slot) for place, _ in self._plan.rows[replica]]
-        size = len(places), int(self._groups.world.read(length))
+        size = len(places), int(self._groups.world.read_together(length))
         table: Tensor = torch.zeros(size, dtype=torch.float64, device=self._device)
         row = places.index((self._place.stage, self._place.slot))
         if self._place.replica == replica:
             table[row, : len(mine.sums)] = torch.tensor(mine.sums, dtype=torch.float64)
         dist.all_reduce(table, group=self._groups.world)
-        sums = tuple(self._groups.world.read(table)[row, : len(self._own.sums)].tolist())
+        sums = tuple(self._groups.world.read_together(table)[row, : len(self._own.sums)].tolist())
         return Trace((), self._own.is_foreign, sums)

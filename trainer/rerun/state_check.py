@@ -175,7 +175,7 @@ class StateCheck:
         digests: dict[Coordinate, Digests] = {}
         altered: list[Coordinate] = []
         for place, (*parts, is_altered) in zip(
-            places, self._groups.world.read(table).tolist(), strict=True
+            places, self._groups.world.read_together(table).tolist(), strict=True
         ):
             if place.replica not in replicas:
                 continue

@@ -70,11 +70,15 @@ def run_worker(connection: Connection, spec: WorkerSpec) -> None:
     import_megatron()
     agent = AgentLink(connection)
     heartbeats = HeartbeatSender(spec.member, agent, spec.health.heartbeat_seconds)
+    operation_seconds = spec.health.collective_timeout_seconds
+    if backend == "nccl":
+        # It may connect for so long, in which nothing can stop it.
+        operation_seconds = min(operation_seconds, spec.health.quiesce_timeout_seconds / 1.5)
     settings = GroupSettings(
         backend,
         spec.host,
         spec.health.rebuild_timeout_seconds,
-        spec.health.collective_timeout_seconds,
+        operation_seconds,
         device,
     )
     groups = ProcessGroups(settings, heartbeats.log)
@@ -221,9 +225,10 @@ class StepLoop:
             self._worker.begin_validation()
             share = StepShare((), (part,))
             batch = self._batch_of(self._valid, share, 0, lambda _step, _samples: {})
-            self._valid_loss += current.passes.evaluate(
-                partial(iter, batch), batch.sizes, self._train.seq_length
-            )
+            with self._worker.groups.launching():
+                self._valid_loss += current.passes.evaluate(
+                    partial(iter, batch), batch.sizes, self._train.seq_length
+                )
             self._valid_tokens += batch.tokens
 
     def _batch_of(
@@ -303,7 +308,7 @@ class StepLoop:
         worker.hold_gradients()
         self.strike(FaultPhase.VOTE)
         dist.all_reduce(numbers, group=worker.groups.world)
-        return current.reruns.compare(share_results(worker.groups.world.read(numbers)))
+        return current.reruns.compare(share_results(worker.groups.world.read_together(numbers)))
 
     def _compute(self, share: StepShare, again: bool) -> ReplicaBatch:
         """Forward and backward for all microbatches of `share`.
@@ -324,7 +329,10 @@ class StepLoop:
         current.sync.begin(state.gradients, len(batch.sizes), held)
         self._wrong_numbers.begin()
         scale = self.training.loss_factor
-        loss = current.passes.run(lambda: iter(batch), batch.sizes, self._train.seq_length, scale)
+        with worker.groups.launching():
+            loss = current.passes.run(
+                lambda: iter(batch), batch.sizes, self._train.seq_length, scale
+            )
         state.loss_sum += loss * self._wrong_numbers.loss_factor
         self.training.sums.gave(state.loss_sum)
         self.training.sum_tied_gradients()
@@ -397,7 +405,7 @@ class StepLoop:
         given = torch.cat((fixed, numbers.flatten()))
         dist.all_reduce(given, group=self._worker.groups.world)
         # One copy to the host for all.
-        values = self._worker.groups.world.read(given)
+        values = self._worker.groups.world.read_together(given)
         fields = values[: len(own)].tolist()
         current.check.hear(fields[len(mine) :])
         return Vote(*fields[: len(mine)]), share_results(values[len(own) :].view(-1, 2))

@@ -102,7 +102,7 @@ class Restoring:
             digest = reading.digest if reading is not None else 0
             tally = torch.tensor([unfinished, digest], dtype=torch.int64, device=self.device)
             dist.all_reduce(tally, group=self.groups.meeting)
-            left, total = self.groups.meeting.read(tally).tolist()
+            left, total = self.groups.meeting.read_together(tally).tolist()
             if not left:
                 return f"{total % 2**64:016x}"
 

@@ -423,7 +423,7 @@ class Training:
         fields = torch.tensor(known or (0.0, 0, -math.inf), dtype=torch.float64)
         fields = fields.to(self._device)
         dist.all_reduce(fields, dist.ReduceOp.MAX, group=self._groups.meeting)
-        value, fine, left = self._groups.meeting.read(fields).tolist()
+        value, fine, left = self._groups.meeting.read_together(fields).tolist()
         if not value:
             return initial_scale(self._config.train)
         return LossScale(value, int(fine), int(left))
