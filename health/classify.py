@@ -13,6 +13,9 @@ from everstep.health.heartbeat import Activity
 from everstep.health.policy import Deadline
 from everstep.health.words import duration
 
+RAISED = "; it raised "
+"""In the evidence of a failure, before the exception that ended the worker."""
+
 
 @dataclass(frozen=True, slots=True)
 class ProcessExited:
@@ -127,7 +130,7 @@ def _kind_and_evidence(signal: Signal) -> tuple[FaultKind, str]:
         case ProcessExited():
             evidence = describe_exit(signal.status)
             if signal.raised:
-                evidence += f"; it raised {signal.raised}"
+                evidence += RAISED + signal.raised
             elif signal.last_words:
                 evidence += f"; its log ends: {signal.last_words}"
             return FaultKind.PROCESS_EXIT, evidence

@@ -32,12 +32,22 @@ from typing import Any, NoReturn
 from everstep.elastic.linux.system_calls import end_with, pidfd_open
 from everstep.elastic.run_files.output import open_log, survive_lost_output
 
+MANAGERS_SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
+"""With these a cluster manager asks a job to end, often in all of its processes at once."""
+
+
+def leave_signals_to_parent() -> None:
+    """Ignore them, here and in all that is started from here: the job is still to be saved."""
+    for number in MANAGERS_SIGNALS:
+        signal.signal(number, signal.SIG_IGN)
+
 
 def main(control: int, agent: int, preload: Sequence[str]) -> NoReturn:
     """Import the modules `preload`, send a byte over the socket `control`, and fork from then on.
 
     Ends with the process `agent`, also while it imports, and when `control` is closed.
     """
+    leave_signals_to_parent()
     if not end_with(agent):
         os._exit(1)
     for name in preload:

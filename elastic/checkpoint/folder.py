@@ -42,7 +42,7 @@ Opener = Callable[[str], BinaryIO]
 
 def open_file(path: str) -> BinaryIO:
     """A file, to read it. Raises OSError."""
-    files, name = _open_location(path)
+    files, name = open_location(path)
     # Reading ahead, which is the default for remote files, would fetch more than is asked for.
     return cast("BinaryIO", files.open(name, "rb"))
 
@@ -95,7 +95,7 @@ def leftovers(location: str) -> tuple[CheckpointId, ...]:
 
 def folders(location: str) -> list[CheckpointId]:
     """All folders under a location with the name of a checkpoint, newest first."""
-    files, root = _open_location(location)
+    files, root = open_location(location)
     try:
         names = [path.rstrip("/").rpartition("/")[2] for path in files.ls(root, detail=False)]
     except FileNotFoundError:
@@ -163,7 +163,7 @@ def written_share(folder: str, share: str) -> WrittenShare:
 
 def written_at(folder: str) -> datetime:
     """When the manifest in a folder was written, in UTC. Raises OSError."""
-    files, path = _open_location(join(folder, MANIFEST))
+    files, path = open_location(join(folder, MANIFEST))
     return cast("datetime", files.modified(path))
 
 
@@ -172,7 +172,7 @@ def remove(location: str, checkpoint: CheckpointId) -> None:
 
     The manifest goes first, so what an interruption leaves is no checkpoint.
     """
-    files, folder = _open_location(join(location, checkpoint.folder))
+    files, folder = open_location(join(location, checkpoint.folder))
     with suppress(FileNotFoundError):
         files.rm_file(f"{folder}/{MANIFEST}")
         if isinstance(files, LocalFileSystem):
@@ -186,7 +186,7 @@ def try_to_write(location: str) -> None:
     path = join(location, f"{uuid4().hex}.trial")
     with new_file(path) as file:
         file.write(b"\n")
-    files, name = _open_location(path)
+    files, name = open_location(path)
     files.rm_file(name)
 
 
@@ -203,7 +203,7 @@ def read_file(path: str, opener: Opener = open_file) -> bytes:
 
 def file_size(path: str) -> int:
     """Bytes of a file. Raises OSError."""
-    files, name = _open_location(path)
+    files, name = open_location(path)
     return int(files.size(name))
 
 
@@ -214,7 +214,7 @@ def new_file(path: str) -> Iterator[BinaryIO]:
     Makes the folder if need be. If anything is raised, the file does not appear, and what it would
     have replaced stays. Raises OSError.
     """
-    files, name = _open_location(path)
+    files, name = open_location(path)
     local = isinstance(files, LocalFileSystem)
     temporary = f"{name}.partial"
     folder = name.rpartition("/")[0]
@@ -237,7 +237,8 @@ def new_file(path: str) -> Iterator[BinaryIO]:
         raise
 
 
-def _open_location(location: str) -> tuple[AbstractFileSystem, str]:
+def open_location(location: str) -> tuple[AbstractFileSystem, str]:
+    """The file system of a path or URL, and the path in it."""
     files, path = url_to_fs(location)
     files.invalidate_cache()
     return files, path.rstrip("/")

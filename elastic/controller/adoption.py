@@ -20,7 +20,7 @@ class Adoption:
     """The adoption of one plan by the workers that are `involved`."""
 
     def __init__(self, involved: Iterable[Member]) -> None:
-        self._suspect: Member | None = None
+        self._cause: str | None = None
         self._deadline = math.inf
         self._involved = frozenset(involved)
         # Empty until the first report: to plan must not take the time to make the sets.
@@ -56,10 +56,10 @@ class Adoption:
                 finished.insert(-1, part)
         return [(part, done_at) for part in finished]
 
-    def suspect(self, member: Member, deadline: float) -> None:
-        """`member` lost a connection; only the first loss counts."""
-        if self._suspect is None:
-            self._suspect, self._deadline = member, deadline
+    def suspect(self, cause: str, deadline: float) -> None:
+        """A worker lost a connection; only the first loss counts."""
+        if self._cause is None:
+            self._cause, self._deadline = cause, deadline
 
     def postpone(self, seconds: float) -> None:
         """Extend the deadline by a time in which no report could arrive."""
@@ -67,6 +67,4 @@ class Adoption:
 
     def overdue(self, now: float) -> str | None:
         """The cause of an announcement, once no failure explained a loss before its deadline."""
-        if now < self._deadline:
-            return None
-        return f"{self._suspect} lost a connection that no failure explains"
+        return None if now < self._deadline else self._cause

@@ -224,6 +224,9 @@ class Controller:
         if is_new:
             result += job.quarantine.record_failure(event.failure, now)
         if involved and job.plans:
+            is_its_own = event.fault is None and job.step_in_flight() == 0
+            if is_its_own and job.same_error.is_hopeless(event.failure):
+                return result + job.halt("all workers raised the same exception twice in step 0")
             device, kind = event.failure.device, event.failure.kind
             result += job.announce(f"{device} {kind}", True, now)
         # Before the first plan there is nothing to recover: the agent replaces the worker, or the
@@ -292,7 +295,8 @@ class Controller:
                 case ConnectionLost() if note.generation == job.generation:
                     detail = {"member": str(note.member), "detail": note.detail}
                     result.append(JournalEntry("connection_lost", detail))
-                    job.suspect(note.member, now)
+                    is_building = self._phase is Phase.REBUILDING
+                    job.suspect(note.member, now, note.detail if is_building else "")
                 case FaultFired() | ForkServerLost() | DeviceNotice() if not job.record_incident(
                     note
                 ):

@@ -51,6 +51,7 @@ from everstep.elastic.controller.journal_entries import (
 )
 from everstep.elastic.controller.membership import Membership
 from everstep.elastic.controller.quiescence import Quiescence
+from everstep.elastic.controller.same_error import SameError
 from everstep.elastic.controller.saves import Saves
 from everstep.elastic.controller.skipped_updates import SkippedUpdates
 from everstep.elastic.controller.stalls import Stalls
@@ -137,6 +138,7 @@ class Job:
         self.stalls = Stalls()
         self.speeds = ReplicaSpeeds(self.plans)
         self.skipped = SkippedUpdates()
+        self.same_error = SameError(shape.workers)
         self.anomalies = Anomalies(reruns)
         # Where the next plan goes back to, and why; and the data that no step takes.
         self._rollback: tuple[CheckpointId, str] | None = None
@@ -190,9 +192,16 @@ class Job:
         plan = self.plan
         return self._placed if plan and plan.generation == self._ran else self._participants
 
-    def suspect(self, member: Member, now: float) -> None:
-        """`member` lost a connection in this generation."""
-        self.adoption.suspect(member, now + self.limits.corroboration_seconds)
+    def suspect(self, member: Member, now: float, building: str = "") -> None:
+        """`member` lost a connection in this generation; `building`: with which error, if that was
+        while groups were built."""
+        cause = f"{member} lost a connection that no failure explains"
+        if building:
+            cause += (
+                f" while groups were built ({building[-200:]}; each agent's --host must be an "
+                "address at which all other nodes reach it, on any port)"
+            )
+        self.adoption.suspect(cause, now + self.limits.corroboration_seconds)
 
     def watch_stalls(self) -> None:
         """All workers have the groups of the newest plan, and may come to wait in them."""

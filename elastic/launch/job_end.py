@@ -8,6 +8,7 @@ ends the run itself, and `JobEnd.cut_off` says why.
 from __future__ import annotations
 
 import asyncio
+from typing import Any
 
 from everstep.elastic.launch.local import RunResult
 from everstep.elastic.launch.stored_job import request_stop
@@ -60,7 +61,7 @@ class JobEnd:
         await cancel(self.over, *self._requests)
 
 
-async def cancel(*tasks: asyncio.Task[Stop] | asyncio.Task[None]) -> None:
+async def cancel(*tasks: asyncio.Task[Any]) -> None:
     """Cancel tasks and return when they have ended, whatever they raise."""
     for task in tasks:
         task.cancel()

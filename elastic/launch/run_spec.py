@@ -30,6 +30,7 @@ from everstep.elastic.leader.checkpoint_location import FolderLocation
 from everstep.elastic.planning.job_shape import JobShape, cluster_devices
 from everstep.elastic.run_files.job_figures import FORMAT
 from everstep.elastic.run_files.journal import Listener, Recorder
+from everstep.elastic.run_files.moved_dir import FollowedDir
 from everstep.elastic.run_files.run_dir import reopen
 from everstep.elastic.store.job_clock import JobClock
 from everstep.elastic.store.port import Store
@@ -44,7 +45,8 @@ class RunSpec:
     run's directory that its leader keeps there, by name. `settings` are those that change the
     mathematics; a job may go on from an earlier run with equal ones (`restart`). `tensorboard`:
     write its curves for that. `flops_per_token` are the operations that training needs for one, and
-    `peak_flops` those that all devices could do in a second, if that is known.
+    `peak_flops` those that all devices could do in a second, if that is known. `is_launched`: a
+    launcher has started this process.
     """
 
     job: str
@@ -66,6 +68,7 @@ class RunSpec:
     tensorboard: bool = False
     flops_per_token: float = 0.0
     peak_flops: float | None = None
+    is_launched: bool = False
 
     @property
     def devices(self) -> tuple[DeviceId, ...]:
@@ -121,7 +124,15 @@ def make_candidate(
 
     def open_recorder(controller: Controller) -> Recorder:
         faults = tuple(fault.id for fault in run.faults)
-        recorder = Recorder(run.run_dir, run.job, controller.plans, listener, faults, run.inputs)
+        recorder = Recorder(
+            run.run_dir,
+            run.job,
+            controller.plans,
+            listener,
+            faults,
+            run.inputs,
+            FollowedDir(run.run_dir).open_file,
+        )
         about = {"workers": len(run.devices), "booted_at": clock.booted_at}
         if recorder.is_new:
             started = {"job": run.job, "format": FORMAT, **about, "settings": run.settings}

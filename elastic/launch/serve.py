@@ -5,19 +5,16 @@ for a controller. With `lingers`, a process whose job is over stays until it get
 cluster managers that would start it again.
 
 A controller is a candidate for the lead: any number of them may run. SIGTERM or SIGINT makes it
-give its lead up, and another takes over; the job goes on. The first such signal makes an agent hand
-its node's work over before it ends; the second one ends it at once. The job itself is ended by a
-request in the store (`elastic.launch.stored_job`), which the leader carries out.
-
-All processes of a job must run the same job. What they were started with is compared through the
-store: the first process writes what it has, and one that has something else does not take part.
+give its lead up, and another takes over; the job goes on. While a node drains the leader stays, as
+a signal to all processes leaves nobody else to save the job. The first such signal makes an agent
+hand its node's work over before it ends; the second one ends it at once. The job itself is ended by
+a request in the store (`elastic.launch.stored_job`), which the leader carries out.
 """
 
 from __future__ import annotations
 
 import asyncio
 import gc
-import json
 import math
 import os
 import socket
@@ -31,24 +28,35 @@ from typing import Any, TypeVar
 from everstep.elastic.agent.agent import Agent
 from everstep.elastic.agent.events import Departure
 from everstep.elastic.agent.spawn import Spawner
-from everstep.elastic.config.differences import differing
 from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.controller.events import Finish
 from everstep.elastic.launch.init_process import init_duties
+from everstep.elastic.launch.job_end import cancel
 from everstep.elastic.launch.kube_nodes import KubeNodes
 from everstep.elastic.launch.metrics import ProcessMetrics
 from everstep.elastic.launch.notices import NoticeSender
 from everstep.elastic.launch.run_spec import RunSpec, make_candidate, node_spec
-from everstep.elastic.launch.signals import stop_signals
-from everstep.elastic.launch.stored_job import Notify, OtherJob, tell_if_over
-from everstep.elastic.protocol.keys import controller_key, settings_key
+from everstep.elastic.launch.same_job import check_folders, check_settings, owned
+from everstep.elastic.launch.signals import TOGETHER_SECONDS, StopSignals, stop_signals
+from everstep.elastic.launch.stored_job import Notify, tell_if_over
+from everstep.elastic.protocol.keys import (
+    AGENTS,
+    agent_key,
+    controller_key,
+    decode,
+    job_prefix,
+    key_of,
+)
+from everstep.elastic.protocol.messages import AgentRecord, Stop
 from everstep.elastic.store.job_clock import join_clock
 from everstep.elastic.store.open import open_store
-from everstep.elastic.store.port import AlreadyExists, LeaseLost, Store, StoreUnavailable
+from everstep.elastic.store.port import LeaseLost, Store, StoreUnavailable
 
 Result = TypeVar("Result")
 SAY_SECONDS = 60.0
 """Time between two lines of a process that waits for the store."""
+STORE_SECONDS = 10.0
+"""How long a leader that is to end waits for it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +75,8 @@ async def serve_controller(
     """
     collect_garbage_rarely()
     async with init_duties(), _reached(config, run.logs / "etcd.log", notify) as store:
-        await _check_same_job(store, run)
+        await check_settings(store, run)
+        owners = await check_folders(store, run, with_files=True)
         await tell_if_over(store, run.job, notify)
         clock = await join_clock(store, run.job)
         metrics = ProcessMetrics(run, run.metrics.port)
@@ -84,13 +93,20 @@ async def serve_controller(
             try:
                 with suppress(LeaseLost):
                     await store.put(controller_key(run.job, name), name.encode(), lease)
-                async with kube_nodes.followed():
-                    return await candidate.run()
+                async with owned(owners, notify), kube_nodes.followed():
+                    finish = await candidate.run()
+                for owner in owners:
+                    owner.remove()
+                return finish
             finally:
                 await lease.revoke()
 
+        async def leave() -> None:
+            if candidate.leads:
+                await _until_drained(store, run.job)
+
         async with metrics.served(clock.now, lambda: candidate.leads, store=store):
-            return await _run_until_signal(take_part(), metrics, notify if lingers else None)
+            return await _run_until_signal(take_part(), metrics, notify if lingers else None, leave)
 
 
 def collect_garbage_rarely() -> None:
@@ -116,16 +132,27 @@ async def serve_agent(
     """
     os.environ.setdefault("OMP_NUM_THREADS", "1")
     async with init_duties(), _reached(config, run.logs / "etcd.log", notify) as store:
-        await _check_same_job(store, run)
+        await check_settings(store, run)
+        await check_folders(store, run, with_files=False)
+        if await store.get(agent_key(run.job, node)) is not None:
+            notify(
+                f"node{node} has an agent already, and this one waits until that is gone (if it "
+                f"was killed: {run.health.lease_seconds:g} s); each host needs a --node of its own"
+            )
         await tell_if_over(store, run.job, notify)
         clock = await join_clock(store, run.job)
         async with Spawner(run.preload, run.logs / f"fork_server{node}.log") as spawner:
             spec = node_spec(run, node, host, clock, kube_node)
             agent = Agent(spec, store, spawner)
             metrics = ProcessMetrics(run, run.metrics.agent_port)
+
+            async def leave() -> None:
+                agent.drain()
+                await asyncio.Future()  # It ends by itself.
+
             async with metrics.served(clock.now, agents=[agent], store=store):
                 return await _run_until_signal(
-                    agent.run(), metrics, notify if lingers else None, agent.drain
+                    agent.run(), metrics, notify if lingers else None, leave
                 )
 
 
@@ -141,24 +168,20 @@ def address_towards(endpoint: str) -> str:
         return str(probe.getsockname()[0])
 
 
-async def _check_same_job(store: Store, run: RunSpec) -> None:
-    key = settings_key(run.job)
-    try:
-        await store.create(key, run.payload.encode())
-    except AlreadyExists:
-        theirs = await store.get(key)
-        lines = [
-            f"\n  {name.removeprefix('config.')}: the job has {there}, this process {here}"
-            for name, (there, here) in differing(
-                json.loads(theirs or "{}"), json.loads(run.payload)
+async def _until_drained(store: Store, job: str) -> None:
+    """Return once no agent drains, also none that got a signal at about this time."""
+    with suppress(TimeoutError):
+        while True:
+            await asyncio.sleep(TOGETHER_SECONDS / 2)
+            found = await asyncio.wait_for(
+                store.get_prefix(job_prefix(job) + AGENTS), STORE_SECONDS
             )
-        ]
-        if lines:
-            raise OtherJob(
-                f"job {run.job} runs with another configuration or other data than this process "
-                "has; start all of them with the same file and the same data, or give this job "
-                "another name" + "".join(lines)
-            ) from None
+            agents = (decode(job, key, value) for key, value in found.values.items())
+            is_over = await store.get(key_of(job, Stop("", ""))) is not None
+            if not is_over and not any(
+                isinstance(each, AgentRecord) and each.draining for each in agents
+            ):
+                return
 
 
 @asynccontextmanager
@@ -181,36 +204,29 @@ async def _run_until_signal(
     work: Coroutine[Any, Any, Result],
     metrics: ProcessMetrics,
     linger: Notify | None,
-    *requests: Callable[[], None],
+    leave: Callable[[], Coroutine[Any, Any, None]],
 ) -> Result | EndedBySignal:
-    """What `work` returns. Each signal calls the next of `requests`; after them, it ends `work`.
+    """What `work` returns. The first signal ends it once `leave` returns, the second one at once.
 
     To `linger` is to say so when the work is done, and to return with the first signal.
     """
-    left = list(requests)
-    loop = asyncio.get_running_loop()
-    received: asyncio.Future[str] = loop.create_future()
-
-    def handle_signal(name: str) -> None:
-        if left:
-            left.pop(0)()
-        elif not received.done():
-            received.set_result(name)
-
+    received: asyncio.Queue[str] = asyncio.Queue()
+    signals = StopSignals(received.put_nowait)
     for number in stop_signals():
-        loop.add_signal_handler(number, handle_signal, number.name)
-    working = asyncio.create_task(work)
-    either: list[asyncio.Future[Any]] = [working, received]
+        asyncio.get_running_loop().add_signal_handler(number, signals, number)
+    working, first = asyncio.create_task(work), asyncio.create_task(received.get())
+    later: list[asyncio.Task[Any]] = []
     try:
-        await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
-        if not working.done():
-            return EndedBySignal(received.result())
-        metrics.job_is_over = len(left) == len(requests)
-        if linger is not None and metrics.job_is_over:
-            left.clear()
+        await asyncio.wait([working, first], return_when=asyncio.FIRST_COMPLETED)
+        if first.done():
+            later += asyncio.create_task(leave()), asyncio.create_task(received.get())
+            await asyncio.wait([working, *later], return_when=asyncio.FIRST_COMPLETED)
+            return working.result() if working.done() else EndedBySignal(first.result())
+        result = working.result()
+        metrics.job_is_over = True
+        if linger is not None:
             linger("the job is over; this process stays until SIGTERM, as --linger asks")
-            await received
-        return working.result()
+            await first
+        return result
     finally:
-        working.cancel()
-        await asyncio.gather(working, return_exceptions=True)
+        await cancel(working, first, *later)

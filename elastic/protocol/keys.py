@@ -111,6 +111,11 @@ def settings_key(job: str) -> str:
     return f"{job_prefix(job)}settings"
 
 
+def folder_key(job: str, setting: str) -> str:
+    """By what the processes of the job know the folder that `setting` names."""
+    return f"{job_prefix(job)}folders/{setting}"
+
+
 def boot_key(job: str, boot: str) -> str:
     """When a host booted, whose time since then is named `boot`; see `elastic.store.job_clock`."""
     return f"{job_prefix(job)}boots/{boot}"

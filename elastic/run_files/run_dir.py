@@ -47,6 +47,8 @@ def held(path: Path) -> Iterator[None]:
             with suppress(OSError):
                 (path / LOCK).unlink()
                 if not was_there:
+                    with suppress(FileNotFoundError):
+                        (path / CHECKPOINTS).rmdir()
                     path.rmdir()  # unless there is anything in it
         if lock is not None:
             os.close(lock)

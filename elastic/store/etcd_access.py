@@ -90,6 +90,9 @@ class EtcdAccess:
 
     def _options(self) -> list[tuple[str, str | int]]:
         options = list(CHANNEL_OPTIONS)
+        if all(each.startswith(("127.", "localhost:", "[::1]:")) for each in self.endpoints):
+            # gRPC would ask the proxy of the environment for them, which is on another host.
+            options.append(("grpc.enable_http_proxy", 0))
         if self.server_name is not None:
             options.append(("grpc.ssl_target_name_override", self.server_name))
         return options

@@ -188,6 +188,7 @@ class PrivateEtcd:
     def _spawn(self, notices: str) -> subprocess.Popen[bytes]:
         # etcd takes options from its environment too, and those are for another etcd.
         environment = {k: v for k, v in os.environ.items() if not k.startswith("ETCD_")}
+        self._log.parent.mkdir(parents=True, exist_ok=True)
         with self._log.open("ab") as log:
             return subprocess.Popen(
                 [sys.executable, "-I", "-S", "-c", ENTER, str(os.getpid()), *self._command()],

@@ -70,6 +70,8 @@ def start(arguments: list[str], log: Path) -> int:
     if launcher:
         return launcher
     end_with(parent)
+    for number in fork_server.MANAGERS_SIGNALS:
+        signal.signal(number, signal.SIG_DFL)
     os.setsid()
     output = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     os.dup2(output, 1)

@@ -13,8 +13,9 @@ from pathlib import Path
 import pytest
 import yaml
 
+from everstep.elastic.checkpoint.folder import list_checkpoints
 from everstep.elastic.store.private_etcd import PrivateEtcd
-from tests.chaos.launcher import ONE_PIECE, SMALL_JOB, launch, wait_until_gone
+from tests.chaos.launcher import ONE_PIECE, SMALL_JOB, Run, launch, wait_until_gone
 
 TWO_NODES = (
     *ONE_PIECE,
@@ -120,3 +121,24 @@ def test_a_node_hands_its_work_over_when_a_user_wants_it(tmp_path: Path, etcd: P
                 assert "asked job chaos: node1" in asked.output.read()
             own.wait_for(journal, lambda expected=expected: degrees()[-1] == expected)
         assert degrees() == [[[1], [1]], [[1]], [[1], [1]]]
+
+
+@pytest.mark.chaos
+def test_sigterm_to_all_processes_on_all_hosts_saves_the_job(
+    tmp_path: Path, etcd: PrivateEtcd
+) -> None:
+    asyncio.run(etcd.start())
+    commands = ("controller",), ("agent", "--node", "0"), ("agent", "--node", "1")
+    with ExitStack() as held:
+        parts = [
+            held.enter_context(launch(part(tmp_path, etcd, TWO_NODES, *each))) for each in commands
+        ]
+        parts[0].wait_for_lines(tmp_path / "run" / "steps.jsonl", 5)
+        for each in parts:
+            for pid in (each.process.pid, *each.descendants()):
+                os.kill(pid, signal.SIGTERM)
+        assert parts[0].process.wait() == 18, parts[0].output.read()
+    summary = Run(tmp_path / "run", 18, "", ()).summary
+    newest = list_checkpoints(str(tmp_path / "run" / "checkpoints"))[0]
+    assert newest.manifest.step + 1 == summary["committed_steps"] and not summary["failures"]
+    assert not [*tmp_path.rglob("*.owner")]

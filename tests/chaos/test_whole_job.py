@@ -157,17 +157,25 @@ def test_all_workers_killed_at_once_are_replaced_and_go_on(tmp_path: Path, calm:
     check_comparison(run.directory, calm.directory, tolerance=0.0)
 
 
-def test_sigterm_saves_first_and_no_step_is_lost(tmp_path: Path, calm: Run) -> None:
+@pytest.mark.parametrize("store", ["memory", pytest.param("etcd", marks=pytest.mark.chaos)])
+def test_sigterm_to_all_saves_first_and_no_step_is_lost(
+    tmp_path: Path, calm: Run, store: str
+) -> None:
     (tmp_path / "faults.yaml").write_text(yaml.safe_dump([pause(7, seconds=3)]))
     seldom = "checkpoint.every_steps=1000"
-    arguments = command(tmp_path, *TWO_WORKERS, seldom, faults=tmp_path / "faults.yaml")
+    arguments = command(
+        tmp_path, *TWO_WORKERS, seldom, f"store.kind={store}", faults=tmp_path / "faults.yaml"
+    )
     with launch(arguments) as started:
         started.wait_for_lines(tmp_path / "run" / "steps.jsonl", 5)
-        os.kill(started.process.pid, signal.SIGTERM)
+        # Not even a new name of its directory splits the run.
+        (tmp_path / "run").rename(tmp_path / "renamed")
+        for pid in (started.process.pid, *started.descendants(), started.process.pid):
+            os.kill(pid, signal.SIGTERM)
         output = started.output.read()
         assert started.process.wait() == 18, output
         assert started.left_over() == ()
-    saved = Run(tmp_path / "run", 18, output, ())
+    saved = Run(tmp_path / "renamed", 18, output, ())
     assert saved.summary["outcome"] == "saved"
     committed = saved.summary["committed_steps"]
     assert 5 <= committed < STEPS

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import json
 import os
 import re
 import socket
@@ -19,7 +20,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import yaml
+from xxhash import xxh3_64_hexdigest
 
+from everstep.elastic.agent.fork_server import leave_signals_to_parent
+from everstep.elastic.checkpoint.owner import FolderTaken, Owner
 from everstep.elastic.config.kubernetes import KubernetesConfig
 from everstep.elastic.config.metrics import MetricsConfig
 from everstep.elastic.config.store import StoreConfig
@@ -55,6 +59,7 @@ from everstep.trainer.cli.resume import (
     hindrances,
     look,
     look_beside_job,
+    padded_as_before,
 )
 from everstep.trainer.config.job_shape import flops_per_token, job_shape
 from everstep.trainer.config.mathematics import mathematics
@@ -120,7 +125,8 @@ def run_job(
                 problems = problems or [str(error)]
             except NotResumable as error:
                 problems.append(str(error))
-            run = _checked(start, problems, found)
+            config = padded_as_before(config, found)
+            run = _checked(dataclasses.replace(start, config=config), problems, found)
             if found.is_done(config):
                 reason = f"all {config.train.steps} steps were committed before"
                 return RunResult("completed", reason, read_summary(run_dir))
@@ -128,9 +134,23 @@ def run_job(
                 holding.enter_context(held(run_dir))
             if existing is Existing.REPLACE:
                 clear(run_dir)
+            if run.checkpoint.is_on:
+                owner = _owner(run)
+                holding.callback(owner.remove)
+                owner.claim(print)
+                holding.enter_context(owner.renewed())
             return _run(run, config, found, title)
-        except RunDirTaken as error:
+        except (RunDirTaken, FolderTaken) as error:
             raise RunRefused(str(error)) from None
+
+
+def _owner(run: RunSpec) -> Owner:
+    """A run as the owner of its location. It has the same name when it is started again, so that it
+    does not wait for itself: its directory has one launcher at a time."""
+    location, run_dir = run.checkpoint.location, run.run_dir.resolve()
+    who = f"job {run.job} in {run_dir} on {socket.gethostname()}"
+    is_within = "://" not in location and Path(location).resolve().is_relative_to(run_dir)
+    return Owner(location, "run" if is_within else xxh3_64_hexdigest(os.fsencode(who)), who)
 
 
 def _run(run: RunSpec, config: RunConfig, found: Resumable, title: str) -> RunResult:
@@ -263,7 +283,7 @@ def _run_on_etcd(run: RunSpec, config: RunConfig, listener: Listener) -> RunResu
         shared += ["--faults", str(run.run_dir / "faults.yaml"), "--set", "faults.allowed=true"]
 
     def make_specs(endpoints: tuple[str, ...], network: Network) -> list[ProcessSpec]:
-        where = ["--set", f"store.endpoints=[{', '.join(endpoints)}]"]
+        where = ["--set", f"store.endpoints={json.dumps(endpoints)}"]
 
         def line(command: str, *arguments: str) -> tuple[str, ...]:
             return (sys.executable, "-m", "everstep", command, *shared, *where, *arguments)
@@ -311,13 +331,18 @@ def run_controller(
     _check_endpoints(config, "controller")
     start = Start(config, faults, run_dir, nodes=range(0))
     if is_launched:
+        leave_signals_to_parent()
         # The launcher has looked at what is there, and written what the run begins with.
         run = _checked(start, missing(start))
         newest = config.checkpoint.model_copy(update={"from_step": None})
         found = look_beside_job(config.model_copy(update={"checkpoint": newest}), run_dir)
-        run = dataclasses.replace(run, shape=found.shaped(run.shape), inputs=read_inputs(run_dir))
+        run = dataclasses.replace(
+            run, shape=found.shaped(run.shape), inputs=read_inputs(run_dir), is_launched=True
+        )
     else:
         found = look_beside_job(config, run_dir)
+        config = padded_as_before(config, Resumable(None, found.checkpoints))
+        start = dataclasses.replace(start, config=config)
         run = _going_on(_checked(start, missing(start), found), config, found)
     own = name or f"{socket.gethostname()}-{os.getpid()}"
     ended = asyncio.run(serve_controller(run, config.store, own, notify, lingers=lingers))
@@ -341,12 +366,15 @@ def run_agent(
     from everstep.elastic.agent.events import Departure
     from everstep.elastic.launch.serve import address_towards, serve_agent
 
-    _end_with_parent()
+    is_launched = _end_with_parent()
     outlive_terminal()
     _check_endpoints(config, "agent")
     _check_node(config, node)
+    if config.model.make_vocab_size_divisible_by and not is_launched:
+        found = look_beside_job(config, run_dir)
+        config = padded_as_before(config, Resumable(None, found.checkpoints))
     start = Start(config, faults, run_dir, nodes=range(node, node + 1), host=host)
-    run = _checked(start, missing(start))
+    run = dataclasses.replace(_checked(start, missing(start)), is_launched=is_launched)
     own = host or address_towards(config.store.endpoints[0])
     kube_node = os.environ.get(KUBE_NODE, "")
     ended = asyncio.run(

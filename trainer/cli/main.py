@@ -112,10 +112,10 @@ def run(
     With a `--run-dir` that has a run already, the job goes on from its newest checkpoint, however
     it ended.
 
-    Ctrl-C and SIGTERM end the job, but first it finishes the step and saves a checkpoint, which may
-    take checkpoint.grace_seconds; a second one ends it at once. Closing the terminal does not end
-    it. Exit codes: 0 completed, 2 refused, 3 halted, 4 failed, 18 saved before the end, 130
-    interrupted without that.
+    Ctrl-C, SIGTERM, SIGUSR1 and SIGUSR2 end the job, but first it finishes the step and saves a
+    checkpoint, which may take checkpoint.grace_seconds; a second one ends it at once. Closing the
+    terminal does not end it. Exit codes: 0 completed, 2 refused, 3 halted, 4 failed, 18 saved
+    before the end, 130 interrupted without that.
     """
     from everstep.trainer.cli.launch import Existing, RunRefused, run_job
 

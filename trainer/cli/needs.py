@@ -30,6 +30,7 @@ from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.faults.checks import check_launcher
 from everstep.elastic.faults.network import NetworkRefused
 from everstep.elastic.faults.schema import Fault, FaultsError
+from everstep.elastic.run_files.run_dir import JOURNAL, LOCK, STEPS
 from everstep.health.events import DeviceId
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.step.accelerators import accelerator_of
@@ -120,6 +121,20 @@ def _directories(start: Start) -> Iterator[str]:
         return
     if len(os.fsencode(sockets + LISTENER)) > LONGEST_SOCKET_PATH:
         yield f"TMPDIR is too long for the paths of sockets ({sockets}); set it to a short one"
+
+
+def _files_of_the_run(start: Start) -> Iterator[str]:
+    """Those that an earlier run left, perhaps one of another user, can be written on."""
+    if start.whole or not start.nodes:
+        files = (start.run_dir / name for name in (JOURNAL, STEPS, LOCK, "logs"))
+        shut = [
+            each.name for each in files if os.access(each, os.F_OK) and not os.access(each, os.W_OK)
+        ]
+        if shut:
+            yield (
+                f"--run-dir {start.run_dir}: this user may not write {', '.join(shut)}; have their "
+                "owner allow it (chmod -R g+w), or go on in a copy of the directory"
+            )
 
 
 def _unwritable(path: Path) -> str | None:
@@ -310,6 +325,7 @@ CHECKS: Final[tuple[Callable[[Start], Iterator[str]], ...]] = (
     _packages,
     _accelerators,
     _directories,
+    _files_of_the_run,
     _checkpoints,
     _descriptors,
     _ports,

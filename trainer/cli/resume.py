@@ -32,7 +32,7 @@ from everstep.elastic.run_files.earlier_run import EarlierRun, read_earlier
 from everstep.elastic.run_files.run_dir import RunDirTaken, check_free
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.cli.plan_words import counted
-from everstep.trainer.config.mathematics import changes
+from everstep.trainer.config.mathematics import LEAVE_OUT, RATES, changes_within, mathematics
 from everstep.trainer.config.run import RunConfig, model_shape
 
 MOST_DIFFERENCES: Final = 10
@@ -172,6 +172,19 @@ def look_beside_job(config: RunConfig, run_dir: Path) -> Resumable:
     return _newest(Resumable(earlier, found), config)
 
 
+def padded_as_before(config: RunConfig, found: Resumable) -> RunConfig:
+    """The job with the vocabulary that it was padded to at another tensor-parallel degree: padding
+    has weights, and a share of each softmax."""
+    model, before = config.model, found.earlier.settings if found.earlier else {}
+    if found.checkpoints:
+        before = found.checkpoints[0].manifest.settings
+    size, unit = before.get("model.vocab_size", 0), model.make_vocab_size_divisible_by
+    if not unit or size % unit or size < model.vocab_size or size == model_shape(config).vocab:
+        return config
+    padded = model.model_copy(update={"vocab_size": size, "make_vocab_size_divisible_by": None})
+    return config.model_copy(update={"model": padded})
+
+
 def hindrances(
     found: Resumable, config: RunConfig, settings: Mapping[str, Any], run_dir: Path
 ) -> Iterator[str]:
@@ -188,7 +201,10 @@ def hindrances(
         yield problem
         # The schedule may differ for the same reason only.
         settings = {name: value for name, value in settings.items() if name != SCHEDULE}
-    if earlier is not None and (lines := _changed(earlier.settings, settings)):
+    steps = earlier.committed_steps if earlier else 0
+    if found.is_chosen and found.newest is not None:
+        steps = found.newest.step + 1
+    if earlier is not None and (lines := _changed(_last_settings(earlier), settings, steps)):
         yield "\n".join(
             [f"{run_dir} has a run with other settings; choose another --run-dir, or:", *lines]
         )
@@ -327,7 +343,7 @@ def _foreign(
         lines = [f"  {each}" for each in shown]
     else:
         what, remedy = "a run with other settings", "or:"
-        lines = _changed(manifest.settings, settings)
+        lines = _changed(manifest.settings, settings, manifest.step + 1)
     if lines:
         head = f"checkpoint.location: {checkpoint.folder} is of {what}; choose another location, "
         yield "\n".join([head + remedy, *lines])
@@ -338,14 +354,25 @@ def _foreign(
         )
 
 
-def _changed(before: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
-    """What to do about each setting that changes the mathematics and differs, with both values."""
+def _last_settings(earlier: EarlierRun) -> Mapping[str, Any]:
+    """The settings that a run began with, and the schedule that it had last."""
+    try:
+        last = mathematics(RunConfig.model_validate(earlier.config), "")
+    except ValueError:
+        return earlier.settings
+    return {**earlier.settings, **{name: last[name] for name in last.keys() & {*RATES, LEAVE_OUT}}}
+
+
+def _changed(before: Mapping[str, Any], now: Mapping[str, Any], steps: int) -> list[str]:
+    """What to do about each setting that differs and would have changed the first `steps`, with
+    both values."""
     lines = []
-    for setting, (there, here) in changes(before, now).items():
+    for setting, (there, here) in changes_within(before, now, steps).items():
         if setting == SCHEDULE and there is not None:
             lines.append(
                 f"  set {SCHEDULE} to {there}: the learning rate fell over so many steps, and "
                 f"would fall over {here} now"
+                + ("; or go back before it fell, with --from-step" if "WSD" in now.values() else "")
             )
         elif setting == "data":
             lines.append(f"  give it the same data: they had {there}, and have {here} now")

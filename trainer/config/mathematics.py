@@ -11,8 +11,10 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Mapping
+from typing import Any
 
 from everstep.trainer.config.run import RunConfig, model_shape
+from everstep.trainer.step.schedule import Schedule
 
 Value = str | int | float | bool | None
 
@@ -36,6 +38,14 @@ _INDIFFERENT = frozenset(
         "train.weights_digest_every",
     }
 )
+
+RATES = (
+    *("train.learning_rate", "train.min_learning_rate", "train.warmup_steps", "train.decay_steps"),
+    *("train.lr_decay_style", "train.lr_wsd_decay_steps", "train.lr_wsd_decay_style"),
+)
+"""What the learning rates follow from, in the order of the fields of `Schedule`."""
+LEAVE_OUT = "data.leave_out"
+_LOSS_SCALE = ("initial_loss_scale", "min_loss_scale", "loss_scale_window", "hysteresis")
 
 
 def mathematics(config: RunConfig, corpus: str) -> dict[str, Value]:
@@ -65,7 +75,7 @@ def mathematics(config: RunConfig, corpus: str) -> dict[str, Value]:
     }
     settings: dict[str, Value] = {"data": corpus}
     if config.data.leave_out:
-        settings["data.leave_out"] = ", ".join(map(str, sorted(set(config.data.leave_out))))
+        settings[LEAVE_OUT] = ", ".join(map(str, sorted(set(config.data.leave_out))))
     for section, values in sections.items():
         for name, value in values.items():
             if (dotted := f"{section}.{name}") not in _INDIFFERENT:
@@ -85,6 +95,33 @@ def changes(
         for name, value in before.items()
         if name in now and now[name] != value
     }
+
+
+def changes_within(
+    before: Mapping[str, Any], now: Mapping[str, Any], steps: int
+) -> dict[str, tuple[Value, Value]]:
+    """Those `changes` with which the first `steps` would have been other ones."""
+    found, unused = changes(before, now), set[str]()
+    if found.keys() & RATES:
+        then, later = _schedule({**now, **before}), _schedule({**before, **now})
+        if all(then.rate(step) == later.rate(step) for step in reversed(range(steps))):
+            unused.update(RATES)
+    if LEAVE_OUT in found:
+        old, new = ({*map(int, str(each).split(","))} for each in found[LEAVE_OUT])
+        first = min(old ^ new)
+        if first - sum(each < first for each in old) >= steps:
+            unused.add(LEAVE_OUT)
+    if now.get("train.dtype") != "float16":
+        unused.update(f"train.{name}" for name in _LOSS_SCALE)
+    if not now.get("train.weight_decay"):
+        unused.add("train.no_weight_decay")
+    return {name: values for name, values in found.items() if name not in unused}
+
+
+def _schedule(settings: Mapping[str, Any]) -> Schedule:
+    # None is a length that is of no account.
+    fields: list[Any] = [settings.get(name) or 0 for name in RATES]
+    return Schedule(*fields)
 
 
 def settings_digest(settings: Mapping[str, Value]) -> str:

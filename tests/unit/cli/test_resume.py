@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
+import subprocess
+import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -18,6 +21,7 @@ from typer.testing import CliRunner
 
 from everstep.elastic.checkpoint.folder import Checkpoint, join, new_file
 from everstep.elastic.checkpoint.manifest import FORMAT, MANIFEST, encode
+from everstep.elastic.checkpoint.owner import Owner
 from everstep.elastic.controller.controller import Controller
 from everstep.elastic.launch import serve as serve_module
 from everstep.elastic.launch.local import RunResult
@@ -430,3 +434,65 @@ def test_a_controller_goes_on_with_the_files_of_a_run_that_ended(
     before = files(run_dir)
     everstep_controller("checkpoint.every_steps=7")
     assert files(run_dir) == before
+
+
+def begun_with(run_dir: Path, *overrides: str) -> None:
+    """Make the run one that began with these settings."""
+    config = load(DEMO, [*SMALL[1::2], *overrides])
+    start = {"at": 1.0, "event": "start", "job": "demo", "settings": mathematics(config, CORPUS)}
+    (run_dir / "journal.jsonl").write_text(json.dumps(start) + "\n")
+    (run_dir / "config.yaml").unlink()
+
+
+def test_a_schedule_may_change_where_no_step_has_been_yet(
+    everstep_run: Callable[..., Result], run_dir: Path
+) -> None:
+    wsd = "train.lr_decay_style=WSD"
+    begun_with(run_dir, wsd, "train.steps=20")
+    assert everstep_run(wsd, "train.steps=100").exit_code == 0
+    # Behind the decay that it had at first, and then within the present one.
+    for step, longer, code in ((50, 200, 0), (180, 300, ExitCode.REFUSED)):
+        (run_dir / "steps.jsonl").write_text(json.dumps({"step": step}) + "\n")
+        result = everstep_run(wsd, f"train.steps={longer}")
+        assert result.exit_code == code, result.output
+    assert "train.decay_steps to 200" in result.output and "--from-step" in result.output
+
+
+@pytest.mark.parametrize(
+    ("setting", "code"),
+    [("data.leave_out=[3,13]", 0), ("data.leave_out=[3,12]", 2), ("train.hysteresis=5", 0)],
+)
+def test_only_what_the_steps_so_far_used_is_compared(
+    everstep_run: Callable[..., Result], run_dir: Path, setting: str, code: int
+) -> None:
+    begun_with(run_dir, "data.leave_out=[3]")
+    assert everstep_run("data.leave_out=[3]", setting).exit_code == code
+
+
+def test_a_vocabulary_keeps_its_padding_at_another_degree(
+    everstep_run: Callable[..., Result], run_dir: Path, started: list[RunSpec]
+) -> None:
+    padded = "model.vocab_size=257", "model.make_vocab_size_divisible_by=128"
+    begun_with(run_dir, *padded)
+    for _ in range(2):
+        assert everstep_run(*padded, "parallel.tensor=1", "parallel.replicas=8").exit_code == 0
+        assert started[-1].shape.counts.vocab_rows == 512
+    assert everstep_run(*padded, "model.vocab_size=600").exit_code == ExitCode.REFUSED
+
+
+def test_files_of_another_user_are_refused_before_the_start(run_dir: Path) -> None:
+    (run_dir / "steps.jsonl").chmod(0o444)
+    user = ["setpriv", "--bounding-set=-dac_override"] if os.geteuid() == 0 else []
+    command = [sys.executable, "-m", "everstep", "run", DEMO, *SMALL, "--run-dir", run_dir]
+    done = subprocess.run([*user, *command], capture_output=True, text=True)
+    assert done.returncode == ExitCode.REFUSED and "may not write steps.jsonl" in done.stderr
+
+
+def test_a_location_that_another_job_uses_is_refused(
+    everstep_run: Callable[..., Result], tmp_path: Path, started: list[RunSpec]
+) -> None:
+    other = Owner(str(tmp_path / "saved"), "other", "job other on elsewhere")
+    other.claim(print)
+    with other.renewed():
+        result = everstep_run(f"checkpoint.location={other.folder}")
+    assert "in use by job other on elsewhere" in result.output and not started
