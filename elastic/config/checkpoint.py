@@ -16,6 +16,7 @@ from xxhash import xxh3_64_hexdigest
 
 from everstep.elastic.checkpoint.manifest import Tier
 from everstep.elastic.config.base import Seconds, Settings, Text
+from everstep.elastic.config.paths import located
 
 URL_WITH_PASSWORD = "^[^/]*://[^/@]*:[^/@]*@"
 """No location may be one, as files and logs show it."""
@@ -121,12 +122,12 @@ class CheckpointConfig(Settings):
         """
         location, local = self.location, self.local
         if "://" not in location:
-            location = str((run_dir / location).absolute())
+            location = str(located(location, run_dir).absolute())
         if local.directory is not None:
             # The same run may be reached by another path, such as ../runs/mine, or by a link.
             place = location if "://" in location else realpath(location)
             own = xxh3_64_hexdigest(place.encode())
-            directory = (run_dir / local.directory).absolute() / own
+            directory = located(local.directory, run_dir).absolute() / own
             local = local.model_copy(update={"directory": str(directory)})
         return self.model_copy(update={"location": location, "local": local})
 

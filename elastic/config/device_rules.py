@@ -10,13 +10,20 @@ import re
 from collections.abc import Iterator, Mapping
 from functools import cache
 from importlib.resources import files
-from pathlib import Path
 from typing import Any
 
 import msgspec
 import yaml
 
-from everstep.elastic.config.yaml_file import YamlRefused, closest, parse_yaml, read_yaml, shown
+from everstep.elastic.config.paths import located
+from everstep.elastic.config.yaml_file import (
+    YamlRefused,
+    closest,
+    parse_yaml,
+    read_yaml,
+    shown,
+    yaml_text,
+)
 from everstep.health.events import FaultKind, Scope, Severity
 from everstep.health.rules import Ends, ReadingRule, Rule, Rules, Section
 
@@ -43,14 +50,14 @@ def load_rules(path: str | None = None) -> Rules:
     if path is None:
         return rules
     try:
-        tree = read_yaml(Path(path))
+        tree = read_yaml(located(path))
     except YamlRefused as error:
         raise RulesRefused(f"health.policy: {error}") from None
     if not isinstance(tree, dict):
         raise RulesRefused(f"health.policy: {path} holds {shown(tree)}; write sections of rules")
     problems = list(_problems(tree, rules))
     if problems:
-        document = yaml.compose(Path(path).read_text(encoding="utf-8"), yaml.SafeLoader)
+        document = yaml.compose(yaml_text(located(path)), yaml.SafeLoader)
         lines = [f"  line {_line(document, place)}: {problem}" for place, problem in problems]
         raise RulesRefused("\n".join([f"health.policy: {path} cannot be used:", *lines]))
     sections = {name: {**getattr(rules, name), **_rows(name, tree.get(name))} for name in Section}

@@ -10,6 +10,7 @@ from typing import Literal, Self
 from pydantic import Field, SecretStr, field_validator, model_validator
 
 from everstep.elastic.config.base import Settings, Text
+from everstep.elastic.config.paths import located
 
 
 class StoreConfig(Settings):
@@ -47,6 +48,11 @@ class StoreConfig(Settings):
     """PEM file of the certificate's key."""
     server_name: Text | None = None
     """Name to expect in the members' certificates; needed with TLS and several endpoints."""
+
+    @field_validator("ca", "cert", "key")
+    @classmethod
+    def _files_may_be_at_home(cls, path: Path | None) -> Path | None:
+        return path and located(path)
 
     @field_validator("endpoints")
     @classmethod

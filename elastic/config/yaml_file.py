@@ -2,15 +2,19 @@
 
 PyYAML takes the last of two equal keys without a word, and lets what its conversions of scalars
 raise pass through. Here the first is refused, and whatever cannot be read is a YamlRefused that
-names the line.
+names the line. PyYAML also follows YAML 1.1, where 010 is 8 and 1:30 is 90: here the one is 10,
+and the other no number.
 """
 
 from __future__ import annotations
 
+import codecs
 import difflib
 import math
 import re
 from collections.abc import Iterable
+from contextlib import suppress
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
@@ -21,38 +25,66 @@ LONGEST_NUMBER = 10**18
 LONGEST_TEXT = 60
 """Characters of a text that are quoted."""
 NUMBER = re.compile(r"[-+]?[\d.]+(e[-+]?\d+)?", re.ASCII | re.IGNORECASE)
+LAYOUT = re.compile(r"^[- \xa0\u202f]*(\w+:[ \xa0\u202f]+)?|[ \xa0\u202f]+\r?$", re.MULTILINE)
 
 
 class YamlRefused(ValueError):
     """A text is not YAML, or a file cannot be read; the message is one line."""
 
 
-def read_yaml(path: Path) -> Any:
-    """What the file holds; None if it is empty. Raises YamlRefused, which names the file."""
+def yaml_text(path: Path) -> str:
+    """The text of a file. Raises YamlRefused, which names it."""
     try:
-        text = path.read_text(encoding="utf-8")
+        data = path.read_bytes()
+        is_wide = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+        text = data.decode("utf-16" if is_wide else "utf-8-sig")
     except OSError as error:
         raise YamlRefused(f"{path} cannot be read: {error.strerror}") from None
     except UnicodeDecodeError as error:
         raise YamlRefused(f"{path} cannot be read: byte {error.start} is not UTF-8") from None
+    # Copied from a page, indentation and the space behind a colon are often no-break spaces.
+    return LAYOUT.sub(lambda found: re.sub("[\xa0\u202f]", " ", found[0]), text)
+
+
+def read_yaml(path: Path, *, as_typed: bool = False) -> Any:
+    """What the file holds; None if it is empty. Raises YamlRefused, which names the file."""
+    text = yaml_text(path)
     try:
-        return parse_yaml(text)
+        return parse_yaml(text, as_typed=as_typed)
     except YamlRefused as error:
         raise YamlRefused(f"{path} is not YAML: {error}") from None
 
 
-def parse_yaml(text: str) -> Any:
-    """The value of a text. Raises YamlRefused with the place, counted from 1, and the reason."""
+def parse_yaml(text: str, *, as_typed: bool = False) -> Any:
+    """The value of a text. Raises YamlRefused with the place, counted from 1, and the reason.
+
+    `as_typed`: numbers and dates stay text, for who knows where one is meant (`as_number`).
+    """
     try:
-        return yaml.load(text, _StrictLoader)
+        return yaml.load(text, _TypedLoader if as_typed else _StrictLoader)
     except RecursionError:
         raise YamlRefused("it is nested too deeply") from None
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark
         place = f"line {mark.line + 1}, column {mark.column + 1}: " if mark is not None else ""
-        raise YamlRefused(f"{place}{error.problem}") from None
+        is_alias = "alias" in f"{error.context} {error.problem}"
+        remedy = "; put text that begins with * into quotes" if is_alias else ""
+        raise YamlRefused(f"{place}{error.problem}{remedy}") from None
     except yaml.YAMLError as error:
         raise YamlRefused(" ".join(str(error).split())) from None
+
+
+def as_number(text: str) -> int | float | str:
+    """The number that a text spells, or else the text. 010, 1_000, 0x10 and 1e5 are whole."""
+    digits = text.strip().replace("_", "").lower()
+    with suppress(ValueError):
+        return int(digits, 0 if re.match("[-+]?0[xob]", digits) else 10)
+    with suppress(ValueError, ArithmeticError):
+        value = float(re.sub(r"\.(?=inf|nan)", "", digits))
+        # A float has too few digits for a seed.
+        is_whole = "e" in digits and abs(value) < 2**64 and Decimal(digits) % 1 == 0
+        return int(Decimal(digits)) if is_whole else value
+    return text
 
 
 def shown(value: object) -> str:
@@ -104,6 +136,8 @@ class _StrictLoader(yaml.SafeLoader):
 
     def construct_object(self, node: yaml.Node, deep: bool = False) -> Any:
         try:
+            if isinstance(node, yaml.ScalarNode) and node.tag.endswith((":int", ":float")):
+                return as_number(node.value)
             return super().construct_object(node, deep)
         except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError):
             kind = node.tag.rpartition(":")[2]
@@ -111,3 +145,14 @@ class _StrictLoader(yaml.SafeLoader):
                 problem=f"{shown(node.value)} cannot be read as {kind}; quote it if it is text",
                 problem_mark=node.start_mark,
             ) from None
+
+
+class _TypedLoader(_StrictLoader):
+    """Leaves numbers and dates as they were typed."""
+
+    def construct_object(self, node: yaml.Node, deep: bool = False) -> Any:
+        if isinstance(node, yaml.ScalarNode) and node.tag.endswith(
+            (":int", ":float", ":timestamp")
+        ):
+            return node.value
+        return super().construct_object(node, deep)

@@ -36,7 +36,7 @@ from pydantic.dataclasses import dataclass as validated
 
 from everstep.elastic.checkpoint.manifest import StateKind
 from everstep.elastic.config.base import LONGEST_SECONDS
-from everstep.elastic.config.yaml_file import YamlRefused, closest, read_yaml, shown
+from everstep.elastic.config.yaml_file import YamlRefused, as_number, closest, read_yaml, shown
 
 
 class FaultsError(ValueError):
@@ -132,11 +132,14 @@ NO_OTHERS: Final = ConfigDict(extra="forbid")
 
 
 def _or(remedy: str) -> WrapValidator:
-    """The message about a value that is refused: what was given, and `remedy`."""
+    """The message about a value that is refused: what was given, and `remedy`.
+
+    A number is one in quotes too, as in a job.
+    """
 
     def check(value: object, handler: Callable[[object], object]) -> object:
         try:
-            return handler(value)
+            return handler(as_number(value) if isinstance(value, str) else value)
         except ValidationError:
             raise ValueError(f"{shown(value)} given; {remedy}") from None
 
@@ -400,7 +403,7 @@ ARGUMENTS: Final[Mapping[str, TypeAdapter[Any]]] = {
     ),
     "during": _text("|".join(MOMENTS), f"allowed: {', '.join(MOMENTS)}"),
     "factor": TypeAdapter(Annotated[Number, Field(gt=0), _or("must be a number above 0")]),
-    "persistent": TypeAdapter(Annotated[bool, Strict(), _or("must be true or false")]),
+    "persistent": TypeAdapter(Annotated[bool, _or("must be true or false")]),
     "state": _text("|".join(IN_MEMORY), f"allowed: {', '.join(IN_MEMORY)}"),
     "bit": TypeAdapter(Annotated[int, Strict(), Field(ge=0, le=31), _or("must be a bit in 0..31")]),
     "file": _text(
@@ -423,7 +426,7 @@ def _fault(number: int, entry: object) -> Fault:
     for name in entry:
         if name not in ENTRY_FIELDS:
             raise FaultsError(_unknown(name, "entry", ENTRY_FIELDS))
-    given = {name: entry.get(name) for name in ENTRY_FIELDS}
+    given = {name: None if entry.get(name) == "None" else entry.get(name) for name in ENTRY_FIELDS}
     if given["kind"] is None:
         raise FaultsError(f"kind: required; one of {KINDS}")
     fault = _validated(FAULT, given | {"id": number, "args": ()})

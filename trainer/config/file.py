@@ -6,6 +6,7 @@ be. For a setting that does not exist the line names the one that was probably m
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -13,9 +14,16 @@ from typing import Any
 from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
-from everstep.elastic.config.yaml_file import YamlRefused, closest, parse_yaml, read_yaml, shown
+from everstep.elastic.config.yaml_file import (
+    YamlRefused,
+    as_number,
+    closest,
+    parse_yaml,
+    read_yaml,
+    shown,
+)
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.config.schema import all_settings, allowed, is_secret, schema_at
+from everstep.trainer.config.schema import all_settings, allowed, is_secret, schema_at, types_at
 
 
 class ConfigError(ValueError):
@@ -25,14 +33,15 @@ class ConfigError(ValueError):
 def load(path: Path, overrides: Sequence[str] = ()) -> RunConfig:
     """Read a run's configuration from a YAML file.
 
-    `overrides` are settings as `section.name=value`, applied in order; values are read as YAML.
+    `overrides` are settings as `section.name=value`, applied in order; values are read as YAML,
+    but for text without quotes.
     Raises ConfigError if the file, an override or a setting cannot be used.
     """
     tree = _read(path)
     for override in overrides:
         _apply(tree, override)
     try:
-        return RunConfig.model_validate(tree)
+        return RunConfig.model_validate(_meant(tree, ()))
     except ValidationError as error:
         lines = [line for detail in error.errors() for line in _explain(detail)]
         # A setting that may be of several types has an error for each of them.
@@ -42,7 +51,7 @@ def load(path: Path, overrides: Sequence[str] = ()) -> RunConfig:
 
 def _read(path: Path) -> dict[str, Any]:
     try:
-        tree = read_yaml(path)
+        tree = read_yaml(path, as_typed=True)
     except YamlRefused as error:
         raise ConfigError(str(error)) from None
     if tree is None:
@@ -63,7 +72,10 @@ def _apply(tree: dict[str, Any], override: str) -> None:
     for depth in range(len(keys)):
         _refuse_secret(keys[: depth + 1])
     try:
-        value = parse_yaml(text)
+        # In a path, * [ { # and : are not YAML's.
+        is_text = types_at(keys) - {"null"} == {"string"}
+        is_plain = is_text and not re.match(r"""\s*(["']|!!|(~|\w*)\s*$)""", text)
+        value = text.strip() if is_plain else parse_yaml(text, as_typed=True)
     except YamlRefused as error:
         raise ConfigError(f"--set {override}: not YAML: {error}") from None
     if isinstance(value, dict):
@@ -80,6 +92,28 @@ def _apply(tree: dict[str, Any], override: str) -> None:
             )
         node = inner
     node[keys[-1]] = value
+
+
+def _meant(value: Any, place: tuple[str | int, ...]) -> Any:
+    """A value as it was typed -> what it means at this setting: text stays text."""
+    types = types_at(place)
+    match value:
+        case dict() if "object" in types:
+            return {key: _meant(each, (*place, key)) for key, each in value.items()}
+        case list() if "array" in types:
+            return [_meant(each, (*place, 0)) for each in value]
+        case False if "off" in (schema_at(place) or {}).get("enum", ()):
+            return "off"
+        case "None" if "null" in types:
+            return None
+        case str() if "integer" in types and re.fullmatch(r"[1-9]\d{,2}\.000", value):
+            raise ConfigError(
+                f"{'.'.join(map(str, place))}: {value} given, which may mean two numbers; write "
+                f"{value[:-4]} or {value.replace('.', '')}"
+            )
+        case str() if types & {"integer", "number"}:
+            return as_number(value)
+    return value
 
 
 def _refuse_secret(keys: Sequence[str]) -> None:

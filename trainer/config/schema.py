@@ -62,11 +62,19 @@ def schema_at(place: Sequence[str | int]) -> Schema | None:
     root = json_schema()
     found: Schema = root
     for part in place:
-        inner = found["items"] if isinstance(part, int) else found.get("properties", {}).get(part)
+        inner = (
+            found.get("items") if isinstance(part, int) else found.get("properties", {}).get(part)
+        )
         if inner is None:
             return None
         found = _resolved(root, inner)
     return found
+
+
+def types_at(place: Sequence[str | int]) -> set[str]:
+    """The JSON types that the setting at this path of keys may have; none if there is none."""
+    schema = schema_at(place) or {}
+    return {each["type"] for each in schema.get("anyOf", [schema]) if "type" in each}
 
 
 def is_secret(schema: Schema) -> bool:

@@ -220,7 +220,7 @@ def test_context_parallelism_is_refused_as_such() -> None:
         (("store.controllers=1000000",), "store.controllers: 1000000 given; must be a whole"),
         (
             ("health.lease_seconds=1e-9",),
-            "health.lease_seconds: 1e-9 given; must be a number from 0.1 to 10,000,000 s",
+            "health.lease_seconds: 1e-09 given; must be a number from 0.1 to 10,000,000 s",
         ),
         (("train.clip_grad=.nan",), "train.clip_grad: nan given; must be a number from 0 to"),
         (("train.adam_beta1=1",), "train.adam_beta1: 1 given; must be a number from 0, below 1"),
@@ -373,7 +373,7 @@ def test_every_number_has_a_largest_value_that_can_be_meant() -> None:
 
 def test_a_password_is_not_shown(tmp_path: Path) -> None:
     path = tmp_path / "run.yaml"
-    path.write_text(yaml.safe_dump(LEAST | {"store": {"password": 12345}}))
+    path.write_text(yaml.safe_dump(LEAST | {"store": {"password": [12345]}}))
     with pytest.raises(ConfigError, match="password: a value that is not shown given") as caught:
         load(path)
     assert "12345" not in str(caught.value)

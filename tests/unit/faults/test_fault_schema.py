@@ -232,7 +232,7 @@ def without(name: str) -> dict[str, Any]:
             "args.seconds: -1.5 given; must be a number of seconds above 0",
         ),
         (SLOW | {"args": {"seconds": True}}, "args.seconds: true given"),
-        (SLOW | {"args": {"seconds": "1"}}, "args.seconds: 1 given"),
+        (SLOW | {"args": {"seconds": "1s"}}, "args.seconds: '1s' given"),
         (SLOW | {"args": {"seconds": None}}, "args.seconds: null given"),
         (SLOW | {"args": {"seconds": [1]}}, "args.seconds: a list given"),
         (SLOW | {"args": {"seconds": float("inf")}}, "args.seconds: inf given"),
