@@ -1,4 +1,4 @@
-"""``everstep data build | inspect``: data sets from text, and what is in them."""
+"""``everstep data build | checksum | inspect``: data sets from text, and what is in them."""
 
 from __future__ import annotations
 
@@ -8,10 +8,12 @@ from typing import Annotated
 
 import typer
 
+from everstep.elastic.config.paths import located
 from everstep.trainer.cli.exit_codes import ExitCode, refuse
 
 app = typer.Typer(no_args_is_help=True, rich_markup_mode="markdown")
 SHOWN_TOKENS = 100
+FORMATS = ("text", "jsonl", "json", "csv", "tsv", "parquet")
 
 
 @app.command()
@@ -20,19 +22,26 @@ def build(
         list[Path],
         typer.Argument(
             metavar="FILE...",
-            help="Text: a JSON object a line (.jsonl, .ndjson, .json), or one document a file.",
+            help="JSON lines or arrays, CSV, TSV, Parquet, or one document a file; also packed.",
         ),
     ],
     out: Annotated[
-        Path, typer.Option("--out", metavar="PREFIX", help="Write PREFIX.bin, .idx and .json.")
+        Path, typer.Option("--out", metavar="PREFIX", help="Write PREFIX.bin, .idx, .sums, .json.")
     ],
     tokenizer: Annotated[
         str, typer.Option(help="byte, tiktoken:FILE (ranks) or hf:tokenizer.json.")
     ] = "byte",
-    key: Annotated[str, typer.Option(help="Where the text is in a JSON object.")] = "text",
+    key: Annotated[str, typer.Option(help="The JSON key or the column with the text.")] = "text",
     append_eod: Annotated[
         bool, typer.Option("--append-eod", help="End each document with the tokenizer's token.")
     ] = False,
+    eod: Annotated[
+        str | None, typer.Option(metavar="TOKEN", help="End each document with this id or token.")
+    ] = None,
+    kind: Annotated[
+        str | None,
+        typer.Option("--format", help=f"{', '.join(FORMATS)}; default: by content and name."),
+    ] = None,
     skip_broken: Annotated[
         bool, typer.Option("--skip-broken", help="Leave lines out that cannot be read.")
     ] = False,
@@ -52,16 +61,18 @@ def build(
 
     from everstep.trainer.data.builder.data_set import build_set
     from everstep.trainer.data.builder.part import Rules
-    from everstep.trainer.data.token_file import DataError
+    from everstep.trainer.data.errors import DataError
 
     columns = ("{task.description}", BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
-    rules = Rules(tokenizer, key, append_eod, skip_broken)
+    if kind not in (None, *FORMATS):
+        refuse(f"--format {kind}: write one of {', '.join(FORMATS)}")
+    rules = Rules(tokenizer, key, append_eod or eod is not None, skip_broken, eod, kind)
     try:
         with Progress(*columns, transient=True) as progress:
             task = progress.add_task("parts", total=None)
             built = build_set(
-                paths,
-                out,
+                [located(path) for path in paths],
+                located(out),
                 rules,
                 workers or len(os.sched_getaffinity(0)),
                 lambda done, parts: progress.update(task, completed=done, total=parts),
@@ -74,10 +85,39 @@ def build(
     record = built.record
     skipped = f"; {built.broken} broken lines were left out" if built.broken else ""
     typer.echo(f"{out}: {record.documents:,} documents, {record.tokens:,} tokens{skipped}")
+    if record.end_of_document is not None and eod is None:
+        typer.echo(f"each ends with id {record.end_of_document}; --eod chooses another one")
     typer.echo(
         f"to train on it: --set data.kind=megatron --set data.path={out} "
         f"--set model.vocab_size={record.vocabulary}"
     )
+
+
+@app.command()
+def checksum(
+    prefix: Annotated[str, typer.Argument(metavar="PREFIX", help="Of PREFIX.bin and PREFIX.idx.")],
+) -> None:
+    """Write PREFIX.sums for a data set that is whole; jobs hold all that they read against it.
+
+    Where that file exists, all of the data set is held against it.
+    """
+    from everstep.trainer.data.checksums import write_sums
+    from everstep.trainer.data.errors import DataError
+    from everstep.trainer.data.token_file import open_tokens
+
+    path = located(f"{prefix}.bin")
+    sums, written = path.with_suffix(".sums"), path.with_suffix(".sums.written")
+    try:
+        data = open_tokens(prefix).data
+        if data.has_sums:
+            for place in range(0, data.size, 1 << 20):
+                data.read(place, min(1 << 20, data.size - place))
+        else:
+            write_sums(path, written)
+            written.replace(sums)
+    except (DataError, OSError) as error:
+        refuse(str(error))
+    typer.echo(f"all {data.size:,} bytes of {path} have their checksums in {sums}")
 
 
 @app.command()
@@ -91,8 +131,9 @@ def inspect(
 ) -> None:
     """Print the size of a data set, and how a document begins."""
     from everstep.trainer.data.builder.tokenizers import open_tokenizer
+    from everstep.trainer.data.errors import DataError
     from everstep.trainer.data.samples import LOOKED_AT_BYTES, read_record
-    from everstep.trainer.data.token_file import DataError, open_tokens
+    from everstep.trainer.data.token_file import open_tokens
 
     try:
         tokens = open_tokens(prefix)

@@ -61,11 +61,12 @@ from everstep.trainer.cli.resume import (
     look_beside_job,
     padded_as_before,
 )
+from everstep.trainer.cli.stored_text import as_trained
 from everstep.trainer.config.job_shape import flops_per_token, job_shape
 from everstep.trainer.config.mathematics import mathematics
 from everstep.trainer.config.payload import Payload
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.data.samples import check_vocabulary, open_samples, open_validation
+from everstep.trainer.data.samples import check_vocabulary, copies_of, open_samples, open_validation
 from everstep.trainer.step.worker_entry import worker_main
 
 if TYPE_CHECKING:
@@ -214,8 +215,9 @@ def _checked(start: Start, problems: Sequence[str], found: Resumable = NOTHING) 
 
 def _run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path) -> RunSpec:
     """What every process of the run gets. Raises ValueError or OSError for missing data."""
+    config = as_trained(config, run_dir)
     samples = open_samples(config)
-    open_validation(config)
+    copies = copies_of(samples, open_validation(config))
     check_vocabulary(config.data, config.model.vocab_size)
     # Workers do not use the store, and how to reach it may differ between hosts.
     checkpoint = config.checkpoint.under(run_dir)
@@ -237,7 +239,7 @@ def _run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path) -> Ru
         run_dir=run_dir,
         worker_main=worker_main,
         preload=("everstep.trainer.step.preload", "everstep.trainer.cli.main"),
-        payload=Payload(config=sent, corpus=samples.fingerprint).model_dump_json(),
+        payload=Payload(config=sent, corpus=samples.fingerprint, copies=copies).model_dump_json(),
         checkpoint=checkpoint,
         rerun=config.rerun,
         settings=mathematics(config, samples.fingerprint) | {DRAW: "counters"},

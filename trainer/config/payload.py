@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pydantic import Field
+
 from everstep.elastic.config.base import Settings
 from everstep.trainer.config.run import RunConfig
 
@@ -10,8 +12,10 @@ class Payload(Settings):
     """The trainer's part of a worker's specification.
 
     `corpus` is the fingerprint of the data that the launcher read: a worker that reads other data,
-    because files changed meanwhile, must not take part.
+    because files changed meanwhile, must not take part. `copies` has a closer digest of each file
+    of tokens, and of the validation text; no run stores it.
     """
 
     config: RunConfig
     corpus: str
+    copies: dict[str, str] = Field(default_factory=dict)

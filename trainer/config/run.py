@@ -138,6 +138,9 @@ class DataConfig(Settings):
     path."""
     path: Text | None = None
     """For text: a file, directory or glob. For megatron: PREFIX of PREFIX.bin and PREFIX.idx."""
+    verbatim: bool = False
+    """Take the very bytes of text files, whatever they are: JSON, tables, packed files and
+    byte-order marks too."""
     blend: tuple[BlendPart, ...] = ()
     """Several data sets of kind megatron, in the place of data.path."""
     split: Annotated[

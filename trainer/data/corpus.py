@@ -14,13 +14,16 @@ from __future__ import annotations
 import glob
 import hashlib
 import sysconfig
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Literal
 
 import numpy as np
 import numpy.typing as npt
+
+from everstep.trainer.data.errors import DataError
+from everstep.trainer.data.formats import KINDS, source_of
 
 BUILTIN_PACKAGES: Final = (
     "asyncio",
@@ -75,12 +78,13 @@ def load_corpus(
     *,
     seq_length: int,
     seed: int = 0,
+    verbatim: bool = False,
 ) -> ByteCorpus:
-    """Load the bytes to train on; `kind` and `path` are those of the configuration's section data.
+    """Load the bytes to train on; `kind`, `path` and `verbatim` are those of the section data.
 
     `seq_length`: tokens of a sample; the corpus holds at least one more byte than this. `seed`
     decides the bytes of kind mock, and nothing else. Raises ValueError if files are missing,
-    unreadable, empty or too short for one sample.
+    unreadable, no text, empty or too short for one sample.
     """
     match kind:
         case "builtin_text":
@@ -89,7 +93,7 @@ def load_corpus(
         case "text":
             if not path:
                 raise ValueError("data.path is required when data.kind is text")
-            content = _joined(_user_files(path))
+            content = _joined(_user_files(path), Path.read_bytes if verbatim else _text)
             source = f"data.path {path!r}"
         case "mock":
             content = _mock(seed, max(MOCK_BYTES, seq_length + 1))
@@ -101,6 +105,31 @@ def load_corpus(
         )
     # An array over bytes is read-only: nobody can change the corpus under another's feet.
     return ByteCorpus(np.frombuffer(content, dtype=np.uint8))
+
+
+def is_plain(path: str) -> bool:
+    """Whether the bytes of all files that a path names are their text."""
+    try:
+        return all(source_of(file).is_plain for file in _user_files(path))
+    except (DataError, OSError):
+        return False
+
+
+def _text(file: Path) -> bytes:
+    source = source_of(file)
+    if source.is_plain:
+        return file.read_bytes()
+    if source.kind != "text":
+        remedy = {
+            "tokens": f"set data.kind to megatron, and name it as {file.with_suffix('')}",
+            "archive": "unpack it or save it as text",
+        }.get(source.kind, f"make a data set of it with `everstep data build {file} --out PREFIX`")
+        raise DataError(
+            f"{file} is {KINDS[source.kind]}, and no text; {remedy}, or set data.verbatim to true "
+            "to train on its very bytes"
+        )
+    with source.text(newline="") as text:
+        return text.read().encode(errors="surrogateescape")
 
 
 def _builtin() -> bytes:
@@ -146,11 +175,11 @@ def _user_files(path: str) -> list[Path]:
     return files
 
 
-def _joined(files: Iterable[Path]) -> bytes:
+def _joined(files: Iterable[Path], read: Callable[[Path], bytes] = Path.read_bytes) -> bytes:
     parts: list[bytes] = []
     for file in files:
         try:
-            parts.append(file.read_bytes())
+            parts.append(read(file))
         except OSError as error:
             raise ValueError(f"data file {file} cannot be read: {error}") from None
     return b"".join(parts)

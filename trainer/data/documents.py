@@ -23,8 +23,9 @@ import numpy as np
 import numpy.typing as npt
 
 from everstep.ntp.layout.ranges import Range
+from everstep.trainer.data.errors import DataError
 from everstep.trainer.data.permutation import key_of, order_of, permuted
-from everstep.trainer.data.token_file import DataError, TokenFile, Tokens
+from everstep.trainer.data.token_file import TokenFile, Tokens
 
 EPOCHS: Final = 2
 """Of which there are tables: a batch may have samples of two."""
@@ -47,7 +48,7 @@ class Documents:
         self._file, self._part = file, part
         self._length, self._key = seq_length, key
         self._cache = cache
-        self.name = file.prefix
+        self.name, self.digest = file.prefix, file.data.digest
         self.tokens = int(file.lengths[part.start : part.stop].sum(dtype=np.int64))
         self.fingerprint = f"{file.fingerprint} {part.start} {part.stop}"
         self.samples = (self.tokens - 1) // seq_length

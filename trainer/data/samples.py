@@ -19,13 +19,15 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 import msgspec
 
+from everstep.elastic.config.paths import located
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.data.blend import Blend
 from everstep.trainer.data.corpus import ByteCorpus, load_corpus
 from everstep.trainer.data.documents import Documents
+from everstep.trainer.data.errors import DataError
 from everstep.trainer.data.permutation import key_of
 from everstep.trainer.data.sampling import sample_offsets
-from everstep.trainer.data.token_file import DataError, TokenFile, Tokens, open_tokens
+from everstep.trainer.data.token_file import TokenFile, Tokens, open_tokens
 
 if TYPE_CHECKING:
     from everstep.trainer.config.run import DataConfig, RunConfig
@@ -89,6 +91,7 @@ class TokenSamples:
         found = hashlib.blake2b(repr(self._blend.parts).encode(), digest_size=8)
         for each in sets:
             found.update(each.fingerprint.encode())
+        self.copies = {f"{each.name}.bin": each.digest for each in sets}
         tokens = sum(each.tokens for each in sets)
         self.fingerprint = f"{tokens} tokens, {found.hexdigest()}"
 
@@ -110,7 +113,9 @@ def open_samples(config: RunConfig) -> Samples:
     data, train = config.data, config.train
     if data.kind == "megatron":
         return _tokens(config, data.weighted_paths, part=0, purpose=0)
-    corpus = load_corpus(data.kind, data.path, seq_length=train.seq_length, seed=train.seed)
+    corpus = load_corpus(
+        data.kind, data.path, seq_length=train.seq_length, seed=train.seed, verbatim=data.verbatim
+    )
     return ByteSamples(corpus, train.seed, train.global_batch_size, train.seq_length)
 
 
@@ -123,8 +128,17 @@ def open_validation(config: RunConfig) -> Samples | None:
         if data.valid is not None:
             return _tokens(config, {data.valid: 1.0}, part=None, purpose=VALIDATION)
         return _tokens(config, data.weighted_paths, part=1, purpose=VALIDATION)
-    corpus = load_corpus("text", data.valid, seq_length=train.seq_length)
+    corpus = load_corpus("text", data.valid, seq_length=train.seq_length, verbatim=data.verbatim)
     return ByteSamples(corpus, train.seed, train.valid_samples, train.seq_length)
+
+
+def copies_of(samples: Samples, valid: Samples | None) -> dict[str, str]:
+    """Digests, by name, of what the fingerprint of the training data says little or nothing of."""
+    found = {} if valid is None else {"data.valid": valid.fingerprint}
+    for each in (samples, valid):
+        if isinstance(each, TokenSamples):
+            found |= each.copies
+    return found
 
 
 def check_vocabulary(data: DataConfig, vocabulary: int) -> None:
@@ -147,7 +161,7 @@ def check_vocabulary(data: DataConfig, vocabulary: int) -> None:
 def read_record(prefix: str) -> SetRecord | None:
     """What is written beside a data set; None if nothing that this version can read is."""
     try:
-        return msgspec.json.decode(Path(f"{prefix}.json").read_bytes(), type=SetRecord)
+        return msgspec.json.decode(located(f"{prefix}.json").read_bytes(), type=SetRecord)
     except (OSError, msgspec.DecodeError):
         return None
 

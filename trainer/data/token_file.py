@@ -19,12 +19,15 @@ import os
 import struct
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from datetime import datetime
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
 import numpy as np
 import numpy.typing as npt
+
+from everstep.elastic.config.paths import located
+from everstep.trainer.data.checksums import CheckedFile
+from everstep.trainer.data.errors import DataError
 
 Tokens = npt.NDArray[Any]
 """Token ids, of whichever whole type the file has."""
@@ -38,19 +41,16 @@ TYPES: Final = {1: "u1", 2: "i1", 3: "<i2", 4: "<i4", 5: "<i8", 8: "<u2"}
 
 SAMPLES, SAMPLE_BYTES = 64, 4096
 """Of PREFIX.bin, what the fingerprint reads."""
-
-
-class DataError(ValueError):
-    """Files of data cannot be used, or changed while a job read them; the message names the file
-    and what is wrong with it."""
+FEWEST_ZEROS, MOST_ZEROS = 4096, 1 << 20
+"""Bytes. Zeros are a hole in a copy if they are the former and a whole document, or the latter."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class TokenFile:
     """The documents of a data set: `prefix` names its two files, `lengths` are in tokens.
 
-    `fingerprint` is a digest of all lengths and of some of the tokens. `index` and `data` are
-    descriptors of the files, which stay open; the latter was last `changed_at`.
+    `fingerprint` is a digest of all lengths and of some of the tokens. The files stay open:
+    `index` is a descriptor.
     """
 
     prefix: str
@@ -58,13 +58,11 @@ class TokenFile:
     lengths: npt.NDArray[np.int32]
     fingerprint: str
     index: int
-    data: int
-    changed_at: int
+    data: CheckedFile
 
     def __del__(self) -> None:
-        """Close the files."""
+        """Close the index."""
         os.close(self.index)
-        os.close(self.data)
 
     @property
     def tokens(self) -> int:
@@ -74,12 +72,22 @@ class TokenFile:
     def read(self, document: int, offset: int, count: int) -> Tokens:
         """`count` tokens of a document, from its token `offset` on.
 
-        Raises DataError if the file was changed.
+        Raises DataError if the file was changed or is damaged.
         """
         place = HEADER.size + self.lengths.nbytes + 8 * document
-        (begin,) = struct.unpack("<q", self._bytes(self.index, ".idx", place, 8))
-        size = self.dtype.itemsize
-        data = self._bytes(self.data, ".bin", begin + offset * size, count * size)
+        size, places = self.dtype.itemsize, os.pread(self.index, 16, place)
+        begin, end = (int.from_bytes(each, "little") for each in (places[:8], places[8:]))
+        if document == len(self.lengths) - 1:
+            end = self.data.size
+        if end - begin != int(self.lengths[document]) * size:
+            raise DataError(
+                f"{self.prefix}.idx was changed or is damaged: document {document} has "
+                f"{self.lengths[document]} tokens, but bytes {begin} to {end}; copy it again"
+            )
+        place = begin + offset * size
+        data = self.data.read(place, count * size)
+        if not self.data.has_sums and not any(data):
+            self._refuse_hole(max(begin, place - MOST_ZEROS), min(end, place + MOST_ZEROS))
         return np.frombuffer(data, self.dtype)
 
     def largest_token(self, most_bytes: int) -> int:
@@ -91,22 +99,17 @@ class TokenFile:
         largest = 0
         for part in range(parts):
             place = part * (total // parts) // size * size
-            found = np.frombuffer(self._bytes(self.data, ".bin", place, length), self.dtype)
+            found = np.frombuffer(self.data.read(place, length), self.dtype)
             largest = max(largest, int(found.max(initial=0)))
         return largest
 
-    def _bytes(self, descriptor: int, suffix: str, place: int, size: int) -> bytes:
-        data = os.pread(descriptor, size, place)
-        changed_at = os.fstat(self.data).st_mtime_ns
-        if len(data) == size and (descriptor == self.index or changed_at == self.changed_at):
-            return data
-        how = f"{len(data)} of {size} bytes are there from byte {place} on"
-        if len(data) == size:
-            how = f"its time was {_written(self.changed_at)} and is {_written(changed_at)}"
-        raise DataError(
-            f"{self.prefix}{suffix} was changed while the job reads it: {how}; keep the files of "
-            "data.path and data.blend as they are until the job is over"
-        )
+    def _refuse_hole(self, start: int, stop: int) -> None:
+        stop = max(stop, start + FEWEST_ZEROS)
+        if stop <= self.data.size and not self.data.read(start, stop - start).strip(b"\0"):
+            raise DataError(
+                f"{self.prefix}.bin is damaged: bytes {start} to {stop - 1} are all zero; copy it "
+                f"again, or if they are meant, run `everstep data checksum {self.prefix}`"
+            )
 
 
 def open_tokens(prefix: str) -> TokenFile:
@@ -134,7 +137,7 @@ def open_tokens(prefix: str) -> TokenFile:
         )
     if documents == 0:
         raise DataError(f"{name} has no documents")
-    lengths = np.fromfile(name, "<i4", documents, offset=HEADER.size)
+    lengths = np.fromfile(located(name), "<i4", documents, offset=HEADER.size)
     dtype = np.dtype(TYPES[code])
     last = os.pread(index, 8, HEADER.size + 12 * documents - 8)
     implied = int.from_bytes(last, "little") + int(lengths[-1]) * dtype.itemsize
@@ -148,14 +151,13 @@ def open_tokens(prefix: str) -> TokenFile:
     fingerprint.update(lengths.data)
     for place in range(SAMPLES):
         fingerprint.update(os.pread(data, SAMPLE_BYTES, place * implied // SAMPLES))
-    return TokenFile(
-        prefix, dtype, lengths, fingerprint.hexdigest(), index, data, found.st_mtime_ns
-    )
+    checked = CheckedFile(located(f"{prefix}.bin"), data)
+    return TokenFile(prefix, dtype, lengths, fingerprint.hexdigest(), index, checked)
 
 
 def _open(prefix: str, suffix: str) -> int:
     try:
-        return os.open(f"{prefix}{suffix}", os.O_RDONLY)
+        return os.open(located(f"{prefix}{suffix}"), os.O_RDONLY)
     except FileNotFoundError:
         raise DataError(
             f"{prefix}{suffix} does not exist (seen from {Path.cwd()}); name the files without "
@@ -163,10 +165,6 @@ def _open(prefix: str, suffix: str) -> int:
         ) from None
     except OSError as error:
         raise DataError(f"{prefix}{suffix} cannot be read: {error.strerror}") from None
-
-
-def _written(nanoseconds: int) -> str:
-    return f"{datetime.fromtimestamp(nanoseconds // 10**9):%Y-%m-%d %H:%M:%S}"
 
 
 def write_index(

@@ -42,7 +42,7 @@ from everstep.trainer.config.payload import Payload
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.data.read_ahead import ReadAhead
 from everstep.trainer.data.replica_batch import ReplicaBatch, indices_of
-from everstep.trainer.data.samples import Samples, open_samples, open_validation
+from everstep.trainer.data.samples import Samples, copies_of, open_samples, open_validation
 from everstep.trainer.data.sampling import combine
 from everstep.trainer.rerun.machine import Finding, Next, Ruling
 from everstep.trainer.rerun.results import ShareResult, StepResult
@@ -110,6 +110,11 @@ def run_worker(connection: Connection, spec: WorkerSpec) -> None:
             f"the data is now {steps.data.fingerprint}, but was {payload.corpus} when the job "
             "started; keep the files that `data` names as they are while it runs"
         )
+    if changed := sorted(dict(payload.copies.items() - steps.copies.items())):
+        raise DataChanged(
+            f"the bytes of {', '.join(changed)} differ from those that the job started with; keep "
+            "the files that `data` names as they are while it runs"
+        )
     defect = find_defect(spec, config, DTYPES[config.train.dtype], device)
     worker.start(accelerator_name(device), defect)
     while True:
@@ -142,8 +147,9 @@ class StepLoop:
         self._worker = worker
         self._clock = spec.clock
         self._device = device
-        self.data = ReadAhead(open_samples(config))
-        self._valid = open_validation(config)
+        samples, self._valid = open_samples(config), open_validation(config)
+        self.data = ReadAhead(samples)
+        self.copies = copies_of(samples, self._valid)
         self._faults = faults
         # The run of the step in flight, of which there are several if its numbers are wrong.
         self._run = 1

@@ -4,7 +4,6 @@ read."""
 from __future__ import annotations
 
 import base64
-import gzip
 import json
 import os
 import signal
@@ -20,8 +19,9 @@ from typer.testing import CliRunner
 from everstep.trainer.cli.main import app
 from everstep.trainer.data.builder import data_set, part
 from everstep.trainer.data.builder.tokenizers import open_tokenizer
+from everstep.trainer.data.errors import DataError
 from everstep.trainer.data.samples import read_record
-from everstep.trainer.data.token_file import DataError, open_tokens
+from everstep.trainer.data.token_file import open_tokens
 
 BUILD = """
 import os
@@ -67,7 +67,7 @@ def texts(folder: Path) -> list[Path]:
 
 
 def content(prefix: Path) -> list[bytes]:
-    return [Path(f"{prefix}{suffix}").read_bytes() for suffix in (".bin", ".idx", ".json")]
+    return [Path(f"{prefix}{suffix}").read_bytes() for suffix in (".bin", ".idx", ".sums", ".json")]
 
 
 def test_five_kills_leave_no_trace(tmp_path: Path) -> None:
@@ -194,10 +194,10 @@ def test_texts_are_never_overwritten(tmp_path: Path) -> None:
 
 
 def test_what_is_no_text_is_named_or_left_out(tmp_path: Path) -> None:
-    (tmp_path / "some.jsonl.gz").write_bytes(gzip.compress(b"some words" * 50))
+    (tmp_path / "some.png").write_bytes(b"\x89PNG")
     (tmp_path / "some.txt").write_text("words")
     paths = sorted(tmp_path.iterdir())
-    with pytest.raises(DataError, match=r"some.jsonl.gz is no text in UTF-8 .*; unpack"):
+    with pytest.raises(DataError, match=r"some.png, line 1: byte 0x89 is no text in UTF-8"):
         data_set.build_set(paths, tmp_path / "set", RULES, 1)
     built = data_set.build_set(paths, tmp_path / "set", replace(RULES, skip_broken=True), 1)
     assert (built.record.documents, built.broken) == (1, 1)

@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.data.documents import Documents
-from everstep.trainer.data.token_file import DataError, open_tokens
+from everstep.trainer.data.errors import DataError
+from everstep.trainer.data.token_file import open_tokens
 
 
 def documents(prefix: str, seq_length: int, cache: Path | None = None) -> Documents:

@@ -11,6 +11,7 @@ import pytest
 from data_sets import numbered, write_set
 
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.data.errors import DataError
 from everstep.trainer.data.read_ahead import ReadAhead
 from everstep.trainer.data.samples import (
     SetRecord,
@@ -19,7 +20,6 @@ from everstep.trainer.data.samples import (
     open_validation,
     split_bounds,
 )
-from everstep.trainer.data.token_file import DataError
 
 BATCH, SEQ_LENGTH = 6, 4
 

@@ -36,10 +36,13 @@ from everstep.trainer.data.builder.part import (
     token_type,
 )
 from everstep.trainer.data.builder.tokenizers import digest_of, open_tokenizer
+from everstep.trainer.data.checksums import write_sums
+from everstep.trainer.data.errors import DataError
 from everstep.trainer.data.samples import SetRecord
-from everstep.trainer.data.token_file import DataError, write_index
+from everstep.trainer.data.token_file import write_index
 
-SUFFIXES: Final = (".bin", ".idx", ".json")
+SUFFIXES: Final = (".sums", ".bin", ".idx", ".json")
+"""Checksums without the other files are of no use, and may be replaced."""
 JOINING: Final = "joining"
 """A file in the folder of parts that says that they are being joined, and what they are made of."""
 
@@ -58,7 +61,7 @@ def build_set(
     workers: int,
     advanced: Callable[[int, int], None] = lambda done, parts: None,
 ) -> Built:
-    """Make PREFIX.bin, PREFIX.idx and PREFIX.json of text files.
+    """Make PREFIX.bin, PREFIX.idx, PREFIX.sums and PREFIX.json of text files.
 
     `advanced` is told how many parts are done, of how many. Raises DataError for what cannot be
     read, and where another build writes the same; what is done by then is kept for the next call.
@@ -67,20 +70,24 @@ def build_set(
         if not path.is_file():
             kind = "is a folder; name the files in it" if path.is_dir() else "does not exist"
             raise DataError(f"{path} {kind}")
-    tokenizer = open_tokenizer(rules.tokenizer)
+    tokenizer = open_tokenizer(rules.tokenizer, rules.end)
     if rules.append_end and tokenizer.end_of_document is None:
-        raise DataError(f"{rules.tokenizer} has no token for the end of a document (--append-eod)")
+        raise DataError(
+            f"{rules.tokenizer} has no token for the end of a document; name one with --eod"
+        )
     if texts := {path.resolve() for path in paths} & {path.resolve() for path in _files(prefix)}:
         raise DataError(f"{texts.pop()} is a text, and would be overwritten; choose another --out")
     folder = Path(f"{prefix}.parts")
-    parts = plan_parts(paths)
-    tokenizer_digest = digest_of(rules.tokenizer)
+    parts = plan_parts(paths, rules.kind)
+    tokenizer_digest = f"{digest_of(rules.tokenizer)} {tokenizer.end_of_document}"
     made_of = [_made_of(part, rules, tokenizer_digest) for part in parts]
     whole = hashlib.blake2b("".join(made_of).encode(), digest_size=16).hexdigest()
     # Files that are there may be those that this very build was joining when it ended.
     joining = folder / JOINING
     is_ours = joining.exists() and joining.read_text() == whole
-    if not is_ours and (there := next((file for file in _files(prefix) if file.exists()), None)):
+    if not is_ours and (
+        there := next((file for file in _files(prefix)[1:] if file.exists()), None)
+    ):
         raise DataError(f"{there} exists already; remove it, or choose another --out")
     with _locked(folder):
         records = _build(parts, rules, folder, made_of, workers, advanced)
@@ -184,7 +191,7 @@ def _begin(parent: int) -> None:
 
 
 def _build_one(part: Sequence[Slice], rules: Rules, target: Path, made_of: str) -> PartRecord:
-    return build_part(part, rules, open_tokenizer(rules.tokenizer), target, made_of)
+    return build_part(part, rules, open_tokenizer(rules.tokenizer, rules.end), target, made_of)
 
 
 def _target(folder: Path, place: int) -> Path:
@@ -198,6 +205,7 @@ def _join(prefix: Path, folder: Path, parts: int, record: SetRecord) -> None:
         for place in range(parts):
             with Path(f"{_target(folder, place)}.bin").open("rb") as part:
                 shutil.copyfileobj(part, whole, 1 << 20)
+    write_sums(files[".bin"], files[".sums"])
     lengths = [np.fromfile(f"{_target(folder, place)}.lengths", "<i4") for place in range(parts)]
     with files[".idx"].open("wb") as index:
         write_index(index, token_type(record.vocabulary), lengths)

@@ -7,9 +7,7 @@ of the others: a part without a record, or with other checksums, is built again.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator, Sequence
-from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 
@@ -18,13 +16,15 @@ import numpy as np
 from xxhash import xxh3_64
 
 from everstep.elastic.run_files.lines import replace_file
+from everstep.trainer.data.builder.encoding import encoded
+from everstep.trainer.data.builder.readers import Broken, Document, documents
 from everstep.trainer.data.builder.tokenizers import Tokenizer
-from everstep.trainer.data.token_file import DataError
+from everstep.trainer.data.errors import DataError, Unreadable
+from everstep.trainer.data.formats import source_of
 
 PART_BYTES: Final = 16 << 20
-TEXTS_AT_ONCE: Final = 256
-LINES: Final = (".jsonl", ".ndjson", ".json")
-"""Suffixes of files with a JSON object a line; any other file is one document."""
+MOST_TOKENS: Final = 2**31 - 1
+"""Of a document, in Megatron's index."""
 
 
 class Slice(msgspec.Struct, frozen=True, array_like=True):
@@ -36,12 +36,15 @@ class Slice(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Rules(msgspec.Struct, frozen=True):
-    """How text becomes tokens: the text is the value of `key` where lines are JSON."""
+    """How text becomes tokens: `key` names the text in JSON and in tables. `end` is the token
+    behind a document and `kind` the format of all files; None: they are found out."""
 
     tokenizer: str
     key: str
     append_end: bool
     skip_broken: bool
+    end: str | None = None
+    kind: str | None = None
 
 
 class PartRecord(msgspec.Struct, frozen=True):
@@ -55,14 +58,15 @@ class PartRecord(msgspec.Struct, frozen=True):
     checksum: str
 
 
-def plan_parts(paths: Sequence[Path]) -> list[tuple[Slice, ...]]:
+def plan_parts(paths: Sequence[Path], kind: str | None = None) -> list[tuple[Slice, ...]]:
     """Cut the text of these files into parts of about the same size, in order."""
     parts: list[tuple[Slice, ...]] = []
     waiting: list[Slice] = []
     size = 0
     for path in paths:
         length = path.stat().st_size
-        step = PART_BYTES if _has_lines(path) else max(1, length)
+        is_cut = length > PART_BYTES and source_of(path, kind).can_be_cut
+        step = PART_BYTES if is_cut else max(1, length)
         for start in range(0, length, step):
             waiting.append(Slice(str(path), start, min(start + step, length)))
             size += waiting[-1].stop - start
@@ -77,7 +81,7 @@ def token_type(vocabulary: int) -> np.dtype[Any]:
     return np.dtype("<u2" if vocabulary < 65_500 else "<i4")
 
 
-class Texts(Iterator[str]):
+class Texts(Iterator[Document]):
     """The texts of a part, one for each document; `broken` lines were skipped so far."""
 
     def __init__(self, slices: Sequence[Slice], rules: Rules) -> None:
@@ -85,78 +89,23 @@ class Texts(Iterator[str]):
         self._rules = rules
         self._texts = (text for each in slices for text in self._texts_of(each))
 
-    def __next__(self) -> str:
+    def __next__(self) -> Document:
         return next(self._texts)
 
-    def _texts_of(self, part: Slice) -> Iterator[str]:
-        path = Path(part.path)
-        if not _has_lines(path):
-            try:
-                text = path.read_text(encoding="utf-8")
-                problem = "has zero bytes" if "\0" in text else ""
-            except UnicodeDecodeError as error:
-                text, problem = "", f"is no text in UTF-8 (byte {error.start}: {error.reason})"
-            if not problem:
-                yield text
-            elif self._rules.skip_broken:
-                self.broken += 1
-            else:
-                raise DataError(
-                    f"{path} {problem}; unpack or convert it, or leave such files out with "
-                    "--skip-broken"
-                )
-            return
-        with path.open("rb") as file:
-            if part.start:
-                # The line that the byte before belongs to is in an earlier part.
-                file.seek(part.start - 1)
-                file.readline()
-            while (begin := file.tell()) < part.stop and (line := file.readline()):
-                if not line.strip():
-                    continue
-                found, problem = self._text_of(line)
-                if found is not None:
+    def _texts_of(self, part: Slice) -> Iterator[Document]:
+        path, rules = Path(part.path), self._rules
+        try:
+            for found in documents(source_of(path, rules.kind), rules.key, part.start, part.stop):
+                if not isinstance(found, Broken):
                     yield found
-                elif self._rules.skip_broken:
+                elif rules.skip_broken:
                     self.broken += 1
                 else:
-                    number = _lines_before(path, begin) + 1
-                    raise DataError(
-                        f"{path}, line {number}, {problem}; mend it, or leave such lines out with "
-                        "--skip-broken"
-                    )
-
-    def _text_of(self, line: bytes) -> tuple[str | None, str]:
-        """The text of a line, or where and how it is broken."""
-        try:
-            found = json.loads(line)
-        except json.JSONDecodeError as error:
-            return None, f"column {error.colno}: {error.msg}"
-        except UnicodeDecodeError as error:
-            return None, f"column {error.start + 1}: {error.reason}"
-        except (ValueError, RecursionError) as error:
-            return None, f"column 1: {error}"
-        match found:
-            case dict() if isinstance(text := found.get(self._rules.key), str):
-                # JSON may have halves of a surrogate pair, which are no text.
-                return text if text.isascii() else text.encode(errors="replace").decode(), ""
-            case dict():
-                return None, f"column 1: there is no text under {self._rules.key!r} (--key)"
-            case _:
-                return None, "column 1: it is no JSON object"
-
-
-def _has_lines(path: Path) -> bool:
-    return path.suffix.lower() in LINES
-
-
-def _lines_before(path: Path, place: int) -> int:
-    count = 0
-    with path.open("rb") as file:
-        while place > 0 and (data := file.read(min(place, 1 << 20))):
-            count += data.count(b"\n")
-            place -= len(data)
-    return count
+                    raise DataError(found.message(path))
+        except Unreadable as error:
+            if not rules.skip_broken:
+                raise DataError(f"{error}, or leave its rest out with --skip-broken") from None
+            self.broken += 1
 
 
 def build_part(
@@ -164,7 +113,7 @@ def build_part(
 ) -> PartRecord:
     """Write the files of a part: TARGET.bin, TARGET.lengths and TARGET.json.
 
-    Raises DataError for a line that is no JSON object with text, unless these are skipped.
+    Raises DataError for what is no document, unless that is skipped.
     """
     dtype = token_type(tokenizer.vocabulary)
     end = [tokenizer.end_of_document] if rules.append_end else []
@@ -173,15 +122,23 @@ def build_part(
     largest = 0
     checksum = xxh3_64()
     with _file(target, ".bin").open("wb") as file:
-        while some := list(islice(texts, TEXTS_AT_ONCE)):
-            for ids in tokenizer.encode(some):
-                if len(ids) == 0:
-                    continue
-                tokens = np.array([*ids, *end], dtype)
-                lengths.append(len(tokens))
-                largest = max(largest, int(tokens.max()))
-                file.write(tokens.data)
-                checksum.update(tokens.data)
+
+        def write(ids: Sequence[int | None]) -> int:
+            nonlocal largest
+            tokens = np.array(memoryview(ids) if isinstance(ids, bytes) else ids, dtype)
+            largest = max(largest, int(tokens.max(initial=0)))
+            file.write(tokens.data)
+            checksum.update(tokens.data)
+            return len(tokens)
+
+        for pieces in encoded(texts, tokenizer):
+            if length := sum(map(write, pieces)):
+                lengths.append(length + write(end))
+            if length >= MOST_TOKENS:
+                raise DataError(
+                    f"a document in {slices[-1].path} has {length:,} tokens, and an index holds "
+                    f"fewer than {MOST_TOKENS:,}; cut it into several files"
+                )
     found = np.array(lengths, "<i4")
     _file(target, ".lengths").write_bytes(found.tobytes())
     checksum.update(found.data)

@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import base64
+import codecs
 import hashlib
-from collections.abc import Sequence
+import json
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from everstep.trainer.data.token_file import DataError
+from everstep.elastic.config.paths import located
+from everstep.trainer.data.errors import DataError
 
 if TYPE_CHECKING:
     import tiktoken
 
 END_OF_TEXT: Final = "<|endoftext|>"
 ENDS: Final = (END_OF_TEXT, "<|end_of_text|>", "</s>", "<eos>", "<|im_end|>", "[SEP]")
-"""What tokenizers call the end of a document; the first that a tokenizer has is taken."""
+"""What tokenizers call the end of a document; of one that does not say, the first that it has."""
 
 WORDS: Final = (
     r"'(?i:[sdmt]|ll|ve|re)|[^\r\n\p{L}\p{N}]?+\p{L}+|\p{N}{1,3}| ?[^\s\p{L}\p{N}]++[\r\n]*"
@@ -23,18 +26,37 @@ WORDS: Final = (
 )
 """How text is cut before it is encoded, for files with ranks: as OpenAI's cl100k_base and Llama 3
 do. The files do not say it."""
+GPT2_WORDS: Final = (
+    r"'(?:[sdmt]|ll|ve|re)| ?\p{L}++| ?\p{N}++| ?[^\s\p{L}\p{N}]++|\s++$|\s+(?!\S)|\s"
+)
+O200K_WORDS: Final = (
+    r"[^\r\n\p{L}\p{N}]?[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]*[\p{Ll}\p{Lm}\p{Lo}\p{M}]+"
+    r"(?i:'s|'t|'re|'ve|'m|'ll|'d)?"
+    r"|[^\r\n\p{L}\p{N}]?[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]+[\p{Ll}\p{Lm}\p{Lo}\p{M}]*"
+    r"(?i:'s|'t|'re|'ve|'m|'ll|'d)?"
+    r"|\p{N}{1,3}| ?[^\s\p{L}\p{N}]+[\r\n/]*|\s*[\r\n]+|\s+(?!\S)|\s+"
+)
+PUBLISHED: Final = {
+    50_256: (50_256, GPT2_WORDS),  # r50k_base
+    50_280: (50_256, GPT2_WORDS),  # p50k_base
+    100_256: (100_257, WORDS),  # cl100k_base
+    128_000: (128_001, WORDS),  # Llama 3
+    199_998: (199_999, O200K_WORDS),  # o200k_base
+}
+"""By the number of ranks in a file: the end of a document, and how text is cut."""
 
 
 class Tokenizer(Protocol):
     """Text to token ids and back.
 
     `name` is how it was asked for. `vocabulary`: ids are below this. `end_of_document` may be put
-    behind a document; None: there is no such id.
+    behind a document; None: there is no such id. `named` has the ids of tokens with a name.
     """
 
     name: str
     vocabulary: int
     end_of_document: int | None
+    named: Mapping[str, int]
 
     def encode(self, texts: Sequence[str]) -> Sequence[Sequence[int]]:
         """The ids of each text, without any at its begin or end."""
@@ -43,15 +65,29 @@ class Tokenizer(Protocol):
         """The text of these ids."""
 
 
-def open_tokenizer(name: str) -> Tokenizer:
-    """``byte``, ``tiktoken:FILE`` or ``hf:FILE``. Raises DataError."""
+def open_tokenizer(name: str, end: str | None = None) -> Tokenizer:
+    """``byte``, ``tiktoken:FILE`` or ``hf:FILE``. Raises DataError.
+
+    `end` is the id or the text of the token that ends a document; None: the tokenizer's own.
+    """
+    tokenizer = _open(name)
+    if end is not None:
+        chosen = int(end) if end.isdecimal() else tokenizer.named.get(end)
+        if chosen is None or chosen >= 2**31:
+            raise DataError(f"--eod {end}: {name} has no such token; give its id, below 2^31")
+        tokenizer.end_of_document = chosen
+        tokenizer.vocabulary = max(tokenizer.vocabulary, chosen + 1)
+    return tokenizer
+
+
+def _open(name: str) -> Tokenizer:
     kind, _, path = name.partition(":")
     if name == "byte":
         return Bytes()
     if kind not in ("tiktoken", "hf") or not path:
         raise DataError(f"tokenizer {name!r}: write byte, tiktoken:FILE or hf:tokenizer.json")
     try:
-        return Ranks(name, Path(path)) if kind == "tiktoken" else HuggingFace(name, Path(path))
+        return (Ranks if kind == "tiktoken" else HuggingFace)(name, located(path))
     except ImportError as error:
         raise DataError(f"tokenizer {name!r}: {error}; pip install 'everstep[data]'") from None
     except Exception as error:
@@ -63,7 +99,7 @@ def digest_of(name: str) -> str:
     """A digest of a tokenizer's name and file."""
     found = hashlib.blake2b(name.partition(":")[0].encode(), digest_size=8)
     if path := name.partition(":")[2]:
-        found.update(Path(path).read_bytes())
+        found.update(located(path).read_bytes())
     return found.hexdigest()
 
 
@@ -73,6 +109,7 @@ class Bytes:
     name = "byte"
     vocabulary = 257
     end_of_document: int | None = 256
+    named: Mapping[str, int] = {}
 
     def encode(self, texts: Sequence[str]) -> Sequence[Sequence[int]]:
         """See `Tokenizer.encode`."""
@@ -85,21 +122,27 @@ class Bytes:
 
 class Ranks:
     """Pairs of bytes joined in the order of a file with ranks, as tiktoken has them. The end of a
-    document has the id behind the last rank."""
+    document has the id that was published with them, or else a new one behind the last rank."""
 
     def __init__(self, name: str, path: Path) -> None:
         import tiktoken
 
-        lines = (line.split() for line in path.read_bytes().splitlines() if line)
+        content = path.read_bytes().removeprefix(codecs.BOM_UTF8)
+        lines = (line.split() for line in content.splitlines() if line)
         ranks = {base64.b64decode(token, validate=True): int(rank) for token, rank in lines}
         self.name = name
-        self.end_of_document: int | None = max(ranks.values()) + 1
-        self.vocabulary = self.end_of_document + 1
+        last = max(ranks.values())
+        end, words = PUBLISHED.get(len(ranks), (last, WORDS))
+        if end in ranks.values():
+            end, words = last + 1, WORDS
+        self.end_of_document: int | None = end
+        self.vocabulary = max(last, end) + 1
+        self.named: Mapping[str, int] = {END_OF_TEXT: end}
         self._encoding: tiktoken.Encoding = tiktoken.Encoding(
             path.stem,
-            pat_str=WORDS,
+            pat_str=words,
             mergeable_ranks=ranks,
-            special_tokens={END_OF_TEXT: self.end_of_document},
+            special_tokens={END_OF_TEXT: end},
         )
 
     def encode(self, texts: Sequence[str]) -> Sequence[Sequence[int]]:
@@ -118,12 +161,20 @@ class HuggingFace:
         import tokenizers
 
         self.name = name
-        loaded: Any = tokenizers.Tokenizer.from_str(path.read_text())
+        # What it was last used with would cut documents, pad them, or draw their tokens.
+        saved = json.loads(path.read_bytes()) | {"truncation": None, "padding": None}
+        if "dropout" in saved["model"]:
+            saved["model"]["dropout"] = None
+        loaded: Any = tokenizers.Tokenizer.from_str(json.dumps(saved, ensure_ascii=False))
         # transformers needs a version below 1, which has no such step.
         self._tokenizer = loaded.compile() if hasattr(loaded, "compile") else loaded
         ids: dict[str, int] = self._tokenizer.get_vocab(with_added_tokens=True)
         self.vocabulary = max(ids.values()) + 1
-        self.end_of_document: int | None = next((ids[end] for end in ENDS if end in ids), None)
+        self.named: Mapping[str, int] = ids
+        beside = path.with_name("tokenizer_config.json")
+        own: Any = json.loads(beside.read_bytes()).get("eos_token") if beside.exists() else None
+        ends = (own["content"] if isinstance(own, dict) else own, *ENDS)
+        self.end_of_document: int | None = next((ids[end] for end in ends if end in ids), None)
 
     def encode(self, texts: Sequence[str]) -> Sequence[Sequence[int]]:
         """See `Tokenizer.encode`."""

@@ -1,0 +1,36 @@
+"""A stored run goes on with its texts as it has read them so far."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from everstep.trainer.cli.resume import look_beside_job
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.data.corpus import is_plain
+from everstep.trainer.data.samples import open_samples, open_validation
+
+
+def as_trained(config: RunConfig, run_dir: Path) -> RunConfig:
+    """`config` with data.verbatim, if that makes a difference and the run that is there trained on
+    the very bytes of its files. Raises ValueError for missing data."""
+    data = config.data
+    paths = filter(None, (data.path, data.valid if config.train.valid_every else None))
+    if data.kind == "megatron" or data.verbatim or all(map(is_plain, paths)):
+        return config
+    newest = config.checkpoint.model_copy(update={"from_step": None})
+    found = look_beside_job(config.model_copy(update={"checkpoint": newest}), run_dir)
+    stored = [each.manifest.settings.get("data") for each in found.checkpoints[:1]]
+    if found.earlier is not None:
+        stored.append(found.earlier.settings.get("data"))
+    verbatim = config.model_copy(update={"data": data.model_copy(update={"verbatim": True})})
+    if not stored or open_samples(verbatim).fingerprint not in stored:
+        return config
+    if data.path is not None and not is_plain(data.path):
+        return verbatim
+    # No fingerprint tells how validation data were read: as bytes, if they cannot be otherwise.
+    before = found.earlier.config.get("data", {}).get("valid") if found.earlier else None
+    try:
+        open_validation(config)
+    except ValueError:
+        return verbatim if before == data.valid else config
+    return config

@@ -1,0 +1,56 @@
+"""Documents to token ids in bounded memory: short ones together, a long one in pieces.
+
+A tokenizer takes hundreds of bytes for a character. So a long text is cut at the end of a word,
+where what follows changes no token before. The next piece is encoded behind the end of the last
+one, whose ids are dropped: so it gets nothing that a tokenizer puts before a text.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
+from typing import Final
+
+from everstep.trainer.data.builder.readers import PIECE, Document
+from everstep.trainer.data.builder.tokenizers import Bytes, Tokenizer
+
+CONTEXT: Final = 256
+"""Characters on either side of a cut that are taken to have a bearing on it."""
+TRIED_CUTS: Final = 16
+WORD_END: Final = re.compile(r"(?<=\w)\W")
+
+
+def encoded(texts: Iterable[Document], tokenizer: Tokenizer) -> Iterator[Iterable[Sequence[int]]]:
+    """For each document its ids, in pieces."""
+    waiting: list[str] = []
+    size = 0
+    for text in texts:
+        if isinstance(text, str) and len(text) > PIECE:
+            text = iter([text[start : start + PIECE] for start in range(0, len(text), PIECE)])
+        if size >= PIECE or not isinstance(text, str):
+            yield from ([ids] for ids in tokenizer.encode(waiting))
+            waiting, size = [], 0
+        if isinstance(text, str):
+            waiting.append(text)
+            size += len(text) + CONTEXT
+        elif isinstance(tokenizer, Bytes):
+            yield map(str.encode, text)
+        else:
+            yield _in_pieces(text, tokenizer)
+    yield from ([ids] for ids in tokenizer.encode(waiting))
+
+
+def _in_pieces(pieces: Iterable[str], tokenizer: Tokenizer) -> Iterator[Sequence[int]]:
+    text, known = "", 0
+    for piece in pieces:
+        start = max(len(text), 2 * CONTEXT)
+        text += piece
+        for end in islice(WORD_END.finditer(text, start, len(text) - CONTEXT), TRIED_CUTS):
+            around = text[end.start() - CONTEXT : end.start() + CONTEXT]
+            before, both = tokenizer.encode([around[:CONTEXT], around])
+            if list(both[: len(before)]) == list(before):
+                yield tokenizer.encode([text[: end.start()]])[0][known:]
+                text, known = text[end.start() - CONTEXT :], len(before)
+                break
+    yield tokenizer.encode([text])[0][known:]

@@ -1,0 +1,193 @@
+"""The documents in a file, of whichever format, without all of it in memory."""
+
+from __future__ import annotations
+
+import csv
+import json
+import re
+import sys
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from itertools import chain
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Final
+
+from everstep.trainer.data.errors import DataError
+from everstep.trainer.data.formats import HEAD_BYTES, KINDS, Source
+
+PIECE: Final = 1 << 18
+"""Characters that are read, and tokenised, at once."""
+NO_TEXT: Final = re.compile("[\0\udc80-\udcff]")
+MARK: Final = "\ufeff"
+"""Files that were joined have it in their middle."""
+
+
+@dataclass(frozen=True, slots=True)
+class Broken:
+    """What is no document, and why. Of a line only the `byte` at which it begins may be known."""
+
+    problem: str
+    byte: int | None = None
+
+    def message(self, path: Path) -> str:
+        """The same with file, line and remedy."""
+        line = "" if self.byte is None else f"line {_lines_before(path, self.byte) + 1}, "
+        return f"{path}, {line}{self.problem}; mend it, or leave such out with --skip-broken"
+
+
+Document = str | Iterator[str]
+"""A text, or the pieces of a long one."""
+
+
+def documents(source: Source, key: str, start: int, stop: int) -> Iterator[Document | Broken]:
+    """The texts under `key`; of a file that can be cut, in the lines that begin at byte `start` or
+    later, and before `stop`. Raises DataError if the file cannot be read at all."""
+    if source.can_be_cut:
+        return _some_lines(source, key, start, stop)
+    readers = {"jsonl": _lines, "json": _values, "csv": _rows, "tsv": _rows, "parquet": _parquet}
+    return readers[source.kind](source, key) if source.kind in readers else iter([_whole(source)])
+
+
+def _whole(source: Source) -> Document | Broken:
+    if source.kind != "text":
+        return Broken(f"which is {KINDS[source.kind]}, and no text")
+    lines, count, piece = 1, 0, ""
+    for piece in _pieces(source):
+        if found := NO_TEXT.search(piece):
+            return _no_text(lines + piece.count("\n", 0, found.start()), found[0])
+        lines, count = lines + piece.count("\n"), count + 1
+    return _pieces(source) if count > 1 else piece
+
+
+def _pieces(source: Source) -> Iterator[str]:
+    with source.text() as file:
+        while piece := file.read(PIECE):
+            yield piece
+
+
+def _no_text(line: int, character: str) -> Broken:
+    return Broken(f"line {line}: byte {ord(character) & 0xFF:#04x} is no text in UTF-8")
+
+
+def _some_lines(source: Source, key: str, start: int, stop: int) -> Iterator[str | Broken]:
+    with source.unpacked() as file:
+        if start:
+            # The line that the byte before belongs to is in an earlier part.
+            file.seek(start - 1)
+            file.readline()
+        while (begin := file.tell()) < stop and (line := file.readline()):
+            found = _line(line, key, "")
+            yield found if isinstance(found, str) else Broken(found.problem, begin)
+
+
+def _lines(source: Source, key: str) -> Iterator[str | Broken]:
+    with source.text() as file:
+        for number, line in enumerate(file, start=1):
+            yield _line(line.encode(errors="surrogateescape"), key, f"line {number}, ")
+
+
+def _line(line: bytes, key: str, place: str) -> str | Broken:
+    try:
+        text = line.decode(errors="surrogatepass").lstrip(MARK).rstrip()
+        return text and _text_of(json.loads(text), key, f"{place}column 1")
+    except json.JSONDecodeError as error:
+        there = error.doc[error.pos : error.pos + 10]
+        return Broken(f"{place}column {error.colno}: {error.msg}, at {there!r}")
+    except UnicodeDecodeError as error:
+        return Broken(f"{place}column {error.start + 1}: no text in UTF-8 ({error.reason})")
+    except (ValueError, RecursionError) as error:
+        return Broken(f"{place}column 1: {error}")
+
+
+def _text_of(record: object, key: str, place: str) -> str | Broken:
+    if not isinstance(record, dict):
+        return Broken(f"{place}: it is no JSON object")
+    if not isinstance(text := record.get(key), str):
+        return Broken(f"{place}: there is no text under {key!r} (--key) among {[*record]!s:.200}")
+    # JSON may have halves of a surrogate pair, which are no text.
+    return text if text.isascii() else text.encode(errors="replace").decode().lstrip(MARK)
+
+
+def _values(source: Source, key: str) -> Iterator[str | Broken]:
+    with source.text() as text:
+        prefix = "item" if text.read(HEAD_BYTES).lstrip().startswith("[") else ""
+    with source.text() as text:
+        import ijson
+
+        # It asks for bytes, and must get no more than that: a character has up to four.
+        recoded = SimpleNamespace(
+            read=lambda size: text.read(size // 4).encode(errors="surrogateescape")
+        )
+        for number, value in enumerate(ijson.items(recoded, prefix, multiple_values=True), start=1):
+            yield _text_of({key: value} if isinstance(value, str) else value, key, f"item {number}")
+
+
+def _rows(source: Source, key: str) -> Iterator[str | Broken]:
+    csv.field_size_limit(sys.maxsize)
+    with source.text() as file:
+        # Excel may name the separator in a line before the header.
+        headers = (each for each in enumerate(file) if not re.match(r"(sep=.|[\s,;]*)$", each[1]))
+        before, header = next(headers, (0, key))
+        separator = max(
+            "\t,;|" if source.kind == "tsv" else ",;\t|",
+            key=lambda each: len(next(csv.reader([header], delimiter=each))),
+        )
+        is_spaced = f"{separator} " in header
+        rows = csv.reader(
+            chain([header], file), delimiter=separator, skipinitialspace=is_spaced, strict=True
+        )
+        names = next(rows)
+        column = _column(source, names, key)
+        try:
+            for row in rows:
+                line = before + rows.line_num
+                if not "".join(row).strip() or (row == names and len(row) > 1):
+                    continue
+                if len(row) <= column or any(row[len(names) :]):
+                    yield Broken(
+                        f"line {line}: {len(row)} cells between {separator!r}, but the header has "
+                        f"{len(names)}"
+                    )
+                elif found := NO_TEXT.search(row[column]):
+                    yield _no_text(line, found[0])
+                else:
+                    yield row[column].lstrip(MARK)
+        except csv.Error as error:
+            raise DataError(
+                f"{source.path}, line {before + rows.line_num}: {error}; put a cell that has "
+                'quotes into quotes, and write those in it as ""'
+            ) from None
+
+
+def _parquet(source: Source, key: str) -> Iterator[str | Broken]:
+    with source.unpacked() as file:
+        from pyarrow.parquet import ParquetFile
+
+        table = ParquetFile(file, buffer_size=1 << 20, pre_buffer=False)
+        name = table.schema_arrow.names[_column(source, table.schema_arrow.names, key)]
+        batches = (each.to_pylist() for each in table.iter_batches(256, columns=[name]))
+        for number, row in enumerate(chain.from_iterable(batches), start=1):
+            yield _text_of(row, name, f"row {number}")
+
+
+def _column(source: Source, names: Sequence[str], key: str) -> int:
+    """The place of the column `key`; failing that, of the one that differs by case and spaces."""
+    if key not in names:
+        key = next((name for name in names if name.strip().lower() == key.lower()), key)
+    if names.count(key) != 1:
+        raise DataError(
+            f"{source.path} is {KINDS[source.kind]} with {names.count(key)} columns named {key!r}: "
+            f"its header is {names!s:.200}; name the column of the text with --key, remove "
+            "what is above the header, or read the file as one document with --format text"
+        )
+    return names.index(key)
+
+
+def _lines_before(path: Path, place: int) -> int:
+    count = 0
+    with path.open("rb") as file:
+        while place > 0 and (data := file.read(min(place, 1 << 20))):
+            count += data.count(b"\n")
+            place -= len(data)
+    return count

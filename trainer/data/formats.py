@@ -1,0 +1,132 @@
+"""What a file of data is, by its first bytes and its name; and how its content is opened."""
+
+from __future__ import annotations
+
+import codecs
+import importlib
+import io
+import re
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import BinaryIO, Final, TextIO
+
+from everstep.trainer.data.errors import DataError, Unreadable
+
+HEAD_BYTES: Final = 1 << 16
+PACKERS: Final = {
+    rb"\x1f\x8b\x08": "gzip",
+    rb"BZh\d1AY&SY": "bz2",
+    rb"\xfd7zXZ\0": "lzma",
+    rb"\x28\xb5\x2f\xfd|P\x2a\x4d\x18": (
+        "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd"
+    ),
+}
+"""How packed files begin, and the module that opens them."""
+MARKS: Final = {
+    codecs.BOM_UTF8: "utf-8-sig",
+    codecs.BOM_UTF32_LE: "utf-32",
+    codecs.BOM_UTF32_BE: "utf-32",
+    codecs.BOM_UTF16_LE: "utf-16",
+    codecs.BOM_UTF16_BE: "utf-16",
+}
+KINDS: Final = {
+    "text": "text",
+    "jsonl": "JSON lines",
+    "json": "a JSON array or object",
+    "csv": "a CSV table",
+    "tsv": "a TSV table",
+    "parquet": "a Parquet table",
+    "tokens": "a part of a tokenised data set",
+    "archive": "an archive or a file of an office program",
+}
+BEGINNINGS: Final = {
+    r"PAR1\x15": "parquet",
+    r"MMIDIDX\0": "tokens",
+    r"PK\x03\x04|(?s:.{,257})\0ustar": "archive",
+}
+SUFFIXES: Final = {
+    ".jsonl": "jsonl",
+    ".ndjson": "jsonl",
+    ".json": "jsonl",
+    ".csv": "csv",
+    ".tsv": "tsv",
+    ".parquet": "parquet",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """A file: its `kind` is one of KINDS, and `packer` the module that unpacks it, if any does."""
+
+    path: Path
+    packer: str | None
+    encoding: str = "utf-8"
+    kind: str = "text"
+    has_bare_returns: bool = False
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether its bytes are its text."""
+        return (self.kind, self.packer, self.encoding) == ("text", None, "utf-8")
+
+    @property
+    def can_be_cut(self) -> bool:
+        """Whether its documents can be read from any byte on."""
+        has_lines = self.kind == "jsonl" and not self.has_bare_returns
+        return has_lines and not self.packer and self.encoding.startswith("utf-8")
+
+    @contextmanager
+    def unpacked(self) -> Iterator[BinaryIO]:
+        """Its bytes. Whatever fails while they are read is a DataError that names the file."""
+        try:
+            with importlib.import_module(self.packer or "io").open(self.path, "rb") as file:
+                yield file
+        except DataError:
+            raise
+        except ImportError as error:
+            what = f"packed with {self.packer}" if self.kind == "text" else KINDS[self.kind]
+            package = "pyarrow" if self.kind == "parquet" else "'everstep[data]'"
+            raise DataError(f"{self.path} is {what}: {error}; pip install {package}") from None
+        except Exception as error:
+            # Each library has errors of its own. Those of the disk may pass, and are never skipped.
+            raise (DataError if getattr(error, "errno", None) else Unreadable)(
+                f"{self.path} cannot be read as {KINDS[self.kind]}: "
+                f"{' '.join(str(error).split())}; mend it, or copy it again"
+            ) from None
+
+    @contextmanager
+    def text(self, newline: str | None = None) -> Iterator[TextIO]:
+        """Its characters, without a byte-order mark; bytes that are none become surrogates."""
+        with self.unpacked() as file:
+            yield io.TextIOWrapper(file, self.encoding, "surrogateescape", newline)
+
+
+def source_of(path: Path, kind: str | None = None) -> Source:
+    """Find out what a file is, but for a `kind` that is given. Raises DataError and OSError."""
+    if path.suffix == ".bin" and path.with_suffix(".idx").exists():
+        return Source(path, None, kind=kind or "tokens")
+    with path.open("rb") as raw:
+        head = raw.read(16)
+    source = Source(path, next((PACKERS[each] for each in PACKERS if re.match(each, head)), None))
+    with source.unpacked() as file:
+        head = file.read(HEAD_BYTES)
+    encoding = next((MARKS[mark] for mark in MARKS if head.startswith(mark)), "utf-8")
+    suffix = Path(re.sub(r"\.(gz|bz2|xz|zstd?)$", "", path.name.lower())).suffix
+    kind = kind or _kind(head.decode(encoding, "replace"), suffix)
+    return replace(source, encoding=encoding, kind=kind, has_bare_returns=b"}\r{" in head)
+
+
+def _kind(head: str, suffix: str) -> str:
+    for beginning, kind in BEGINNINGS.items():
+        if re.match(beginning, head):
+            return kind
+    named = SUFFIXES.get(suffix)
+    # An array or an indented object, unless it is a broken line before others.
+    if named == "jsonl" and re.match(r"\s*+(?!.*\]\s*\n\{)(\[|\{\s*\n\s*\")", head):
+        return "json"
+    if suffix == ".bin" and "\0" in head:
+        return "tokens"
+    return named or ("jsonl" if re.match(r'\s*\{ *".*\}\s*\n\{ *"', head) else "text")
