@@ -44,7 +44,8 @@ class Reruns:
     ) -> None:
         replicas = plan.layout.replicas
         self._are_alike = all(each.shards == replicas[0].shards for each in replicas)
-        tolerance = 0.0 if self._are_alike else rounding
+        # NCCL's order of a sum depends on the group, and on where a number lies in its tensor.
+        tolerance = 0.0 if self._are_alike and not groups.world.queues else rounding
         self._machine = RerunMachine(settings, len(replicas), patience, tolerance, plan.doubt)
         self._plan, self._place = plan, place
         self._groups, self._device, self._sums = groups, device, sums
