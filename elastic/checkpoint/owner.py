@@ -61,10 +61,12 @@ class Owner:
 
     def is_missing(self) -> bool:
         """Whether the folder lacks its file, also after the time in which that is written anew."""
-        return all((found := self._all()) is not None and self.name not in found for _ in _looks())
+        return all(
+            (found := _all(self.folder)) is not None and self.name not in found for _ in _looks()
+        )
 
     def claim(self, notify: Callable[[str], None]) -> None:
-        """Return once no other job has the folder. Raises FolderTaken."""
+        """Return once no other job has the folder. Raises FolderTaken; its file stays then."""
         self.write()
         before = self._others()
         if before:
@@ -75,11 +77,10 @@ class Owner:
             for name, text in before.items():
                 holds = (now.get(name) or text).startswith(HOLDS)
                 if now.get(name) != text and (holds or (name in now and name < self.name)):
-                    self.remove()
                     who = (now.get(name) or text).split(" ", 2)[-1].strip() or "another job"
                     raise FolderTaken(
                         f"{self.folder} is in use by {who}, and each would remove the other's "
-                        "files; wait for its end, or give this job a folder of its own"
+                        "files; give this job a folder of its own"
                     )
             if not before.keys() & now.keys():
                 break
@@ -106,21 +107,30 @@ class Owner:
             thread.join(RENEW_SECONDS)
 
     def _others(self) -> dict[str, str]:
-        return {name: text for name, text in (self._all() or {}).items() if name != self.name}
+        return {name: text for name, text in (_all(self.folder) or {}).items() if name != self.name}
 
-    def _all(self) -> dict[str, str] | None:
-        """The files of all owners by their names; None: they cannot be read."""
-        found = {}
-        try:
-            files, root = open_location(self.folder)
-            for path in files.ls(root, detail=False) if files.exists(root) else ():
-                if (name := path.rpartition("/")[2]).endswith(SUFFIX):
-                    with suppress(FileNotFoundError):
-                        text = read_file(join(self.folder, name)).decode(errors="replace")
-                        found[name.removesuffix(SUFFIX)] = text
-        except Exception:
-            return None
-        return found
+
+def check_sole(folder: str) -> None:
+    """Raises FolderTaken if two jobs hold the folder: one took it while the other stood still."""
+    holders = [text for text in (_all(folder) or {}).values() if text.startswith(HOLDS)]
+    if len(holders) > 1:
+        names = " and ".join(text.split(" ", 2)[-1].strip() for text in holders)
+        raise FolderTaken(f"{names} both use it; end one, and remove its file *{SUFFIX} there")
+
+
+def _all(folder: str) -> dict[str, str] | None:
+    """The files of all owners by their names; None: they cannot be read."""
+    found = {}
+    try:
+        files, root = open_location(folder)
+        for path in files.ls(root, detail=False) if files.exists(root) else ():
+            if (name := path.rpartition("/")[2]).endswith(SUFFIX):
+                with suppress(FileNotFoundError):
+                    text = read_file(join(folder, name)).decode(errors="replace")
+                    found[name.removesuffix(SUFFIX)] = text
+    except Exception:
+        return None
+    return found
 
 
 def _looks() -> Iterator[None]:

@@ -19,6 +19,7 @@ from everstep.elastic.checkpoint.folder import (
     remove,
 )
 from everstep.elastic.checkpoint.manifest import CheckpointId
+from everstep.elastic.checkpoint.owner import check_sole
 from everstep.elastic.controller.events import (
     CheckpointsFound,
     CleanCheckpoints,
@@ -70,6 +71,7 @@ class FolderLocation:
 
     async def remove(self, checkpoint: CheckpointId) -> None:
         """Remove a folder, whatever is in it."""
+        await _in_thread(lambda: check_sole(self._location))
         await _in_thread(lambda: remove(self._location, checkpoint))
 
 

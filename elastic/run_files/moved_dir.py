@@ -2,7 +2,7 @@
 
 All processes of the job know it by its path, and make it anew where it is gone. So the leader keeps
 it open, and before it writes, looks where it is now: a link takes the old path, and what was put
-there meanwhile moves over.
+there meanwhile moves over, beside any file of the same name.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from uuid import uuid4
 
+from everstep.elastic.checkpoint.owner import SUFFIX
 from everstep.elastic.run_files.lines import open_file
 from everstep.elastic.run_files.run_dir import JOURNAL, LOCK
 
@@ -61,5 +62,7 @@ class FollowedDir:
                 path.symlink_to(now)
             finally:
                 for file in [each for each in stray.rglob("*") if each.is_file()]:
-                    os.renames(file, now / file.relative_to(stray))
+                    target = now / file.relative_to(stray)
+                    is_kept = target.exists() and target.suffix != SUFFIX
+                    os.renames(file, f"{target}{stray.name}" if is_kept else target)
             _log.warning("%s was moved to %s; a link leads there, which the job needs", path, now)

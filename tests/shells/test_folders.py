@@ -11,9 +11,11 @@ import pytest
 
 from benchmarks.common import DEMO_CONFIG
 from everstep.elastic.checkpoint import owner
+from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.checkpoint.owner import FolderTaken, Owner
 from everstep.elastic.launch.same_job import check_folders, check_settings
 from everstep.elastic.launch.stored_job import OtherJob
+from everstep.elastic.leader.checkpoint_location import FolderLocation
 from everstep.elastic.run_files.lines import LineFile
 from everstep.elastic.run_files.moved_dir import FollowedDir
 from everstep.elastic.store.memory import MemoryStore
@@ -36,6 +38,7 @@ def test_of_jobs_that_come_at_once_one_gets_the_folder(tmp_path, monkeypatch, sc
             mine.claim(print)
             held.enter_context(mine.renewed())
             return True
+        mine.remove()
         return False
 
     with ExitStack() as held, ThreadPoolExecutor(5) as pool:
@@ -48,6 +51,13 @@ def test_a_killed_job_is_waited_for_by_others_and_not_by_itself(tmp_path, monkey
     for name in ("first", "first", "second"):
         Owner(str(tmp_path), name, name).claim(said.append)
     assert len(said) == 1 and [each.name for each in tmp_path.iterdir()] == ["second.owner"]
+
+
+def test_nothing_is_removed_where_two_jobs_have_come_to_hold_the_folder(tmp_path):
+    for name in ("suspended", "newer"):
+        Owner(str(tmp_path), name, name).write(owner.HOLDS)
+    with pytest.raises(FolderTaken, match="both use it"):
+        asyncio.run(FolderLocation(str(tmp_path)).remove(CheckpointId(1, 1)))
 
 
 @pytest.mark.parametrize(("unmounted", "setting"), [("run", "--run-dir"), ("saved", "location")])

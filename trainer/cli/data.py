@@ -13,7 +13,7 @@ from everstep.trainer.cli.exit_codes import ExitCode, refuse
 
 app = typer.Typer(no_args_is_help=True, rich_markup_mode="markdown")
 SHOWN_TOKENS = 100
-FORMATS = ("text", "jsonl", "json", "csv", "tsv", "parquet")
+FORMATS = ("text", "jsonl", "json", "csv", "tsv", "plain-tsv", "parquet")
 
 
 @app.command()

@@ -179,7 +179,9 @@ def padded_as_before(config: RunConfig, found: Resumable) -> RunConfig:
     if found.checkpoints:
         before = found.checkpoints[0].manifest.settings
     size, unit = before.get("model.vocab_size", 0), model.make_vocab_size_divisible_by
-    if not unit or size % unit or size < model.vocab_size or size == model_shape(config).vocab:
+    multiples = (unit * degree for degree in range(1, model.query_groups + 1) if unit)
+    paddings = (-(-model.vocab_size // each) * each for each in multiples)
+    if size not in paddings or size == model_shape(config).vocab:
         return config
     padded = model.model_copy(update={"vocab_size": size, "make_vocab_size_divisible_by": None})
     return config.model_copy(update={"model": padded})
@@ -343,7 +345,9 @@ def _foreign(
         lines = [f"  {each}" for each in shown]
     else:
         what, remedy = "a run with other settings", "or:"
-        lines = _changed(manifest.settings, settings, manifest.step + 1)
+        # A branch of another job's run would remove the checkpoints that this one goes on from.
+        steps = manifest.step + 1 if manifest.job == config.job else config.train.steps
+        lines = _changed(manifest.settings, settings, steps)
     if lines:
         head = f"checkpoint.location: {checkpoint.folder} is of {what}; choose another location, "
         yield "\n".join([head + remedy, *lines])

@@ -74,7 +74,7 @@ def _apply(tree: dict[str, Any], override: str) -> None:
     try:
         # In a path, * [ { # and : are not YAML's.
         is_text = types_at(keys) - {"null"} == {"string"}
-        is_plain = is_text and not re.match(r"""\s*(["']|!!|(~|\w*)\s*$)""", text)
+        is_plain = is_text and not re.match(r"""\s*(["']|!!|(?i:~|null|none|)\s*$)""", text)
         value = text.strip() if is_plain else parse_yaml(text, as_typed=True)
     except YamlRefused as error:
         raise ConfigError(f"--set {override}: not YAML: {error}") from None

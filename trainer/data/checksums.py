@@ -7,6 +7,7 @@ Hosts compare their digest, and they are read again when the time of the file ch
 
 from __future__ import annotations
 
+import logging
 import os
 import weakref
 from pathlib import Path
@@ -61,6 +62,12 @@ class CheckedFile:
             for number in self._probes:
                 self._block(number)
             self._changed_at = changed_at
+            if not self.has_sums and self.size > SMALL_BLOCKS * BLOCK_BYTES:
+                logging.getLogger(__name__).warning(
+                    "%s has a new time, and only parts of it can be compared; with `everstep data "
+                    "checksum` before a job, all that it reads is",
+                    self._path,
+                )
         return data[offset : offset + size]
 
     def _block(self, number: int) -> bytes:

@@ -38,13 +38,14 @@ KINDS: Final = {
     "json": "a JSON array or object",
     "csv": "a CSV table",
     "tsv": "a TSV table",
+    "plain-tsv": "a TSV table without quoting",
     "parquet": "a Parquet table",
     "tokens": "a part of a tokenised data set",
     "archive": "an archive or a file of an office program",
 }
 BEGINNINGS: Final = {
     r"PAR1\x15": "parquet",
-    r"MMIDIDX\0": "tokens",
+    r"MMIDIDX\0|\ufffdNUMPY": "tokens",
     r"PK\x03\x04|(?s:.{,257})\0ustar": "archive",
 }
 SUFFIXES: Final = {
@@ -126,6 +127,8 @@ def _kind(head: str, suffix: str) -> str:
     named = SUFFIXES.get(suffix)
     # An array or an indented object, unless it is a broken line before others.
     if named == "jsonl" and re.match(r"\s*+(?!.*\]\s*\n\{)(\[|\{\s*\n\s*\")", head):
+        return "json"
+    if named is None and re.match(r'\s*\[\s*\{\s*"[^"]*":', head):
         return "json"
     if suffix == ".bin" and "\0" in head:
         return "tokens"

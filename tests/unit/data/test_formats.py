@@ -169,3 +169,18 @@ def test_the_ends_of_published_ranks(tmp_path: Path, ranks: int, end: int) -> No
     (tmp_path / "ranks").write_bytes(b"\n".join(lines))
     tokenizer = open_tokenizer(f"tiktoken:{tmp_path}/ranks")
     assert (tokenizer.end_of_document, tokenizer.vocabulary) == (end, end + 1)
+
+
+def test_quotes_in_a_table_without_quoting_join_no_rows(tmp_path: Path) -> None:
+    path = tmp_path / "a.tsv"
+    path.write_text('id\ttext\n1\t"Hello\n\ufeffid\ttext\n3\tsize 5"\n', "utf-8")
+    with pytest.raises(DataError, match=r"whole rows.*plain-tsv"):
+        read(path)
+    assert read(path, "plain-tsv") == ['"Hello', 'size 5"']
+
+
+@pytest.mark.parametrize("content", [b"\x93NUMPY\x01\x00", b'[{"text": "a"}]'])
+def test_arrays_are_no_text_whatever_their_name(tmp_path: Path, content: bytes) -> None:
+    (tmp_path / "a").write_bytes(content)
+    with pytest.raises(DataError, match=r"tokenised|JSON"):
+        corpus(tmp_path / "a")

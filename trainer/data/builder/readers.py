@@ -45,7 +45,14 @@ def documents(source: Source, key: str, start: int, stop: int) -> Iterator[Docum
     later, and before `stop`. Raises DataError if the file cannot be read at all."""
     if source.can_be_cut:
         return _some_lines(source, key, start, stop)
-    readers = {"jsonl": _lines, "json": _values, "csv": _rows, "tsv": _rows, "parquet": _parquet}
+    readers = {
+        "jsonl": _lines,
+        "json": _values,
+        "csv": _rows,
+        "tsv": _rows,
+        "plain-tsv": _rows,
+        "parquet": _parquet,
+    }
     return readers[source.kind](source, key) if source.kind in readers else iter([_whole(source)])
 
 
@@ -130,12 +137,16 @@ def _rows(source: Source, key: str) -> Iterator[str | Broken]:
         headers = (each for each in enumerate(file) if not re.match(r"(sep=.|[\s,;]*)$", each[1]))
         before, header = next(headers, (0, key))
         separator = max(
-            "\t,;|" if source.kind == "tsv" else ",;\t|",
+            "\t,;|" if source.kind != "csv" else ",;\t|",
             key=lambda each: len(next(csv.reader([header], delimiter=each))),
         )
         is_spaced = f"{separator} " in header
         rows = csv.reader(
-            chain([header], file), delimiter=separator, skipinitialspace=is_spaced, strict=True
+            (line.lstrip(MARK) for line in chain([header], file)),
+            delimiter=separator,
+            skipinitialspace=is_spaced,
+            strict=True,
+            quoting=csv.QUOTE_NONE if source.kind == "plain-tsv" else csv.QUOTE_MINIMAL,
         )
         names = next(rows)
         column = _column(source, names, key)
@@ -144,6 +155,9 @@ def _rows(source: Source, key: str) -> Iterator[str | Broken]:
                 line = before + rows.line_num
                 if not "".join(row).strip() or (row == names and len(row) > 1):
                     continue
+                tabs = {each.count("\t") for cell in row for each in cell.split("\n")[1:]}
+                if separator == "\t" and source.kind == "tsv" and len(names) - 1 in tabs - {0}:
+                    raise csv.Error("a quoted cell seems to have whole rows (if not: --format csv)")
                 if len(row) <= column or any(row[len(names) :]):
                     yield Broken(
                         f"line {line}: {len(row)} cells between {separator!r}, but the header has "
@@ -156,7 +170,8 @@ def _rows(source: Source, key: str) -> Iterator[str | Broken]:
         except csv.Error as error:
             raise DataError(
                 f"{source.path}, line {before + rows.line_num}: {error}; put a cell that has "
-                'quotes into quotes, and write those in it as ""'
+                'quotes into quotes, and write those in it as ""; with --format plain-tsv '
+                "quotes are text"
             ) from None
 
 
