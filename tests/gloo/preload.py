@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import gc
 import importlib
+import os
 import sys
 from pathlib import Path
 
@@ -21,6 +22,9 @@ sys.path[:0] = [str(HERE), str(HERE.parent / "unit")]
 for path in sorted(HERE.glob("*.py")):
     if path.stem not in ("conftest", Path(__file__).stem):
         importlib.import_module(path.stem)
+
+if "EVERSTEP_STRICT" in os.environ:
+    importlib.import_module("strict_nccl").install()
 
 # What is there now stays: a rank that looked through it for garbage would copy every page of it.
 gc.freeze()
