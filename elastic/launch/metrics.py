@@ -1,8 +1,6 @@
-"""The metrics of a process of a run, and its curves for TensorBoard, if its configuration asks for
-them.
+"""The metrics of a process of a run, and its curves, if its configuration asks for them.
 
-prometheus-client and tensorboard are imported only then. Who does without the latter is told so
-once.
+Their packages are imported only then. Who lacks one for curves is told so once.
 """
 
 from __future__ import annotations
@@ -17,12 +15,12 @@ from typing import TYPE_CHECKING, Any
 from everstep.elastic.agent.agent import Agent
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.launch.signals import stop_signals
+from everstep.elastic.metrics.curves import CurveLog
 from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.store.port import Store
 
 if TYPE_CHECKING:
     from everstep.elastic.metrics.job_metrics import JobMetrics
-    from everstep.elastic.metrics.tensorboard import TensorBoardLog
 
 
 class ProcessMetrics:
@@ -41,11 +39,10 @@ class ProcessMetrics:
 
     def beside(self, listener: Listener) -> Listener:
         """A listener of the leader's recorder that also tells the metrics."""
-        if self._run.tensorboard and not _has_tensorboard():
-            says = (
-                "train.tensorboard: there are no curves without pip install 'everstep[tensorboard]'"
-            )
-            listener("launcher", {"says": says})
+        for tool in self._run.curves:
+            if find_spec(tool) is None:
+                says = f"train.{tool}: there are no curves without pip install 'everstep[{tool}]'"
+                listener("launcher", {"says": says})
         job = self._job
         if job is None:
             return listener
@@ -70,7 +67,14 @@ class ProcessMetrics:
         `leads` says whether this process leads the job; None: it never does. It is measured how
         soon `store` answers. Raises OSError if the port is taken.
         """
-        curves = self._curves(leads) if leads is not None else None
+        run = self._run
+        curves = [
+            CurveLog(tool, run.run_dir, leads, run.flops_per_token, run.peak_flops)
+            for tool in run.curves
+            if leads is not None and find_spec(tool) is not None
+        ]
+        for each in curves:
+            each.start()
         try:
             if self._job is None:
                 yield
@@ -78,19 +82,8 @@ class ProcessMetrics:
                 async with self._pages(self._job, now, leads, agents, store):
                     yield
         finally:
-            if curves is not None:
-                await asyncio.to_thread(curves.finish)
-
-    def _curves(self, leads: Callable[[], bool]) -> TensorBoardLog | None:
-        """What writes the curves for TensorBoard, if anything does."""
-        run = self._run
-        if not (run.tensorboard and _has_tensorboard()):
-            return None
-        from everstep.elastic.metrics.tensorboard import TensorBoardLog
-
-        curves = TensorBoardLog(run.run_dir, leads, run.flops_per_token, run.peak_flops)
-        curves.start()
-        return curves
+            for each in curves:
+                await asyncio.to_thread(each.finish)
 
     @asynccontextmanager
     async def _pages(
@@ -124,7 +117,3 @@ class ProcessMetrics:
             await asyncio.to_thread(server.close, waits=self.job_is_over)
             if asking is not None:
                 asking.cancel()
-
-
-def _has_tensorboard() -> bool:
-    return find_spec("tensorboard") is not None

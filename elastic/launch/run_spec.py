@@ -43,8 +43,8 @@ class RunSpec:
 
     `preload` are modules that workers need and that take long to import. `inputs` are files of the
     run's directory that its leader keeps there, by name. `settings` are those that change the
-    mathematics; a job may go on from an earlier run with equal ones (`restart`). `tensorboard`:
-    write its curves for that. `flops_per_token` are the operations that training needs for one, and
+    mathematics; a job may go on from an earlier run with equal ones (`restart`). `curves` are
+    written for these tools. `flops_per_token` are the operations that training needs for one, and
     `peak_flops` those that all devices could do in a second, if that is known. `is_launched`: a
     launcher has started this process.
     """
@@ -65,7 +65,7 @@ class RunSpec:
     restart: Restart | None = None
     metrics: MetricsConfig = field(default_factory=MetricsConfig)
     kubernetes: KubernetesConfig = field(default_factory=KubernetesConfig)
-    tensorboard: bool = False
+    curves: tuple[str, ...] = ()
     flops_per_token: float = 0.0
     peak_flops: float | None = None
     is_launched: bool = False

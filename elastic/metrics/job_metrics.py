@@ -32,8 +32,8 @@ from everstep.elastic.metrics.series import (
     one_of,
 )
 from everstep.elastic.protocol.plan import Action
-from everstep.elastic.run_files.job_figures import PHASES, Entry, JobFigures
-from everstep.elastic.run_files.ledger import RECOVERING, Recovery, State
+from everstep.elastic.run_files.job_figures import PHASES, JobFigures
+from everstep.elastic.run_files.ledger import RECOVERING, Entry, Recovery, State
 from everstep.health.events import RANK, FaultKind, Severity
 
 STEP_BOUNDS = (0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25, 50, 100, 250, 1000)

@@ -278,7 +278,7 @@ class StepFigures(msgspec.Struct, frozen=True, array_like=True):
     `grad_norm` the norm of its gradient before clipping; either may be infinite or nan.
     `sample_digest` names the samples of the batch. `valid_loss` is the mean loss on validation data
     with the weights that the step began with; None where it was not measured. `loss_scale` is that
-    of the next step, where there is one.
+    of the next step, where there is one. `learning_rate` is None from workers of earlier versions.
     """
 
     loss: float
@@ -287,6 +287,7 @@ class StepFigures(msgspec.Struct, frozen=True, array_like=True):
     sample_digest: str
     valid_loss: float | None = None
     loss_scale: float | None = None
+    learning_rate: float | None = None
 
     @property
     def update_skipped(self) -> bool:
@@ -304,6 +305,7 @@ class StepDone(msgspec.Struct, frozen=True, tag=True, array_like=True):
     relative one between two runs of the step, where each step runs twice. Training waited for data
     for `data_seconds`. Where the optimizer's state is held in parts, the first digest is of those
     that its replica owns, and `mirror_digests` of those that it holds as first mirror, and so on.
+    `valid_seconds` went into validation.
     """
 
     generation: int
@@ -320,6 +322,7 @@ class StepDone(msgspec.Struct, frozen=True, tag=True, array_like=True):
     difference: float | None = None
     data_seconds: float = 0.0
     mirror_digests: tuple[int, ...] = ()
+    valid_seconds: float = 0.0
 
 
 class ShareWritten(msgspec.Struct, frozen=True, tag=True, array_like=True):

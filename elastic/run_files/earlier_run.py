@@ -77,7 +77,7 @@ def read_earlier(run_dir: Path) -> EarlierRun | None:
     return EarlierRun(
         job=begun.get("job"),
         settings=begun.get("settings", {}),
-        config=_config(run_dir),
+        config=read_config(run_dir),
         committed_steps=max((line.step for _, line in steps), default=-1) + 1,
         completed=read_summary(run_dir).get("outcome") == "completed",
         struck=frozenset(struck),
@@ -87,7 +87,8 @@ def read_earlier(run_dir: Path) -> EarlierRun | None:
     )
 
 
-def _config(run_dir: Path) -> Mapping[str, Any]:
+def read_config(run_dir: Path) -> Mapping[str, Any]:
+    """The settings with which a run was started last, by section; none if they cannot be read."""
     try:
         found = read_yaml(run_dir / INPUTS[0])
     except YamlRefused:

@@ -7,14 +7,13 @@ report all take what they show from here, so that no two of them disagree.
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Mapping
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Any
 
-from everstep.elastic.run_files.ledger import FULL, Ledger, State
+from everstep.elastic.run_files.ledger import FULL, Entry, Ledger, State
+from everstep.elastic.run_files.progress import RecentSteps
 
-Entry = Mapping[str, Any]
 FORMAT = 1
 """Version of the journal's entries: that which is written, and the newest that can be read."""
 TOLD = ("failure", "plan", "resumed", "restart")
@@ -87,6 +86,7 @@ class JobFigures:
     started_at: float = 0.0
     """When the job was started last."""
     ledger: Ledger = field(default_factory=Ledger)
+    recent: RecentSteps = field(default_factory=RecentSteps)
     plan: Entry | None = None
     line: Entry | None = None
     saved: dict[str, Entry] = field(default_factory=dict)
@@ -110,13 +110,12 @@ class JobFigures:
 
         Raises NewerJournal.
         """
+        if event == "step":
+            self._add_steps((fields,))
+            return
         at: float = fields["at"]
         self.last_at = max(self.last_at, at)
         self.ledger.add(event, fields)
-        if event == "step":
-            self.line = fields
-            self._remember_minute(at)
-            return
         self.clock_skew = max(self.clock_skew, self._journal_at - at)
         self._journal_at = at
         if event in TOLD:
@@ -158,8 +157,16 @@ class JobFigures:
             case _ if event not in EVENTS:
                 self.unknown[event] += 1
 
+    def add_batch(self, event: str, batch: Sequence[Entry], now: float) -> None:
+        """`add` each of a batch of `RunReader.batches`; at once if it is older than an hour."""
+        if event == "step" and batch[-1]["at"] < now - HOUR:
+            self._add_steps(batch)
+        else:
+            for fields in batch:
+                self.add(event, fields)
+
     def seconds_of_last_hour(self, now: float) -> dict[State, float]:
-        """Seconds in each state since an hour before `now`, or since the first plan."""
+        """Seconds in each state since an hour before `now`, or since the launch."""
         before = dict.fromkeys(State, 0.0)
         begun = now - HOUR
         if self._hour and self._hour[0][0] <= begun + MINUTE:
@@ -191,8 +198,12 @@ class JobFigures:
             self.active += (member is not None) - (self.members.get(place) is not None)
             self.members[place] = member
 
-    def _remember_minute(self, at: float) -> None:
-        """Keep the accounts of each minute of the last hour."""
+    def _add_steps(self, lines: Sequence[Entry]) -> None:
+        """Take steps into account, and keep the accounts of each minute of the last hour."""
+        self.line, at = lines[-1], lines[-1]["at"]
+        self.last_at = max(self.last_at, at)
+        self.ledger.add_steps(lines)
+        self.recent.add(lines)
         if self._hour and at - self._hour[-1][0] < MINUTE:
             return
         self._hour.append((at, self.ledger.seconds(at)))

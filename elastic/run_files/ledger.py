@@ -1,13 +1,13 @@
 """Where the time of a run went: journal and steps -> seconds in each state.
 
-Pure. Every second from the first plan on belongs to exactly one state, so all of them add up to the
+Pure. Every second from the launch on belongs to exactly one state, so all of them add up to the
 wall clock. What people read of a run takes its times from here, so that no two places disagree.
 
 Time is settled from commit to commit. In between, entries leave marks: from this moment on the job
 was in that state. Entries are written later than what they tell of, and a commit is settled only
 when the next one is known; by then all marks of its time are there, in whatever order they came.
 
-What is left of the time between two commits is work on the step. Up to the median of steps with all
+Validation aside, the time left between two commits is work. Up to the median of steps with all
 devices it is productive. The rest is the price of missing devices, or the job was slow. Work that a
 failure threw away is redone, and so is that of committed steps which a restore took back.
 """
@@ -20,7 +20,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from heapq import merge
-from operator import itemgetter
+from itertools import accumulate, repeat
+from operator import itemgetter, sub
 from typing import Any, NamedTuple
 
 Entry = Mapping[str, Any]
@@ -48,6 +49,7 @@ class State(StrEnum):
     """Training stood still for a save."""
     STARTUP = "startup"
     HALTED = "halted"
+    VALIDATION = "validation"
 
 
 WORK = State.PRODUCTIVE
@@ -87,6 +89,7 @@ class _Commit(NamedTuple):
     step: int | None
     has_all: bool = True
     rest: State = State.REDO
+    valid_seconds: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,6 +115,7 @@ class Ledger:
         self.recoveries: list[Recovery] = []
         self._totals = dict.fromkeys(State, 0.0)
         self._settled_to = math.nan
+        self._launched_at = math.inf
         self._state = State.STARTUP
         self._marks: list[_Mark] = []
         self._next: _Commit | None = None
@@ -180,7 +184,22 @@ class Ledger:
                 self._settle_next(_Commit(fields["at"], None, rest=rest))
                 self._settle_next(None)
                 self._is_over = True
+            case "start" | "finish":
+                # A launch that ended without any plan does not count.
+                self._launched_at = fields["at"] if event == "start" else math.inf
         self._last_at = max(self._last_at, fields.get("at", -math.inf))
+
+    def add_steps(self, lines: Sequence[Entry]) -> None:
+        """The same as `add` for each line of a batch (`RunReader.batches`), many times as fast."""
+        self._last_at = max(self._last_at, lines[-1]["at"])
+        for place, line in enumerate(lines):
+            before = self._next
+            if place and before and before.step == line["step"] - 1 and self._is_plain(before):
+                times = map(itemgetter("at"), lines[place - 1 : -1])
+                self._settle_work(times, before.has_all)
+                self._next = _Commit(lines[-1]["at"], lines[-1]["step"], before.has_all)
+                return
+            self._commit(line)
 
     # Entries.
 
@@ -188,7 +207,7 @@ class Ledger:
         # Plans of earlier versions lack some of these.
         self._throughputs[plan["generation"]] = plan.get("throughput", 1.0)
         if not self._has_begun:
-            self._settled_to = plan["at"]
+            self._settled_to = min(self._launched_at, plan["at"])
         samples = plan.get("kept_samples", 0) + plan["redone_samples"]
         dropped = plan["redone_samples"] / samples if plan["redone"] and samples else 0.0
         if plan.get("action") == "RESTORE":
@@ -203,7 +222,9 @@ class Ledger:
         ):
             return
         has_all = self._throughputs.get(line["generation"], 1.0) >= FULL
-        self._settle_next(_Commit(line["at"], step, has_all))
+        self._settle_next(
+            _Commit(line["at"], step, has_all, valid_seconds=line.get("valid_seconds", 0.0))
+        )
 
     def _start_again(self, at: float) -> None:
         """The job was started again, after an end or none."""
@@ -249,8 +270,8 @@ class Ledger:
     def _settle(self, commit: _Commit) -> None:
         """All until this moment is known."""
         until = max(commit.at, self._settled_to)
-        if not self._marks and self._state is WORK and commit.step == len(self._worth[WORK]):
-            self._settle_work(commit, until)
+        if self._is_plain(commit):
+            self._settle_work((until,), commit.has_all)
             return
         spans, state = self._spans(until)
         if commit.step is not None and state in RECOVERING:
@@ -275,22 +296,25 @@ class Ledger:
                 worth.append(seconds[each])
             self._stall(commit.step, self._stalls.pop(commit.step, 0.0))
 
-    def _settle_work(self, commit: _Commit, until: float) -> None:
-        """Settle a step that follows another one with nothing in between, as nearly all do: the
-        same as `_settle` in a fifth of the time."""
-        work = until - self._settled_to
-        if commit.has_all:
-            self._usual.add(work)
-        productive = min(work, self._usual.value or work)
-        rest = State.SLOW if commit.has_all else State.DEGRADED
-        for state, worth in self._worth.items():
-            seconds = productive if state is WORK else work - productive if state is rest else 0.0
-            self._totals[state] += seconds
-            worth.append(seconds)
-        self._settled_to = until
-        assert commit.step is not None
-        if commit.step in self._stalls:
-            self._stall(commit.step, self._stalls.pop(commit.step))
+    def _is_plain(self, commit: _Commit) -> bool:
+        """Whether a step follows the settled ones with nothing in between, as nearly all do."""
+        is_next = self._state is WORK and commit.step == len(self._worth[WORK])
+        return is_next and not self._marks and not commit.valid_seconds
+
+    def _settle_work(self, commits: Iterable[float], has_all: bool) -> None:
+        """Settle plain steps, by the times of their commits."""
+        times = list(accumulate(commits, max, initial=self._settled_to))
+        work = list(map(sub, times[1:], times))
+        usual = map(self._usual.add, work) if has_all else repeat(self._usual.value or math.inf)
+        productive = [min(pair) for pair in zip(work, usual, strict=False)]
+        rest, none = list(map(sub, work, productive)), [0.0] * len(work)
+        degraded, slow = (none, rest) if has_all else (rest, none)
+        for state, seconds in zip(WORTH, (productive, degraded, slow), strict=True):
+            self._totals[state] += sum(seconds)
+            self._worth[state].fromlist(seconds)
+        self._settled_to = times[-1]
+        for step in [step for step in self._stalls if step < len(self._worth[WORK])]:
+            self._stall(step, self._stalls.pop(step))
 
     def _spans(self, until: float) -> tuple[list[tuple[State, float]], State]:
         """What the time since the last commit was spent on, and the state at its end."""
@@ -324,11 +348,20 @@ class Ledger:
         _, dropped = max((plan for plan in plans if plan[0] <= commit.at), default=(0.0, 0.0))
         yield State.REDO, interrupted * dropped
         work += interrupted * (1.0 - dropped)
+        yield State.VALIDATION, min(work, commit.valid_seconds)
+        work = max(0.0, work - commit.valid_seconds)
         if commit.has_all and not before:
             self._usual.add(work)
         productive = min(work, self._usual.value or work)
         yield State.PRODUCTIVE, productive
         yield (State.SLOW if commit.has_all else State.DEGRADED), work - productive
+
+
+def goodput(seconds: Mapping[State, float]) -> float | None:
+    """The share of the time that went into committed steps; None if no time passed."""
+    total = sum(seconds.values())
+    useful = seconds[State.PRODUCTIVE] + seconds[State.DEGRADED]
+    return round(useful / total, 4) if total > 0 else None
 
 
 def ledger_of(journal: Sequence[Entry], steps: Iterable[Entry]) -> Ledger:
@@ -363,11 +396,15 @@ class RunningMedian:
     def __init__(self) -> None:
         self._counts = array("Q", bytes(8 * self.BUCKETS))
         self._number = self._below = self._at = 0
+        self.value = 0.0
+        """The median; 0 without any duration."""
 
-    def add(self, seconds: float) -> None:
-        """Count one more."""
-        place = int(math.log(max(seconds, self.SHORTEST) / self.SHORTEST) / self.RATIO)
-        place = min(place, self.BUCKETS - 1)
+    def add(self, seconds: float) -> float:
+        """Count one more; returns the median."""
+        place = (
+            int(math.log(seconds / self.SHORTEST) / self.RATIO) if seconds > self.SHORTEST else 0
+        )
+        place = place if place < self.BUCKETS else self.BUCKETS - 1
         self._counts[place] += 1
         self._number += 1
         self._below += place < self._at
@@ -378,8 +415,5 @@ class RunningMedian:
         while self._below + self._counts[self._at] <= middle:
             self._below += self._counts[self._at]
             self._at += 1
-
-    @property
-    def value(self) -> float:
-        """The median; 0 without any duration."""
-        return self.SHORTEST * math.exp((self._at + 0.5) * self.RATIO) if self._number else 0.0
+        self.value = self.SHORTEST * math.exp((self._at + 0.5) * self.RATIO)
+        return self.value

@@ -12,13 +12,16 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator
+from math import inf
 from pathlib import Path
 from typing import Any
+
+import msgspec
 
 from everstep.elastic.run_files.run_dir import JOURNAL, STEPS
 from everstep.elastic.run_files.tail import Tail
 
-PART_BYTES = 4 << 20
+PART_BYTES = 256 << 10
 MOST_SKEW = 600.0
 """Seconds by which two hosts' clocks may differ. What is further apart is not of one moment."""
 
@@ -37,19 +40,20 @@ class RunReader:
 
     def read(self) -> Iterator[tuple[str, dict[str, Any]]]:
         """Each entry of the journal with its event, and each line of steps as ``step``."""
+        return ((event, fields) for event, batch in self.batches() for fields in batch)
+
+    def batches(self) -> Iterator[tuple[str, list[dict[str, Any]]]]:
+        """The same, with consecutive steps of one generation together; of these only the first may
+        have been validated."""
         sources = self._journal, self._steps
-        for each in sources:
-            each.may_have_more = True
+        self._journal.may_have_more = self._steps.may_have_more = True
         while True:
             for each in sources:
                 if not each.waiting and each.may_have_more:
                     each.read_part()
-            if not any(each.waiting for each in sources):
+            if not self._journal.waiting and not self._steps.waiting:
                 return
-            while all(each.waiting or not each.may_have_more for each in sources):
-                if not any(each.waiting for each in sources):
-                    return
-                yield from self._step() if self._is_step_next() else self._entry()
+            yield from self._batch() if self._is_step_next() else self._entry()
 
     @property
     def torn(self) -> tuple[str, ...]:
@@ -69,17 +73,30 @@ class RunReader:
         # The last step is committed before the job ends, if both are at one moment.
         return bool(ahead >= 0)
 
-    def _step(self) -> Iterator[tuple[str, dict[str, Any]]]:
-        line = self._steps.waiting.popleft()
-        line["at"] = self._last_at = self._time_of(line)
+    def _batch(self) -> Iterator[tuple[str, list[dict[str, Any]]]]:
+        waiting = self._steps.waiting
+        first = waiting.popleft()
+        first["at"] = self._last_at = self._time_of(first)
         # Where lines were taken back, the file is read again from its beginning.
-        if line["step"] > self._newest:
-            self._newest = line["step"]
-            yield "step", line
+        if first["step"] <= self._newest:
+            return
+        lines, step, generation = [first], first["step"], first["generation"]
+        until = self._journal.waiting[0]["at"] if self._journal.waiting else inf
+        while (
+            waiting
+            and (line := waiting[0])["step"] == step + len(lines)
+            and line["generation"] == generation <= self._generation
+            and line.get("at", inf) < until
+            and line.get("valid_loss") is None
+            and not line.get("valid_seconds")
+        ):
+            lines.append(waiting.popleft())
+        self._newest, self._last_at = lines[-1]["step"], lines[-1]["at"]
+        yield "step", lines
 
-    def _entry(self) -> Iterator[tuple[str, dict[str, Any]]]:
+    def _entry(self) -> Iterator[tuple[str, list[dict[str, Any]]]]:
         entry = self._journal.waiting.popleft()
-        identity = hash(repr(entry))
+        identity = hash(msgspec.json.encode(entry))
         if identity in self._seen:
             return
         self._seen.add(identity)
@@ -88,7 +105,7 @@ class RunReader:
             self._last_at = max(self._last_at, entry["at"])
         elif entry["event"] == "taken_back":
             self._newest = min(self._newest, entry["step"] - 1)
-        yield entry["event"], entry
+        yield entry["event"], [entry]
 
     def _time_of(self, line: dict[str, Any]) -> float:
         """When a step was committed; early versions did not write it."""

@@ -6,14 +6,14 @@ should be training counts as silent once its last commit is much longer ago than
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from operator import itemgetter
 from typing import Any
 
 import msgspec
 
 from everstep.elastic.run_files.job_figures import ENDED, Condition, JobFigures
-from everstep.elastic.run_files.ledger import State
+from everstep.elastic.run_files.ledger import goodput
+from everstep.elastic.run_files.progress import Progress
 from everstep.elastic.run_files.summary import summarize_failures
 
 SILENT_SECONDS, SILENT_STEPS = 60.0, 10
@@ -41,7 +41,8 @@ class JobStatus(msgspec.Struct, frozen=True):
     committed steps, since the start and of the last hour. `checkpoint` is the step of the newest
     one. `ledger` has the seconds in each state. `pods` says what keeps nodes from having an agent.
     `leader` and `standbys` are controllers by name. What is not known is None, or empty: the store
-    of a job has no history, and the files of a run do not name controllers.
+    of a job has no history, and the files of a run do not name controllers. `slowest_nodes` are
+    those of the slowest replica of `progress`.
     """
 
     job: str
@@ -64,15 +65,24 @@ class JobStatus(msgspec.Struct, frozen=True):
     pods: tuple[str, ...] = ()
     leader: str | None = None
     standbys: tuple[str, ...] = ()
+    progress: Progress | None = None
+    slowest_nodes: tuple[str, ...] = ()
 
 
-def job_status(figures: JobFigures, now: float) -> JobStatus:
-    """The status at `now`, which is not before any entry."""
+def job_status(figures: JobFigures, now: float, steps: int | None = None) -> JobStatus:
+    """The status at `now`, which is not before any entry, of a job of so many `steps`."""
     condition, since, reason = _condition(figures, now)
     plan, line = figures.plan, figures.line
     saved = max(figures.saved.values(), key=itemgetter("at"), default=None)
     seconds = figures.ledger.seconds(now)
     placed = set(figures.members.values())
+    progress = figures.recent.progress(steps)
+    slowest = f"replica {progress and progress.slowest_replica} "
+    nodes = (
+        who.partition("/")[0]
+        for place, who in figures.members.items()
+        if who and place.startswith(slowest)
+    )
     return JobStatus(
         job=figures.job,
         condition=condition,
@@ -97,14 +107,9 @@ def job_status(figures: JobFigures, now: float) -> JobStatus:
         checkpoint_age_seconds=now - saved["at"] if saved is not None else None,
         ledger={state: round(each, 3) for state, each in seconds.items()},
         pods=tuple(f"node{node}: {why}" for node, why in sorted(figures.pods.items())),
+        progress=progress,
+        slowest_nodes=tuple(dict.fromkeys(nodes)),
     )
-
-
-def goodput(seconds: Mapping[State, float]) -> float | None:
-    """The share of the time that went into committed steps; None if no time passed."""
-    total = sum(seconds.values())
-    useful = seconds[State.PRODUCTIVE] + seconds[State.DEGRADED]
-    return round(useful / total, 4) if total > 0 else None
 
 
 def _condition(figures: JobFigures, now: float) -> tuple[Condition, float, str]:

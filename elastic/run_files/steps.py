@@ -20,6 +20,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from operator import attrgetter
+from statistics import median
 from typing import Any
 
 import msgspec
@@ -49,7 +50,9 @@ class StepLine(msgspec.Struct, frozen=True):
     where no time passed on the clock. `data_seconds` is the longest that a rank of those that
     reported at once waited for data. `at` is when the last rank committed it of those that
     reported, by the job's clock.
-    `degrees` are active slots per replica and per stage.
+    `degrees` are active slots per replica and per stage. `valid_seconds` is the longest that such a
+    rank spent on validation. `slowest` is the replica whose forward and backward took longest, and
+    that time over the median of the others, by the newest report of each; None with one replica.
     """
 
     step: int
@@ -61,6 +64,8 @@ class StepLine(msgspec.Struct, frozen=True):
     data_seconds: float
     degrees: tuple[tuple[int, ...], ...]
     at: float
+    valid_seconds: float = 0.0
+    slowest: tuple[int, float] | None = None
 
     def entry(self) -> dict[str, Any]:
         """The fields as they are written, in order: those of the figures stand in their place."""
@@ -108,6 +113,8 @@ class StepAssembler:
         self._since: dict[int, int] = {}
         # When each rank that reported the last step committed it.
         self._committed_at: dict[Member, float] = {}
+        # By replica: generation, step and seconds of computing, also from reports that come late.
+        self._computed: dict[int, tuple[int, int, float]] = {}
 
     @property
     def waits_since(self) -> int | None:
@@ -116,6 +123,8 @@ class StepAssembler:
 
     def add_report(self, report: StepDone, revision: int = 0) -> list[CommittedStep]:
         """Add one report, which the store has had since `revision`."""
+        computed = report.generation, report.step, report.compute_seconds
+        self._computed[report.replica] = max(computed, self._computed.get(report.replica, computed))
         if report.generation not in self._plans or report.step <= self._after:
             return []
         if is_void(report.generation, report.step, self.taken_back):
@@ -179,8 +188,21 @@ class StepAssembler:
             data_seconds=max(report.data_seconds for report in valid),
             degrees=plan.degrees(),
             at=max(report.at for report in reports),
+            valid_seconds=max(report.valid_seconds for report in valid),
+            slowest=self._slowest(generation),
         )
         return CommittedStep(line, digests, self._since.pop(step))
+
+    def _slowest(self, generation: int) -> tuple[int, float] | None:
+        took = {
+            replica: seconds
+            for replica, (of, _, seconds) in self._computed.items()
+            if of == generation and seconds > 0
+        }
+        if len(took) < 2:
+            return None
+        *others, last = sorted(took, key=took.__getitem__)
+        return last, round(took[last] / median(took[each] for each in others), 3)
 
     def _seconds(self, reports: Sequence[StepDone]) -> float:
         """Seconds since the commit of the step before; of the first step, since it began."""

@@ -20,8 +20,9 @@ Pure: it reads the entries of the two files and nothing else, which shows that t
   first names it, unless something worse turned out, or its cause.
 - ``recover_seconds`` runs from the fault (its injection, or else its detection) to the first step
   that the generation which answers it commits. ``detect_seconds`` is known for injected faults.
-- ``goodput`` is the time that the committed steps would have taken at the run's median step time,
-  over the time they took with everything between them.
+- ``steadiness`` is the time that the committed steps would have taken at the run's median step
+  time, over the time they took with everything between them. ``goodput`` is its old name.
+- ``ledger_goodput`` is the goodput of status, report and metrics: a share of the whole run.
 - ``ledger`` has the seconds of the run in each state; `elastic.run_files.ledger` explains them.
 """
 
@@ -29,7 +30,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from itertools import accumulate, chain
 from statistics import median
 from typing import Any
@@ -37,10 +38,8 @@ from typing import Any
 import msgspec
 from msgspec.structs import asdict
 
-from everstep.elastic.run_files.ledger import ledger_of
+from everstep.elastic.run_files.ledger import Entry, goodput, ledger_of
 from everstep.health.events import RANK
-
-Entry = Mapping[str, Any]
 
 
 class SummarizedStep(msgspec.Struct, frozen=True):
@@ -52,6 +51,7 @@ class SummarizedStep(msgspec.Struct, frozen=True):
     seconds: float
     generation: int
     at: float
+    valid_seconds: float = 0.0
 
 
 def summarize(
@@ -66,6 +66,7 @@ def summarize(
     runs = [entry["difference"] for entry in journal if entry["event"] == "runs_compared"]
     differ = any(entry["event"] == "replicas_differ" for entry in journal)
     digests = [step.weights_digest for step in steps if step.weights_digest is not None]
+    spent, steadiness = ledger_of(journal, map(asdict, steps)).seconds(), _steadiness(steps)
     return {
         "job": job,
         # Not the number of lines, of which some may have been dropped or damaged.
@@ -82,11 +83,10 @@ def summarize(
         "final_loss": steps[-1].loss if steps else None,
         "final_weights_digest": digests[-1] if digests else None,
         "replicas_bitwise_equal": not differ if digests else None,
-        "goodput": _goodput(steps),
-        "ledger": {
-            state: round(seconds, 4)
-            for state, seconds in ledger_of(journal, map(asdict, steps)).seconds().items()
-        },
+        "goodput": steadiness,
+        "steadiness": steadiness,
+        "ledger_goodput": goodput(spent),
+        "ledger": {state: round(seconds, 4) for state, seconds in spent.items()},
         "outcome": outcome,
     } | ({"determinism": _determinism(runs)} if runs else {})
 
@@ -220,7 +220,7 @@ def _failure(failure: Entry, plans: _ByGeneration, resumed: _ByGeneration) -> di
     }
 
 
-def _goodput(steps: Sequence[SummarizedStep]) -> float | None:
+def _steadiness(steps: Sequence[SummarizedStep]) -> float | None:
     seconds = [step.seconds for step in steps]
     total = sum(seconds)
     return round(min(1.0, median(seconds) * len(seconds) / total), 4) if total > 0 else None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ from everstep.elastic.run_files.run_dir import JOURNAL, STEPS
 
 KNOWN_BYTES = 64
 """Enough of the end of a line to tell it from others: it has times, or how long something took."""
+_DECODER = msgspec.json.Decoder(dict)
 
 
 class _Line(msgspec.Struct):
@@ -57,13 +59,14 @@ class Tail:
         whole = added[: added.rfind(b"\n") + 1]
         self.offset += len(whole)
         self._last = whole[-KNOWN_BYTES:] or self._last
-        read, path = [], str(self._path)
-        for line in whole.splitlines():
-            try:
-                read.append(parse(line, dict, path))
-            except DamagedFile:
-                continue
-        return read
+        try:
+            return list(map(_DECODER.decode, whole.split(b"\n")[:-1]))
+        except (ValueError, RecursionError):
+            read = []
+            for line in whole.splitlines():
+                with suppress(DamagedFile):
+                    read.append(parse(line, dict, ""))
+            return read
 
 
 class RunTail:

@@ -79,6 +79,7 @@ class StepApplied:
     """The step in flight has updated the parameters."""
 
     outcome: StepOutcome
+    valid_seconds: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)

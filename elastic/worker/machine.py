@@ -414,6 +414,7 @@ class WorkerMachine:
             difference=outcome.difference,
             data_seconds=outcome.data_seconds,
             mirror_digests=outcome.mirror_digests,
+            valid_seconds=event.valid_seconds,
         )
         report: Effect = events.Send(done) if awaited else events.SendLater(done)
         if self._adopting:

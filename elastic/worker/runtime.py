@@ -70,7 +70,7 @@ class Worker:
         self._clock = clock
         self._token = token
         self._rendezvous: RendezvousStore | None = None
-        self._compute_began = 0.0
+        self._compute_began = self._valid_seconds = 0.0
 
     def attach(self, trainable: Trainable, at: Callable[[FaultPhase], None]) -> None:
         """Train `trainable`. `at` is called in the middle of each phase of an adoption, while
@@ -118,8 +118,9 @@ class Worker:
         self._check()
         self._show(Activity.VALIDATION)
 
-    def begin_computing(self) -> None:
-        """What precedes forward and backward is done."""
+    def begin_computing(self, valid_seconds: float = 0.0) -> None:
+        """What precedes forward and backward is done; validation took `valid_seconds` of it."""
+        self._valid_seconds = valid_seconds
         self._check()
         self._show(self.machine.activity)
         self._compute_began = time.perf_counter()
@@ -273,7 +274,7 @@ class Worker:
                 return Progress.BARRIER_PASSED
             case events.Apply(step, vote):
                 trainable.apply(step, vote)
-                return events.StepApplied(trainable.describe(step, vote))
+                return events.StepApplied(trainable.describe(step, vote), self._valid_seconds)
         return None
 
     def _build(self, effect: events.BuildGroups) -> None:

@@ -558,8 +558,9 @@ class Oracle:
         check(known <= entries, f"the file of the journal lacks {known - entries}")
         summary = json.loads((run_dir / "summary.json").read_bytes())
         plans = [entry["at"] for entry in lines["journal.jsonl"] if entry["event"] == "plan"]
+        starts = [entry["at"] for entry in lines["journal.jsonl"] if entry["event"] == "start"]
         if plans:
-            length = lines["journal.jsonl"][-1]["at"] - plans[0]
+            length = lines["journal.jsonl"][-1]["at"] - min(plans[:1] + starts)
             spent = sum(summary["ledger"].values())
             check(
                 abs(spent - length) < 0.01 or self._disk.has_failed,

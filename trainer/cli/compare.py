@@ -19,14 +19,14 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
+from rich.table import Table
+from rich.text import Text
 
+from everstep.elastic.config.differences import differing
+from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.lines import DamagedFile, parse, read_lines
-
-if TYPE_CHECKING:
-    from rich.table import Table
 
 
 class CompareError(ValueError):
@@ -51,6 +51,7 @@ class Comparison:
         first_weights_step: first of these whose digests differ.
         outcome_a: how a ended, from its summary.json; "no summary" without one.
         outcome_b: how b ended, likewise.
+        settings: those that differ, with both values; None unless both have a config.yaml.
     """
 
     tolerance: float
@@ -66,6 +67,7 @@ class Comparison:
     first_weights_step: int | None
     outcome_a: str
     outcome_b: str
+    settings: Mapping[str, tuple[object, object]] | None
 
     @property
     def equal(self) -> bool:
@@ -112,6 +114,7 @@ def compare_runs(a: Path, b: Path, tolerance: float) -> Comparison:
     }
     # max keeps the first of equal values, and the steps are in order.
     worst = max(finite, key=finite.__getitem__, default=None)
+    config_a, config_b = read_config(a), read_config(b)
     return Comparison(
         tolerance=tolerance,
         steps_a=len(steps_a),
@@ -128,18 +131,18 @@ def compare_runs(a: Path, b: Path, tolerance: float) -> Comparison:
         first_weights_step=_first(weighed),
         outcome_a=_read_outcome(a / "summary.json"),
         outcome_b=_read_outcome(b / "summary.json"),
+        settings=dict(differing(config_a, config_b)) if config_a and config_b else None,
     )
 
 
-def render(comparison: Comparison) -> Table:
+def render(found: Comparison) -> Table:
     """A table of what was compared, for a terminal."""
-    # Imported here, so that programs that only compare need no terminal library.
-    from rich.table import Table
-
-    found = comparison
-    table = Table(title="The runs are equal" if found.equal else "The runs differ")
-    for heading in ("compared", "result", "decides"):
-        table.add_column(heading)
+    table = Table(
+        "compared",
+        "result",
+        "decides",
+        title="The runs are equal" if found.equal else "The runs differ",
+    )
     counts = f"{found.steps_a} and {found.steps_b}"
     if found.first_missing_step is not None:
         counts += f"; only one run has step {found.first_missing_step}"
@@ -157,6 +160,9 @@ def render(comparison: Comparison) -> Table:
     weights = _since(found.first_weights_step) if found.weights_compared else "no digests"
     table.add_row(f"weights ({found.weights_compared} steps)", weights, "no")
     table.add_row("outcome", f"{found.outcome_a} and {found.outcome_b}", "no")
+    changed = "\n".join(f"{name}: {a} and {b}" for name, (a, b) in (found.settings or {}).items())
+    settings = "a config.yaml is missing" if found.settings is None else changed or "the same"
+    table.add_row("settings", Text(settings, overflow="fold"), "no")
     return table
 
 

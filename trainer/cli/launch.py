@@ -34,6 +34,7 @@ from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.launch.signals import outlive_terminal
 from everstep.elastic.launch.stored_job import OtherJob
 from everstep.elastic.linux.system_calls import end_with
+from everstep.elastic.metrics.curves import TOOLS
 from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.lines import read_summary
 from everstep.elastic.run_files.output import log_error
@@ -245,7 +246,7 @@ def _run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path) -> Ru
         settings=mathematics(config, samples.fingerprint) | {DRAW: "counters"},
         metrics=config.metrics,
         kubernetes=config.kubernetes,
-        tensorboard=config.train.tensorboard,
+        curves=tuple(tool for tool in TOOLS if getattr(config.train, tool)),
         flops_per_token=flops_per_token(config),
         peak_flops=peak * config.parallel.devices if peak is not None else None,
     )
@@ -303,7 +304,7 @@ def _run_on_etcd(run: RunSpec, config: RunConfig, listener: Listener) -> RunResu
             )
 
         # The launcher has the figures of the job, whoever leads it.
-        silent = ("--set", "metrics.port=0", "--set", "train.tensorboard=false")
+        silent = ("--set", "metrics.port=0")
         names = [f"controller{number}" for number in range(config.store.controllers)]
         nodes = sorted({device.node for device in run.devices})
         return [
@@ -334,12 +335,17 @@ def run_controller(
     start = Start(config, faults, run_dir, nodes=range(0))
     if is_launched:
         leave_signals_to_parent()
-        # The launcher has looked at what is there, and written what the run begins with.
+        # The launcher has looked at what is there, and written what the run begins with. It
+        # writes the curves too.
         run = _checked(start, missing(start))
         newest = config.checkpoint.model_copy(update={"from_step": None})
         found = look_beside_job(config.model_copy(update={"checkpoint": newest}), run_dir)
         run = dataclasses.replace(
-            run, shape=found.shaped(run.shape), inputs=read_inputs(run_dir), is_launched=True
+            run,
+            shape=found.shaped(run.shape),
+            inputs=read_inputs(run_dir),
+            curves=(),
+            is_launched=True,
         )
     else:
         found = look_beside_job(config, run_dir)

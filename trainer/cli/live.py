@@ -8,11 +8,10 @@ the view: whatever writes has a thread of its own.
 from __future__ import annotations
 
 import contextlib
-import math
 import queue
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import product
 from typing import Any
 
@@ -26,9 +25,11 @@ from rich.text import Text
 from everstep.elastic.checkpoint.manifest import Tier
 from everstep.elastic.config.cluster import ParallelConfig
 from everstep.elastic.run_files.journal import Listener
-from everstep.health.words import gist
+from everstep.elastic.run_files.progress import RecentSteps
+from everstep.health.words import duration, gist
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.cli.plan_words import counted
+from everstep.trainer.cli.progress_words import delays_of, figures_of, line_of
 
 PLAIN_EVERY_STEPS = 10
 WAITING_LINES = 10_000
@@ -68,13 +69,14 @@ class _Lines:
         self._steps = steps
         self._waiting: queue.Queue[str | None] = queue.Queue(WAITING_LINES)
         self._left_out = 0
+        self._recent = RecentSteps()
 
     def listen(self, event: str, fields: Mapping[str, Any]) -> None:
         """Take one entry of the journal."""
         if event == "step":
-            done = fields["step"] + 1
-            if done % PLAIN_EVERY_STEPS == 0 or done == self._steps:
-                self._add(f"step {done}/{self._steps}  loss {_loss(fields['loss'])}")
+            self._recent.add((fields,))
+            if fields["step"] % PLAIN_EVERY_STEPS == 0 or fields["step"] == self._steps - 1:
+                self._add(line_of(self._recent.progress(self._steps)))
         elif (sentence := describe(event, fields)) is not None:
             self._add(sentence)
 
@@ -106,8 +108,8 @@ class _Panel:
         self._parallel = parallel
         self._steps = steps
         self._slots: dict[str, str] = {}
-        self._committed = 0
-        self._loss = "-"
+        self._recent = RecentSteps()
+        self._failure: str | None = None
         self._generation = 0
         self._saved = ""
         self._workers = 0
@@ -126,15 +128,14 @@ class _Panel:
                 self._ready[fields["node"]] = len(fields["ready"])
                 self._count_ready()
             case "step":
-                self._committed = fields["step"] + 1
-                self._loss = _loss(fields["loss"])
+                self._recent.add((fields,))
             case "plan":
                 slots = {**self._slots, **fields["slots"]}
                 self._slots = {place: member for place, member in slots.items() if member}
                 self._generation = fields["generation"]
                 self._decision = f"{fields['action']}: {fields['reason']}"
             case "failure":
-                lost = fields["member"]
+                lost, self._failure = fields["member"], describe(event, fields)
                 self._slots = {place: m for place, m in self._slots.items() if m != lost}
             case "checkpoint":
                 where = " (on the nodes' disks)" if fields["tier"] == Tier.LOCAL else ""
@@ -143,8 +144,6 @@ class _Panel:
                 self._decision = fields["says"]
             case "finish":
                 self._decision = fields["outcome"]
-            case _:
-                pass
         if (sentence := describe(event, fields)) is not None:
             self._events = (*self._events, sentence)[-RECENT_EVENTS:]
 
@@ -155,30 +154,31 @@ class _Panel:
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         """The panel now, as wide as the terminal."""
         columns = options.max_width - MARGIN_COLUMNS
+        progress = self._recent.progress(self._steps)
         figures = (
-            ("step", f"{self._committed}/{self._steps}"),
-            ("loss", self._loss),
+            *figures_of(progress).items(),
             ("generation", str(self._generation)),
             *([("saved", self._saved)] if self._saved else []),
-            ("elapsed", f"{time.monotonic() - self._began:.0f} s"),
+            ("elapsed", duration(round(time.monotonic() - self._began))),
         )
         rows: list[RenderableType] = [
-            Text("   ").join(
-                # What belongs together stays in one line.
-                Text.assemble((f"{name}\N{NO-BREAK SPACE}", "dim"), (value, "bold"))
-                for name, value in figures
+            *_filled(figures, columns),
+            ProgressBar(
+                self._steps,
+                progress.step + 1 if progress else 0,
+                width=max(1, min(BAR_COLUMNS, columns)),
             ),
-            ProgressBar(self._steps, self._committed, width=max(1, min(BAR_COLUMNS, columns))),
             Text(),
         ]
         if self._generation:
             rows += [self._grid(columns), Text()]
-        rows.append(Text.assemble(("decision  ", "dim"), self._decision))
+        notes = {**delays_of(progress), "last failure": self._failure, "decision": self._decision}
+        rows += [Text.assemble((f"{name}  ", "dim"), note) for name, note in notes.items() if note]
         rows += [
             Text(f"  {sentence}", style="dim", no_wrap=True, overflow="ellipsis")
             for sentence in self._events
         ]
-        yield Panel(Group(*rows), title=self._title, title_align="left", padding=(1, 2))
+        yield Panel(Group(*rows), title=self._title, title_align="left", padding=(0, 2))
 
     def _grid(self, columns: int) -> RenderableType:
         """A row of slots for each stage of each replica: all of them, or those that lack some."""
@@ -214,9 +214,14 @@ class _Panel:
         return Group(grid, Text(whole + more, style="dim"))
 
 
-def _loss(loss: float | None) -> str:
-    """JSON has no number for a loss that is not finite."""
-    return "not finite" if loss is None or not math.isfinite(loss) else f"{loss:.4f}"
+def _filled(figures: Iterable[tuple[str, str]], columns: int) -> list[Text]:
+    """Lines of figures, each of which stays with its name."""
+    lines: list[Text] = []
+    for name, value in figures:
+        figure = Text.assemble((f"{name}\N{NO-BREAK SPACE}", "dim"), (value, "bold"))
+        fits = lines and len(lines[-1]) + len(figure) + 3 <= columns
+        lines.append(Text.assemble(lines.pop(), "   ", figure) if fits else figure)
+    return lines
 
 
 def describe(event: str, fields: Mapping[str, Any]) -> str | None:

@@ -39,7 +39,7 @@ app = typer.Typer(
 CONFIGS = Path(everstep.__file__).with_name("configs")
 """The files that come with everstep."""
 MUCH_BYTES = 100_000_000
-"""Files of a run that take longer than two seconds to read."""
+"""Files of a run that take seconds to read."""
 
 
 def _print_version(asked: bool) -> None:
@@ -147,7 +147,7 @@ def compare(
         float, typer.Option(help="Largest loss difference that still counts as equal.")
     ] = 0.0,
 ) -> None:
-    """Hold two runs against each other: losses, samples, weights, steps.
+    """Hold two runs against each other: losses, samples, weights, steps, settings.
 
     Exit code 1 where losses differ beyond --tolerance, or samples or step counts differ.
     """
@@ -171,10 +171,12 @@ def status(
         ),
     ],
     overrides: Overrides = None,
-    watch: Annotated[bool, typer.Option("--watch", help="Repeat it every two seconds.")] = False,
+    watch: Annotated[
+        bool, typer.Option("--watch", help="Repeat it every two seconds until the job ends.")
+    ] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
 ) -> None:
-    """Show how a job is doing: state, step, failures, and how much of the time is work.
+    """Show how a job is doing: state, speed, time left, losses, failures, and who is slow.
 
     The store knows who leads and who stands by; the files of a run have its history.
 
@@ -182,12 +184,9 @@ def status(
     failed or interrupted, 4 silent, though it has not ended.
     """
     import msgspec
-    from rich.live import Live
 
-    from everstep.elastic.store.job_clock import HostClocks
-    from everstep.trainer.cli.status import EXIT_CODES, StatusReader, read_store, render
+    from everstep.trainer.cli.status import EXIT_CODES, StatusReader, read_store, render, watched
 
-    clock = HostClocks("")
     try:
         if job.is_file():
             config = _load(job, overrides or [], None)[0]
@@ -199,13 +198,10 @@ def status(
         if as_json:
             typer.echo(msgspec.json.encode(found).decode())
         elif not watch:
-            console().print(render(found, clock.wall()))
+            console().print(render(found))
         else:
-            with Live(render(found, clock.wall()), console=console()) as live:
-                while True:
-                    time.sleep(2.0)
-                    found = read()
-                    live.update(render(found, clock.wall()))
+            for each in watched(found, read):
+                found = each
     except (ValueError, RuntimeError) as error:
         refuse(str(error))
     except KeyboardInterrupt:
@@ -354,7 +350,6 @@ def agent(
     Exit codes: 0 the job is over or the work was handed over, 2 refused, 5 the work was not handed
     over, 18 the job was saved, and goes on when it is started again.
     """
-    import os
     import socket
 
     from everstep.elastic.agent.events import Departure
@@ -507,7 +502,6 @@ def show_config(
     """
     import json
 
-    from everstep.trainer.cli.console import console
     from everstep.trainer.config.schema import describe, json_schema
 
     if schema:

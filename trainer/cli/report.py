@@ -17,12 +17,13 @@ from typing import Any
 from everstep.elastic.planning.forecast import Forecast, failed_places, forecast
 from everstep.elastic.run_files.job_figures import TOLD, JobFigures
 from everstep.elastic.run_files.ledger import RECOVERING, Entry, Recovery, State
-from everstep.elastic.run_files.status import JobStatus, job_status
+from everstep.elastic.run_files.status import JobStatus
 from everstep.elastic.run_files.summary import summarize_failures
 from everstep.health.words import duration
 from everstep.trainer.cli.charts import Losses, loss_chart, slot_chart
 from everstep.trainer.cli.plan_svg import draw
-from everstep.trainer.cli.status import now_for, open_run
+from everstep.trainer.cli.progress_words import delays_of, figures_of
+from everstep.trainer.cli.status import open_run, status_now
 from everstep.trainer.config.file import ConfigError, load
 from everstep.trainer.config.job_shape import cluster_devices, element_bytes, job_shape
 
@@ -57,7 +58,7 @@ tr + tr td { border-top: 1px solid var(--line); }
 .track { background: var(--card); border-radius: 3px; min-width: 140px; }
 .bar { height: 12px; border-radius: 3px; margin: 5px 0; background: var(--bad); min-width: 1px; }
 .bar.productive { background: var(--good); } .bar.degraded { background: var(--fair); }
-.bar.startup, .bar.checkpoint, .bar.slow { background: var(--blue); }
+.bar.startup, .bar.validation, .bar.checkpoint, .bar.slow { background: var(--blue); }
 summary { cursor: pointer; font-weight: 600; } pre { overflow-x: auto; font-size: 13px; }
 svg text { font: 12px system-ui, -apple-system, "Segoe UI", Roboto, sans-serif;
   fill: var(--dim); } svg .middle { text-anchor: middle; } svg .end { text-anchor: end; }
@@ -79,7 +80,8 @@ STATES = {
     State.RESHARD: "moving shards",
     State.RESUME: "until the next step began",
     State.CHECKPOINT: "training stood still for a save",
-    State.STARTUP: "start of the workers",
+    State.STARTUP: "from the launch until the first step began",
+    State.VALIDATION: "measuring the loss on validation data",
     State.HALTED: "between an end and the next start",
 }
 
@@ -101,7 +103,7 @@ def report(run_dir: Path, other: Path | None = None) -> str:
     run = _read(run_dir)
     beneath = _read(other).losses if other is not None else None
     figures = run.figures
-    status = job_status(figures, now_for(figures))
+    status = status_now(figures, run_dir)
     plans = [entry for entry in run.told if entry["event"] == "plan"]
     failures = summarize_failures(run.told)
     failed_in = [each["at_step"] for each in failures]
@@ -130,12 +132,14 @@ def report(run_dir: Path, other: Path | None = None) -> str:
 
 def _read(run_dir: Path) -> _Run:
     run, reader = _Run(), open_run(run_dir)
-    for event, fields in reader.read():
-        run.figures.add(event, fields)
+    for event, batch in reader.batches():
+        # The page has nothing of the last hour.
+        run.figures.add_batch(event, batch, now=float("inf"))
         if event == "step":
-            run.losses.add(fields["step"], fields["loss"])
+            for line in batch:
+                run.losses.add(line["step"], line["loss"])
         elif event in TOLD:
-            run.told.append(fields)
+            run.told += batch
     run.torn = reader.torn
     return run
 
@@ -155,15 +159,16 @@ def _notes(run: _Run) -> str:
 def _head(status: JobStatus, plans: Sequence[Entry], failures: Sequence[dict[str, Any]]) -> str:
     took = [each["recover_seconds"] for each in failures if each["recover_seconds"] is not None]
     figures = {
-        "steps": f"{status.step + 1:,}",
+        **figures_of(status.progress),
         "steps lost": f"{sum(plan['lost_steps'] for plan in plans):,}",
         "steps redone": f"{sum(bool(plan['redone']) for plan in plans):,}",
-        "time in committed steps": "?" if status.goodput is None else f"{status.goodput:.1%}",
+        "goodput": "?" if status.goodput is None else f"{status.goodput:.1%}",
         "failures": f"{len(failures):,}",
         "mean time to recover": duration(sum(took) / len(took)) if took else "none",
+        **delays_of(status.progress, status.slowest_nodes),
     }
     shown = "".join(
-        f"<div><dt>{name}</dt><dd>{value}</dd></div>" for name, value in figures.items()
+        f"<div><dt>{name}</dt><dd>{escape(value)}</dd></div>" for name, value in figures.items()
     )
     return (
         f"<h1>{escape(status.job)}: {status.condition}</h1>"

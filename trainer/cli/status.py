@@ -4,19 +4,28 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import TYPE_CHECKING
 
+from rich.live import Live
 from rich.table import Table
 
-from everstep.elastic.run_files.job_figures import Condition, JobFigures
+from everstep.elastic.run_files.earlier_run import read_config
+from everstep.elastic.run_files.job_figures import ENDED, Condition, JobFigures
 from everstep.elastic.run_files.run_dir import JOURNAL
 from everstep.elastic.run_files.run_reader import RunReader
 from everstep.elastic.run_files.status import JobStatus, job_status
 from everstep.elastic.store.job_clock import HostClocks
 from everstep.health.words import duration
-from everstep.trainer.config.run import RunConfig
+from everstep.trainer.cli.console import console
+from everstep.trainer.cli.progress_words import delays_of, figures_of, line_of
 
+if TYPE_CHECKING:
+    from everstep.trainer.config.run import RunConfig
+
+WATCH_SECONDS = 2.0
 EXIT_CODES = {
     Condition.STEPPING: 0,
     Condition.COMPLETED: 0,
@@ -37,16 +46,17 @@ class StatusReader:
     """The status of the run in a directory. Raises ValueError if there is none."""
 
     def __init__(self, run_dir: Path) -> None:
-        self._reader = open_run(run_dir)
+        self._run_dir, self._reader = run_dir, open_run(run_dir)
         self._figures = JobFigures()
 
     def read(self) -> JobStatus:
         """The status now; reads what is new. Raises NewerJournal."""
-        for event, fields in self._reader.read():
-            self._figures.add(event, fields)
+        now = HostClocks("").wall()
+        for event, batch in self._reader.batches():
+            self._figures.add_batch(event, batch, now)
         if not self._figures.last_at:
             raise ValueError("the run's journal has no entry that can be read")
-        return job_status(self._figures, now_for(self._figures))
+        return status_now(self._figures, self._run_dir)
 
 
 def read_store(config: RunConfig) -> JobStatus:
@@ -77,15 +87,38 @@ def open_run(run_dir: Path) -> RunReader:
     return RunReader(run_dir)
 
 
-def now_for(figures: JobFigures) -> float:
-    """This moment; not before the newest entry, as the job's clock is that of its host."""
-    return max(HostClocks("").wall(), figures.last_at)
+def status_now(figures: JobFigures, run_dir: Path) -> JobStatus:
+    """The status now; not before the newest entry, as the job's clock is that of its host."""
+    steps = read_config(run_dir).get("train", {}).get("steps")
+    return job_status(figures, max(HostClocks("").wall(), figures.last_at), steps)
 
 
-def render(status: JobStatus, now: float) -> Table:
+def watched(status: JobStatus, read: Callable[[], JobStatus]) -> Iterator[JobStatus]:
+    """Show and yield each status until the job ends: a table on a terminal, and elsewhere a line
+    whenever it differs from the one before."""
+    output, shown = console(), ""
+    with Live(console=output, auto_refresh=False) as live:
+        while True:
+            figures = line_of(status.progress) or (
+                f"step {status.step}" if status.step >= 0 else ""
+            )
+            why = "" if status.condition is Condition.STEPPING else status.reason
+            line = "  ".join(filter(None, (f"[{status.job}] {status.condition}", figures, why)))
+            if output.is_interactive:
+                live.update(render(status), refresh=True)
+            elif line != shown:
+                print(shown := line, flush=True)
+            yield status
+            if status.condition in ENDED:
+                return
+            time.sleep(WATCH_SECONDS)
+            status = read()
+
+
+def render(status: JobStatus) -> Table:
     """The status for a terminal."""
     table = Table(show_header=False, box=None, title=f"{status.job}: {status.condition}")
-    for name, text in _rows(status, now):
+    for name, text in _rows(status, HostClocks("").wall()):
         table.add_row(name, text)
     return table
 
@@ -100,7 +133,9 @@ def _rows(status: JobStatus, now: float) -> Iterator[tuple[str, str]]:
         yield "leader", f"{status.leader or 'none'}{others}"
     if status.last_commit_at is not None:
         ago = duration(max(0.0, now - status.last_commit_at))
-        yield "step", f"{status.step}, committed {ago} ago, generation {status.generation}"
+        figures = {"step": str(status.step)} | figures_of(status.progress)
+        figures["step"] += f" (from 0), committed {ago} ago, generation {status.generation}"
+        yield from (figures | delays_of(status.progress, status.slowest_nodes)).items()
     if status.degrees:
         shown = "+".join("/".join(map(str, stages)) for stages in status.degrees)
         yield "active slots", f"{shown} by replica"

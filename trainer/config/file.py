@@ -22,8 +22,12 @@ from everstep.elastic.config.yaml_file import (
     read_yaml,
     shown,
 )
+from everstep.trainer.config.other_names import OTHER_NAMES
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.schema import all_settings, allowed, is_secret, schema_at, types_at
+
+_OURS = {other: ours for ours, others in OTHER_NAMES.items() for other in others}
+_OTHER_SECTIONS = {other.rpartition(".")[0] for other in _OURS}
 
 
 class ConfigError(ValueError):
@@ -138,11 +142,16 @@ def _explain(detail: ErrorDetails) -> Iterator[str]:
             yield from str(detail["ctx"]["error"]).splitlines()
         case "value_error":
             yield f"{name}: {detail['ctx']['error']}"
-        case "extra_forbidden" | "invalid_key" if name.startswith("parallel.context"):
+        case "extra_forbidden" | "invalid_key" if re.search(
+            r"^parallel\.context|context.parallel", name
+        ):
             yield (
                 f"{name}: context parallelism is not supported, as megatron-core's own attention "
                 "refuses it; leave it out (see README, Limits)"
             )
+        case "extra_forbidden" if isinstance(value, dict) and value and name in _OTHER_SECTIONS:
+            for key in value:
+                yield from _explain({**detail, "loc": (name, key), "input": None})
         case "extra_forbidden" | "invalid_key":
             yield f"{name}: no such setting; {_instead(place)}"
         case "missing":
@@ -161,11 +170,13 @@ def _written(key: str | int) -> str:
 def _instead(place: tuple[str | int, ...]) -> str:
     """What was probably meant by a setting that does not exist."""
     names = [each.name for each in all_settings()]
-    section, leaf = ".".join(map(str, place[:-1])), str(place[-1])
+    section, leaf = ".".join(map(str, place[:-1])), str(place[-1]).lstrip("-").replace("-", "_")
+    if ours := _OURS.get(f"{section}.{leaf}"):
+        return f"did you mean {ours}?"
     # A right name in the wrong section is closer than any spelling, and a sibling than others.
-    for each in names:
+    for each in (*names, *_OURS):
         if each.rpartition(".")[2] == leaf:
-            return f"did you mean {each}?"
+            return f"did you mean {_OURS.get(each, each)}?"
     beside = [each for each in names if each.rpartition(".")[0] == section]
     if not section:
         beside += RunConfig.model_fields

@@ -35,6 +35,7 @@ _INDIFFERENT = frozenset(
         "train.valid_every",
         "train.valid_samples",
         "train.steps",  # what the learning rate makes of it is in train.decay_steps
+        "train.wandb",
         "train.weights_digest_every",
     }
 )

@@ -13,6 +13,7 @@ from multiprocessing.connection import Connection
 
 import torch
 import torch.distributed as dist
+from setproctitle import setproctitle
 from torch import Tensor, nn
 
 from everstep.elastic.agent.processes import WorkerSpec
@@ -118,9 +119,13 @@ def run_worker(connection: Connection, spec: WorkerSpec) -> None:
     defect = find_defect(spec, config, DTYPES[config.train.dtype], device)
     worker.start(accelerator_name(device), defect)
     while True:
+        setproctitle(f"everstep {config.job} {spec.member} waiting")
         try:
             if not worker.adopt_next():
                 break
+            # The slot comes last, as nvidia-smi shows the end of a long title.
+            place = f"rank {groups.world.rank()} {worker.machine.coordinate}"
+            setproctitle(f"everstep {config.job} {spec.member} {place}")
             steps.run()
         except Exception as error:
             steps.training.abandon()
@@ -179,8 +184,9 @@ class StepLoop:
         self._run = 1
         self.strike(FaultPhase.GATHER)
         self.training.gather_parameters()
+        began = self._clock.now()
         self._validate()
-        worker.begin_computing()
+        worker.begin_computing(self._clock.now() - began if self._valid_tokens else 0.0)
         vote, ruling = self._run_share()
         found = 0
         if self.training.current.check.is_violated:

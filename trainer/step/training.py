@@ -319,6 +319,7 @@ class Training:
             sample_digest=format_digest(int(fields.digest_upper), int(fields.digest_lower)),
             valid_loss=fields.valid_loss,
             loss_scale=self.loss_scale.value if self._has_loss_scale else None,
+            learning_rate=schedule_of(self._config.train).rate(step),
         )
         return StepOutcome(
             figures,

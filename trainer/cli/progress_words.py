@@ -1,0 +1,54 @@
+"""The progress of a job in words, the same wherever it is shown.
+
+Steps have their numbers from 0, as in files and checkpoints: a job of 60 ends with ``step 59/59``.
+"""
+
+import math
+from collections.abc import Sequence
+
+from everstep.elastic.run_files.progress import Progress
+from everstep.health.words import duration
+
+
+def figures_of(found: Progress | None) -> dict[str, str]:
+    """The figures that are known, by name."""
+    if found is None:
+        return {}
+    figures = {
+        "step": f"{found.step}/{found.steps - 1}" if found.steps else str(found.step),
+        "loss": _loss(found.loss),
+        "tokens/s": f"{found.tokens_per_second:,.0f}" if found.tokens_per_second else "",
+        "time left": duration(found.seconds_left) if found.seconds_left else "",
+        "lr": "" if found.learning_rate is None else f"{found.learning_rate:.2e}",
+        "grad norm": "" if found.grad_norm is None else f"{found.grad_norm:.3g}",
+        "validation loss": (
+            ""
+            if found.valid_step is None
+            else f"{_loss(found.valid_loss)} (step {found.valid_step})"
+        ),
+    }
+    return {name: value for name, value in figures.items() if value}
+
+
+def line_of(found: Progress | None) -> str:
+    """The figures as a line of a log."""
+    return "  ".join(f"{name} {value}" for name, value in figures_of(found).items())
+
+
+def delays_of(found: Progress | None, nodes: Sequence[str] = ()) -> dict[str, str]:
+    """What steps wait for, by name; `nodes` are those of the slowest replica."""
+    delays = {}
+    if found is not None and found.slowest_ratio is not None:
+        where = f" ({', '.join(nodes)})" if nodes else ""
+        delays["slowest"] = (
+            f"replica {found.slowest_replica}{where} in {found.slowest_share:.0%} of recent steps, "
+            f"by {found.slowest_ratio - 1:.0%}"
+        )
+    if found is not None and round(found.data_share or 0.0, 2):
+        delays["waits for data"] = f"{found.data_share:.0%} of the time"
+    return delays
+
+
+def _loss(loss: float | None) -> str:
+    """JSON has no number for a loss that is not finite."""
+    return "not finite" if loss is None or not math.isfinite(loss) else f"{loss:.4f}"

@@ -1,0 +1,243 @@
+"""The checks across the settings of a run.
+
+All problems are collected and reported at once, one line each, with the dotted name of the setting,
+the numbers and the remedy.
+"""
+
+import fnmatch
+from collections.abc import Iterator
+
+from everstep.elastic.config.cluster import MOST_DEVICES, ParallelConfig, check_cluster
+from everstep.ntp.layout.model_shape import tensor_specs
+from everstep.trainer.config.run import (
+    BYTE_VALUES,
+    USUALLY_UNDECAYED,
+    ModelConfig,
+    RunConfig,
+    model_shape,
+)
+
+
+def problems_of(config: RunConfig) -> list[str]:
+    """What does not fit together, of settings that are each allowed."""
+    return [
+        *_cluster_problems(config),
+        *_model_problems(config.model),
+        *_expert_problems(config.model),
+        *_split_problems(config.model, config.parallel),
+        *_pipeline_problems(config.model, config.parallel),
+        *_train_problems(config),
+        *_data_problems(config),
+        *_numerics_problems(config),
+    ]
+
+
+def _cluster_problems(config: RunConfig) -> Iterator[str]:
+    if config.cluster.devices > MOST_DEVICES:
+        yield (
+            f"cluster.devices_per_node: {config.cluster.devices_per_node:,} on each of"
+            f" cluster.nodes ({config.cluster.nodes:,}) are {config.cluster.devices:,} devices;"
+            f" a job may have up to {MOST_DEVICES:,}"
+        )
+        return
+    try:
+        check_cluster(config.cluster, config.parallel)
+    except ValueError as error:
+        yield f"cluster: {error}"
+
+
+def _model_problems(model: ModelConfig) -> Iterator[str]:
+    heads, groups = model.num_attention_heads, model.query_groups
+    if heads % groups:
+        yield (
+            f"model.num_query_groups: {heads} attention heads do not divide into {groups} KV"
+            " groups; set it to a divisor of model.num_attention_heads"
+        )
+    if model.kv_channels is None and model.hidden_size % heads:
+        yield (
+            f"model.kv_channels: model.hidden_size ({model.hidden_size}) does not divide by"
+            f" model.num_attention_heads ({heads}); set model.kv_channels, or make the former a"
+            " multiple of the latter"
+        )
+        return  # The channels of a head are not known: what follows would only confuse.
+    rotated = int(model.head_channels * model.rotary_percent)
+    if rotated < 2 or rotated % 2:
+        source = "" if model.kv_channels else " (model.hidden_size / model.num_attention_heads)"
+        yield (
+            f"model.kv_channels: RoPE rotates pairs, but {model.head_channels} channels{source} x"
+            f" rotary_percent {model.rotary_percent} = {rotated} is not an even number of at least"
+            " 2; set model.kv_channels or model.rotary_percent so that it is"
+        )
+
+
+def _expert_problems(model: ModelConfig) -> Iterator[str]:
+    experts = model.num_moe_experts
+    if experts is None:
+        if model.moe_ffn_hidden_size is not None:
+            yield (
+                f"model.moe_ffn_hidden_size: {model.moe_ffn_hidden_size} would be ignored, as the"
+                " model is dense; set model.num_moe_experts, or remove model.moe_ffn_hidden_size"
+            )
+        return
+    if model.moe_router_topk > experts:
+        yield (
+            f"model.moe_router_topk: a token cannot take {model.moe_router_topk} of {experts}"
+            f" experts; set model.num_moe_experts to {model.moe_router_topk} or more"
+            + (f", or model.moe_router_topk to {experts} or less" if experts >= 2 else "")
+        )
+    if model.add_bias_linear:
+        yield (
+            f"model.add_bias_linear: the {experts} experts have no biases; set it to false, or"
+            " model.num_moe_experts to null"
+        )
+    if model.transformer_impl == "transformer_engine":
+        yield (
+            f"model.transformer_impl: Transformer Engine's layers cannot hold the {experts}"
+            " experts; set it to local, or model.num_moe_experts to null"
+        )
+
+
+def _split_problems(model: ModelConfig, parallel: ParallelConfig) -> Iterator[str]:
+    mlp = ("ffn_hidden_size", model.ffn_size, "MLP columns cannot be cut")
+    if model.num_moe_experts is not None:
+        mlp = ("num_moe_experts", model.num_moe_experts, "experts cannot be cut")
+    sizes = (
+        ("num_query_groups", model.query_groups, "KV groups cannot be cut"),
+        mlp,
+        ("vocab_size", model.vocab_size, "vocabulary rows cannot be cut"),
+    )
+    for name, size, why in sizes:
+        if size < parallel.tensor:
+            yield (
+                f"model.{name}: {size} is less than parallel.tensor ({parallel.tensor}), and {why};"
+                f" set parallel.tensor to {size} or less, or model.{name} to at least"
+                f" {parallel.tensor}"
+            )
+
+
+def _pipeline_problems(model: ModelConfig, parallel: ParallelConfig) -> Iterator[str]:
+    chunks = parallel.pipeline * parallel.virtual_pipeline
+    if parallel.virtual_pipeline > 1 and parallel.pipeline == 1:
+        yield (
+            f"parallel.virtual_pipeline: {parallel.virtual_pipeline} chunks need more than one"
+            " stage; set it to 1, or parallel.pipeline to 2 or more"
+        )
+    if model.num_layers < chunks:
+        yield (
+            f"model.num_layers: {model.num_layers} layers cannot fill parallel.pipeline"
+            f" ({parallel.pipeline}) x parallel.virtual_pipeline ({parallel.virtual_pipeline}) ="
+            f" {chunks} chunks; set it to {chunks} or more, or use fewer stages"
+        )
+
+
+def _train_problems(config: RunConfig) -> Iterator[str]:
+    train, replicas = config.train, config.parallel.replicas
+    if train.global_batch_size < replicas:
+        yield (
+            f"train.global_batch_size: {train.global_batch_size} samples cannot give each of"
+            f" parallel.replicas ({replicas}) at least one; set it to {replicas} or more, or"
+            f" parallel.replicas to {train.global_batch_size} or less"
+        )
+    if others := set(train.no_weight_decay) - set(USUALLY_UNDECAYED):
+        names = [spec.name for spec in tensor_specs(model_shape(config))]
+        for pattern in sorted(others):
+            if not fnmatch.filter(names, pattern):
+                yield (
+                    f"train.no_weight_decay: {pattern!r} is the name of no parameter; there are,"
+                    f" for example, {names[0]} and {names[1]}"
+                )
+    if train.lr_decay_style == "WSD" and train.wsd_steps > train.schedule_steps:
+        yield (
+            f"train.lr_wsd_decay_steps: {train.wsd_steps} steps are more than the schedule has"
+            f" ({train.schedule_steps}); set it to that or less, or train.decay_steps to more"
+        )
+    if train.shard_optimizer and replicas == 1:
+        yield (
+            "train.shard_optimizer: true, but with parallel.replicas 1 there is nobody to share"
+            " with; leave it out, or set parallel.replicas to 2 or more"
+        )
+    elif train.optimizer_copies > replicas:
+        yield (
+            f"train.optimizer_mirrors: {train.optimizer_mirrors} beside the owner need"
+            f" {train.optimizer_copies} replicas, but parallel.replicas is {replicas}; set it to"
+            f" {replicas - 1} or less"
+        )
+    if train.min_loss_scale > train.initial_loss_scale:
+        yield (
+            f"train.min_loss_scale: {train.min_loss_scale:g} is above train.initial_loss_scale"
+            f" ({train.initial_loss_scale:g}); set it to that or less"
+        )
+    if train.last_learning_rate > train.learning_rate:
+        yield (
+            f"train.min_learning_rate: {train.min_learning_rate:g} is above train.learning_rate"
+            f" ({train.learning_rate:g}); set it to that or less, or leave it out"
+        )
+
+
+def _data_problems(config: RunConfig) -> Iterator[str]:
+    data, vocabulary = config.data, config.model.vocab_size
+    if data.kind != "megatron" and vocabulary < BYTE_VALUES:
+        yield (
+            f"model.vocab_size: {vocabulary} token ids cannot name the {BYTE_VALUES} values"
+            f" of a byte; set it to {BYTE_VALUES} or more"
+        )
+    if data.kind == "text" and not data.path:
+        yield "data.path: required when data.kind is text; set it to a file, directory or glob"
+    if data.kind == "megatron" and bool(data.path) == bool(data.blend):
+        yield (
+            "data.path: kind megatron needs either this, PREFIX of PREFIX.bin and PREFIX.idx, or"
+            " data.blend for several data sets"
+        )
+    if not any(map(float, data.split.split(","))):
+        yield f"data.split: {data.split!r} has no part that is above 0; give training one"
+    if data.kind == "megatron" and len(data.weighted_paths) < len(data.blend):
+        yield "data.blend: a path is there twice; give it once, with the sum of its weights"
+    if data.kind in ("builtin_text", "mock") and data.path is not None:
+        yield (
+            f"data.path: {data.path!r} would be ignored, as data.kind is {data.kind};"
+            " set data.kind to text or megatron, or remove data.path"
+        )
+    if data.kind != "megatron" and data.blend:
+        yield (
+            f"data.blend: would be ignored, as data.kind is {data.kind}; set that to megatron, or"
+            " remove data.blend"
+        )
+    if config.train.valid_every is not None and data.kind != "megatron" and data.valid is None:
+        yield (
+            f"data.valid: required for train.valid_every where data.kind is {data.kind}; set it to"
+            " a file, directory or glob with text"
+        )
+
+
+def _numerics_problems(config: RunConfig) -> Iterator[str]:
+    checkpoint, sdc, replicas = config.checkpoint, config.sdc, config.parallel.replicas
+    steps = config.rerun.rollback_steps
+    if config.rerun.on_correct_result == "rollback":
+        kept = checkpoint.every_steps and checkpoint.every_steps * (checkpoint.keep - 1)
+        if not checkpoint.is_on:
+            yield (
+                "rerun.on_correct_result: rollback needs a checkpoint to go back to; set"
+                " checkpoint.every_steps, or choose continue, skip_batch or halt"
+            )
+        elif kept is not None and steps > kept:
+            yield (
+                f"rerun.rollback_steps: {steps} steps back there may be no checkpoint any more, as"
+                f" checkpoint.keep ({checkpoint.keep}) of one every checkpoint.every_steps"
+                f" ({checkpoint.every_steps}) reach {kept} back; set it to {kept} or less, or"
+                " checkpoint.keep to more"
+            )
+    if sdc.every_steps is not None and replicas == 1:
+        yield (
+            f"sdc.every_steps: {sdc.every_steps} steps, but with parallel.replicas 1 there is"
+            " nothing to compare; leave it out, or set parallel.replicas to 2 or more"
+        )
+    if sdc.check_reduced and replicas == 1:
+        yield (
+            "sdc.check_reduced: true, but with parallel.replicas 1 there are no other sums to"
+            " compare with; leave it out, or set parallel.replicas to 2 or more"
+        )
+    if sdc.on_tie == "restore" and not checkpoint.is_on:
+        yield (
+            "sdc.on_tie: restore needs a checkpoint to go back to; set checkpoint.every_steps, or"
+            " choose halt or continue"
+        )
