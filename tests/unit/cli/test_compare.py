@@ -185,3 +185,13 @@ def test_a_last_line_without_its_line_break_counts(first: Path) -> None:
 def test_an_unusable_tolerance_is_refused(first: Path, tolerance: float) -> None:
     with pytest.raises(ValueError, match="tolerance is"):
         compare_runs(first, first, tolerance)
+
+
+def test_settings_that_differ_are_named_and_do_not_decide(first: Path, tmp_path: Path) -> None:
+    other = write(tmp_path / "other", step_lines())
+    assert "a config.yaml is missing" in printed(compare_runs(first, other, 0.0))
+    for folder, tensor in (first, 2), (other, 4):
+        (folder / "config.yaml").write_text(f"job: a\nparallel: {{tensor: {tensor}}}")
+    found = compare_runs(first, other, 0.0)
+    assert found.equal and found.settings == {"parallel.tensor": (2, 4)}
+    assert "parallel.tensor: 2 and 4" in printed(found)

@@ -63,7 +63,7 @@ def test_the_panel_fits_the_terminal(columns: int, parallel: ParallelConfig) -> 
     assert {len(line) for line in lines} == {columns}
     assert columns < 60 or len(lines) <= 24
     # Nothing of a figure is cut off, or separated from its name.
-    assert any("step\N{NO-BREAK SPACE}99999/100000" in line for line in lines) or columns < 40
+    assert any("step\N{NO-BREAK SPACE}99998/99999" in line for line in lines) or columns < 40
 
 
 def test_the_vacant_slot_is_seen_at_any_width() -> None:
@@ -76,8 +76,8 @@ def test_the_vacant_slot_is_seen_at_any_width() -> None:
 def test_a_loss_that_is_not_finite_is_shown() -> None:
     output = io.StringIO()
     with view(Console(file=output), "job", PARALLEL, 20) as listen:
-        listen("step", {"step": 9, "loss": None})
-        listen("step", {"step": 19, "loss": float("nan")})
+        listen("step", {"step": 10, "loss": None})
+        listen("step", {"step": 19, "loss": float("nan"), "seconds": 1.0})
     assert output.getvalue().count("loss not finite") == 2
 
 
@@ -104,3 +104,18 @@ def test_a_reader_that_does_not_read_holds_nobody_up() -> None:
     training.join()
     assert in_time
     assert "lines were left out" in last
+
+
+def test_eighty_columns_have_speed_time_left_validation_failure_and_the_slowest() -> None:
+    panel = _Panel("job", PARALLEL, 60)
+    panel.listen("plan", plan(dict(SLOTS)))
+    panel.listen("failure", {"member": MEMBERS[6], "device": "x", "evidence": "hot", "at_step": 3})
+    line = {"loss": 2.0, "seconds": 0.5, "tokens": 1000, "slowest": (1, 1.5)}
+    for step in range(10):
+        panel.listen("step", {"step": step, "valid_loss": None if step else 2.5, **line})
+        panel.listen("running", {"generation": 1})
+    text = "\n".join(shown(panel, 80)).replace("\N{NO-BREAK SPACE}", " ")
+    assert "step 9/59   loss 2.0000   tokens/s 2,000   time left 25 s" in text
+    assert "validation loss 2.5000 (step 0)" in text
+    assert "last failure  x failed: hot (step 3)" in text
+    assert "slowest  replica 1 in 100% of recent steps, by 50%" in text

@@ -30,12 +30,15 @@ STEP_FIELDS = [
     "sample_digest",
     "valid_loss",
     "loss_scale",
+    "learning_rate",
     "weights_digest",
     "seconds",
     "samples_per_second",
     "data_seconds",
     "degrees",
     "at",
+    "valid_seconds",
+    "slowest",
 ]
 RUNNING = Path(__file__).parents[3] / "docs" / "running.md"
 SUMMARY_FIELDS = [
@@ -54,6 +57,8 @@ SUMMARY_FIELDS = [
     "final_weights_digest",
     "replicas_bitwise_equal",
     "goodput",
+    "steadiness",
+    "ledger_goodput",
     "ledger",
     "outcome",
 ]

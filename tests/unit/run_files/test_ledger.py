@@ -192,3 +192,11 @@ def test_the_median_is_right_within_a_hundredth(durations: list[float]) -> None:
     middle = sorted(durations)[(len(durations) - 1) // 2]
     assert running.value == pytest.approx(middle, rel=0.01)
     assert len(durations) % 2 == 0 or middle == median(durations)
+
+
+def test_the_start_counts_from_the_launch_and_validation_is_not_slow() -> None:
+    lines = steps(1, 0, 104.0, 105.0, 110.0, 111.0)
+    lines[2]["valid_seconds"] = 4.0
+    found = spent([{"event": "start", "at": 90.0}, *START, finish(111.0)], lines)
+    assert (found[State.STARTUP], found[State.VALIDATION]) == (13.0, 4.0)
+    assert found[State.PRODUCTIVE] == pytest.approx(4.0, rel=0.01)

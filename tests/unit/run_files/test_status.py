@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import random
 from pathlib import Path
 from typing import Any
 
@@ -10,8 +11,12 @@ import pytest
 from typer.testing import CliRunner
 
 from everstep.elastic.run_files.job_figures import HOUR, Condition, JobFigures, NewerJournal
+from everstep.elastic.run_files.ledger import ledger_of
+from everstep.elastic.run_files.progress import RecentSteps
 from everstep.elastic.run_files.status import JobStatus, job_status
 from everstep.trainer.cli.main import app
+from everstep.trainer.cli.report import report
+from everstep.trainer.cli.status import StatusReader, watched
 
 Entries = list[dict[str, Any]]
 START: dict[str, Any] = {"event": "start", "at": 99.0, "job": "demo"}
@@ -26,6 +31,7 @@ def plan(at: float, generation: int, throughput: float = 1.0, **more: Any) -> di
         "reason": "a reason",
         "throughput": throughput,
         "redone": False,
+        "lost_steps": 0,
         "kept_samples": 0,
         "redone_samples": 0,
         "degrees": [[4], [4]] if throughput == 1.0 else [[4], [3]],
@@ -161,3 +167,65 @@ def test_a_directory_without_a_run_is_refused(tmp_path: Path) -> None:
     found = CliRunner().invoke(app, ["status", str(tmp_path)])
     assert found.exit_code == 2
     assert "there is no journal.jsonl with an entry, but notes.txt" in found.output
+
+
+def test_status_and_report_have_the_same_figures(tmp_path: Path) -> None:
+    more = {"tokens": 4096, "learning_rate": 3e-4, "grad_norm": 0.75, "slowest": [1, 1.25]}
+    lines = [line | more for line in steps(*range(104, 124))]
+    for step in (0, 10):
+        lines[step] |= {"valid_loss": 2.25, "valid_seconds": 5.0, "seconds": 6.0}
+    write(tmp_path, BEGUN, lines)
+    (tmp_path / "config.yaml").write_text("train: {steps: 80}")
+    printed = CliRunner().invoke(app, ["status", str(tmp_path)], env={"COLUMNS": "80"}).output
+    # 60 steps of a second are left, and 6 validations of 5.
+    figures = ("19/79", "4,096", "90 s", "3.00e-04", "2.2500 (step 10)", "replica 1 (node1)")
+    for text in (printed, report(tmp_path)):
+        assert [each for each in figures if each not in text] == []
+
+
+def test_steps_that_are_taken_again_take_their_figures_with_them() -> None:
+    recent = RecentSteps()
+    for line in steps(1.0, 2.0, 3.0):
+        recent.add([line | {"valid_loss": None if line["step"] == 1 else 2.0}])
+    for step, seconds in (1, 600.0), (2, 2.0):
+        recent.add([{"step": step, "generation": 2, "seconds": seconds, "loss": 2.0}])
+    found = recent.progress(10)
+    assert found is not None and (found.valid_step, found.seconds_left) == (0, 14.0)
+
+
+def test_watching_prints_what_changes_and_ends_with_the_job(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr("everstep.trainer.cli.status.WATCH_SECONDS", 0)
+    first = status_of(BEGUN, steps(104.0), 105.0)
+    last = status_of([*BEGUN, finish("halted")], steps(104.0, 105.0), 110.0)
+    assert list(watched(first, iter([first, last]).__next__)) == [first, first, last]
+    assert capsys.readouterr().out.splitlines() == [
+        "[demo] stepping  step 0  loss 2.0000",
+        "[demo] halted  step 1  loss 2.0000  so it ended",
+    ]
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_batches_give_the_ledger_of_single_lines(tmp_path: Path, seed: int) -> None:
+    draw, journal, lines, at, generation = random.Random(seed), [START], [], 100.0, 0
+    for step in range(500):
+        if not step or draw.random() < 0.02:
+            generation += 1
+            resumed = {
+                "event": "phase_done",
+                "at": at + 0.2,
+                "done_at": at + 0.2,
+                "phase": "resume",
+            }
+            journal += [plan(at + 0.1, generation, draw.choice([1.0, 0.875])), resumed]
+        if draw.random() < 0.02:
+            journal += [{"event": "checkpoint", "at": at + 0.3, "step": step, "stall_seconds": 0.1}]
+        at += draw.uniform(0.5, 2.0)
+        more = {"step": step, "generation": generation, "valid_seconds": 0.2 * (step % 70 == 0)}
+        if draw.random() < 0.99:
+            lines.append(steps(at)[0] | more)
+    journal.append(finish("completed") | {"at": at})
+    write(tmp_path, journal, lines)
+    expected = ledger_of(journal, lines).seconds()
+    assert StatusReader(tmp_path).read().ledger == pytest.approx(expected, abs=1e-3)

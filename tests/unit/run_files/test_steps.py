@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from builders import FIGURES, committed, step_done
+from msgspec.structs import replace
 from stage import Stage, running
 
 from everstep.elastic.protocol.messages import StepDone
@@ -209,3 +210,11 @@ def test_a_late_report_brings_no_second_line(stage: Stage) -> None:
     take(log, reports(stage, 0, stage.placed[1:]))
     assert [each.line.step for each in take(log, reports(stage, 1))] == [0, 1]
     assert take(log, reports(stage, 0)) == [] and log.flush() == []
+
+
+def test_the_slowest_replica_is_named_though_its_reports_come_late(stage: Stage) -> None:
+    log = StepAssembler(plans(stage), after=0)
+    late = replace(reports(stage, 0)[0], replica=1, compute_seconds=3.0)
+    prompt = [replace(each, replica=0, compute_seconds=2.0) for each in reports(stage, 1)]
+    (step,) = take(log, [late, *prompt])
+    assert step.line.slowest == (1, 1.5)

@@ -71,6 +71,8 @@ def test_an_empty_run_has_a_summary_that_claims_nothing() -> None:
         "final_weights_digest": None,
         "replicas_bitwise_equal": None,
         "goodput": None,
+        "steadiness": None,
+        "ledger_goodput": None,
         "ledger": dict.fromkeys(State, 0.0),
         "outcome": "interrupted",
     }
