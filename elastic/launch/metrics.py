@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from importlib.metadata import version
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
@@ -76,11 +76,10 @@ class ProcessMetrics:
         for each in curves:
             each.start()
         try:
-            if self._job is None:
+            async with (
+                self._pages(self._job, now, leads, agents, store) if self._job else nullcontext()
+            ):
                 yield
-            else:
-                async with self._pages(self._job, now, leads, agents, store):
-                    yield
         finally:
             for each in curves:
                 await asyncio.to_thread(each.finish)

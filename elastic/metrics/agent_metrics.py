@@ -12,11 +12,11 @@ from collections.abc import Iterator, Sequence
 from itertools import product
 
 from prometheus_client import Metric
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
+from prometheus_client.core import GaugeMetricFamily
 
 from everstep.elastic.agent.agent import AgentFigures
 from everstep.elastic.agent.machine import DeviceState, State
-from everstep.elastic.metrics.series import PREFIX, gauge
+from everstep.elastic.metrics.series import PREFIX, counters, gauge
 from everstep.elastic.protocol.keys import leader_key
 from everstep.elastic.store.port import Store
 from everstep.health.events import FaultKind
@@ -71,16 +71,7 @@ def agent_families(agents: Sequence[AgentFigures]) -> Iterator[Metric]:
     devices = GaugeMetricFamily(
         f"{PREFIX}device_state", "What the device does: 1.", labels=("device", "state")
     )
-    failures = CounterMetricFamily(
-        f"{PREFIX}device_failures", "Failures of the device.", labels=("device", "kind")
-    )
-    refused = CounterMetricFamily(
-        f"{PREFIX}refused_messages",
-        "Clients refused at the node's ports: of another job, or no part of one.",
-        labels=("node",),
-    )
     for agent in agents:
-        refused.add_metric((str(agent.node),), agent.refused)
         present = agent.state or UNREGISTERED
         for each in (*State, UNREGISTERED):
             state.add_metric((str(agent.node), each), float(each == present))
@@ -89,6 +80,20 @@ def agent_families(agents: Sequence[AgentFigures]) -> Iterator[Metric]:
         lease.add_metric((str(agent.node),), max(0.0, agent.lease_seconds))
         for (device, found), each in product(agent.devices.items(), DeviceState):
             devices.add_metric((str(device), each), float(each == found))
-        for device, kind in product(agent.devices, FaultKind):
-            failures.add_metric((str(device), kind), agent.failures.get((device, kind), 0))
-    yield from (state, workers, lease, devices, failures, refused)
+    yield from (state, workers, lease, devices)
+    yield counters(
+        "device_failures",
+        "Failures of the device.",
+        ("device", "kind"),
+        (
+            ((str(device), kind), agent.failures.get((device, kind), 0))
+            for agent in agents
+            for device, kind in product(agent.devices, FaultKind)
+        ),
+    )
+    yield counters(
+        "refused_messages",
+        "Clients refused at the node's ports: of another job, or no part of one.",
+        ("node",),
+        (((str(agent.node),), agent.refused) for agent in agents),
+    )

@@ -32,7 +32,7 @@ from everstep.elastic.metrics.series import (
     one_of,
 )
 from everstep.elastic.protocol.plan import Action
-from everstep.elastic.run_files.job_figures import PHASES, JobFigures
+from everstep.elastic.run_files.job_figures import MINUTE, PHASES, JobFigures
 from everstep.elastic.run_files.ledger import RECOVERING, Entry, Recovery, State
 from everstep.health.events import RANK, FaultKind, Severity
 
@@ -40,7 +40,6 @@ STEP_BOUNDS = (0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25, 50, 100, 250, 1000)
 RECOVERY_BOUNDS = (0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 600)
 RETURN = "return"
 """Stands for the kind of failure where a recovery answered none: a device came back."""
-MINUTE = 60.0
 SHARED = str(Tier.SHARED)
 NO_COPY, ROLLBACK = "no_copy", "rollback"
 """Why committed steps are taken again."""

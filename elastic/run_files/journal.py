@@ -150,8 +150,6 @@ class Recorder:
                 for report in seen.reports:
                     if isinstance(report, StepDone):
                         self._write_steps(self._steps.add_report(report, revision))
-            case _:
-                pass
 
     def record_missed_faults(self, at: float, seen: object) -> None:
         """Record the injected faults that `seen` reports and a predecessor did not write."""

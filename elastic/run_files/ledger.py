@@ -278,10 +278,9 @@ class Ledger:
             # The job was to stop, and finished this step first.
             spans = _finished(spans)
         self._state = WORK if state is State.STARTUP and commit.step is not None else state
-        seconds = dict.fromkeys(State, 0.0)
+        seconds = dict.fromkeys(self._totals, 0.0)
         for each, length in self._divided(spans, commit):
             seconds[each] += length
-        for each, length in seconds.items():
             self._totals[each] += length
         if any(seconds[each] for each in RECOVERING):
             answered = [each for each in self._failures if each["detected_at"] <= until]
@@ -303,10 +302,14 @@ class Ledger:
 
     def _settle_work(self, commits: Iterable[float], has_all: bool) -> None:
         """Settle plain steps, by the times of their commits."""
-        times = list(accumulate(commits, max, initial=self._settled_to))
+        times = [self._settled_to, *commits]
+        if times != sorted(times):
+            times = list(accumulate(times, max))
         work = list(map(sub, times[1:], times))
         usual = map(self._usual.add, work) if has_all else repeat(self._usual.value or math.inf)
-        productive = [min(pair) for pair in zip(work, usual, strict=False)]
+        productive = [
+            each if each < most else most for each, most in zip(work, usual, strict=False)
+        ]
         rest, none = list(map(sub, work, productive)), [0.0] * len(work)
         degraded, slow = (none, rest) if has_all else (rest, none)
         for state, seconds in zip(WORTH, (productive, degraded, slow), strict=True):

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Iterator
 from math import inf
 from pathlib import Path
-from typing import Any
+from typing import Any, TypedDict
 
 import msgspec
 
@@ -24,6 +24,26 @@ from everstep.elastic.run_files.tail import Tail
 PART_BYTES = 256 << 10
 MOST_SKEW = 600.0
 """Seconds by which two hosts' clocks may differ. What is further apart is not of one moment."""
+# What is read of a line of steps: digests and degrees take long to decode, and nobody shows them.
+_Shown = TypedDict(  # noqa: UP013
+    "_Shown",
+    {
+        "step": Any,
+        "generation": Any,
+        "at": Any,
+        "seconds": Any,
+        "tokens": Any,
+        "loss": Any,
+        "grad_norm": Any,
+        "learning_rate": Any,
+        "loss_scale": Any,
+        "valid_loss": Any,
+        "valid_seconds": Any,
+        "data_seconds": Any,
+        "slowest": Any,
+    },
+    total=False,
+)
 
 
 class RunReader:
@@ -31,7 +51,7 @@ class RunReader:
 
     def __init__(self, run_dir: Path) -> None:
         self._journal = _Source(run_dir / JOURNAL)
-        self._steps = _Source(run_dir / STEPS)
+        self._steps = _Source(run_dir / STEPS, _Shown)
         # Of all entries that were read: a journal whose last line was taken back is read again.
         self._seen: set[int] = set()
         self._generation = 0
@@ -58,7 +78,7 @@ class RunReader:
     @property
     def torn(self) -> tuple[str, ...]:
         """The files whose last line is not whole, or is being written."""
-        return tuple(each.name for each in (self._journal, self._steps) if each.is_torn)
+        return tuple(each.path.name for each in (self._journal, self._steps) if each.is_torn)
 
     def _is_step_next(self) -> bool:
         if not self._journal.waiting or not self._steps.waiting:
@@ -116,12 +136,11 @@ class RunReader:
 class _Source:
     """One of the two files. `waiting` are lines that were read and not passed on yet."""
 
-    def __init__(self, path: Path) -> None:
-        self.name = path.name
+    def __init__(self, path: Path, kind: type = dict) -> None:
         self.waiting: deque[dict[str, Any]] = deque()
         self.may_have_more = True
-        self._path = path
-        self._tail = Tail(path)
+        self.path = path
+        self._tail = Tail(path, kind=kind)
 
     def read_part(self) -> None:
         """Read the next part, if there is any."""
@@ -131,4 +150,4 @@ class _Source:
     @property
     def is_torn(self) -> bool:
         """Whether there is more than was read."""
-        return self._path.exists() and self._path.stat().st_size > self._tail.offset
+        return self.path.exists() and self.path.stat().st_size > self._tail.offset

@@ -198,10 +198,8 @@ def _joined(group: Sequence[Entry]) -> Entry:
 
 
 def _failure(failure: Entry, plans: _ByGeneration, resumed: _ByGeneration) -> dict[str, Any]:
-    answer = plans.first(failure["generation"] + 1)
-    if failure["member"] is None:
-        # No process ended, so nothing had to be done.
-        answer = None
+    # Where no process ended, nothing had to be done.
+    answer = plans.first(failure["generation"] + 1) if failure["member"] is not None else None
     began = failure["fault_at"] or failure["detected_at"]
     first = None
     if answer is not None and failure["placed"]:

@@ -9,28 +9,24 @@ from typing import Any
 
 import msgspec
 
-from everstep.elastic.run_files.journal import Listener
+from everstep.elastic.run_files.journal import Listener, WrittenStep
 from everstep.elastic.run_files.lines import DamagedFile, parse, read_lines
 from everstep.elastic.run_files.run_dir import JOURNAL, STEPS
 
 KNOWN_BYTES = 64
 """Enough of the end of a line to tell it from others: it has times, or how long something took."""
-_DECODER = msgspec.json.Decoder(dict)
-
-
-class _Line(msgspec.Struct):
-    generation: int
-    step: int
 
 
 class Tail:
     """The whole lines of a JSONL file added since the last read, the first time since `offset`.
 
-    If lines were removed that were read, it begins again with the first one.
+    If lines were removed that were read, it begins again with the first one. Fields that
+    `kind` does not have may be left out.
     """
 
-    def __init__(self, path: Path, offset: int = 0) -> None:
+    def __init__(self, path: Path, offset: int = 0, kind: type = dict) -> None:
         self._path = path
+        self._decoder: msgspec.json.Decoder[Any] = msgspec.json.Decoder(kind)
         self.offset = offset
         """How far the file was read."""
         # The last bytes before the offset: if they are not there any more, nor are the lines.
@@ -60,7 +56,7 @@ class Tail:
         self.offset += len(whole)
         self._last = whole[-KNOWN_BYTES:] or self._last
         try:
-            return list(map(_DECODER.decode, whole.split(b"\n")[:-1]))
+            return list(map(self._decoder.decode, whole.split(b"\n")[:-1]))
         except (ValueError, RecursionError):
             read = []
             for line in whole.splitlines():
@@ -79,7 +75,7 @@ class RunTail:
             for path in (run_dir / JOURNAL, run_dir / STEPS)
         )
         self._listener = listener
-        lines = read_lines(run_dir / STEPS, _Line, on_damage=lambda _: None)
+        lines = read_lines(run_dir / STEPS, WrittenStep, on_damage=lambda _: None)
         self._newest = max(((line.generation, line.step) for _, line in lines), default=(0, -1))
         self.committed = -1
         """The last step that is written; -1: none."""

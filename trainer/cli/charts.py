@@ -100,21 +100,17 @@ def loss_chart(losses: Losses, failures: Sequence[int], other: Losses | None = N
         if places:
             yield f'<polyline class="{kind}" points="{places}"/>'
 
-    def across(loss: float) -> str:
-        return f'x1="{LEFT}" x2="{WIDTH - RIGHT}" y1="{y(loss):.1f}" y2="{y(loss):.1f}"'
-
-    def down(step: int) -> str:
-        return f'x1="{x(step):.1f}" x2="{x(step):.1f}" y1="{top}" y2="{height - bottom}"'
-
     body: list[str] = []
     for loss in _ticks(low, high):
-        body.append(f'<line class="grid" {across(loss)}/>')
+        across = f'x1="{LEFT}" x2="{WIDTH - RIGHT}" y1="{y(loss):.1f}" y2="{y(loss):.1f}"'
+        body.append(f'<line class="grid" {across}/>')
         body.append(text(LEFT - 8, y(loss) + 4, f"{loss:g}", "dim small end"))
     for step in _ticks(0, last):
         body.append(text(x(step), height - 14, f"{step:g}", "dim small middle"))
     for step in sorted(set(failures[-MOST_POINTS:])):
         title = f"<title>a failure in step {step}</title>"
-        body.append(f'<line class="failed" {down(step)}>{title}</line>')
+        down = f'x1="{x(step):.1f}" x2="{x(step):.1f}" y1="{top}" y2="{height - bottom}"'
+        body.append(f'<line class="failed" {down}>{title}</line>')
     body += [*line(beneath, "other"), *line(own, "loss")]
     for point in own:
         if not math.isfinite(point.loss):

@@ -29,10 +29,6 @@ from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.lines import DamagedFile, parse, read_lines
 
 
-class CompareError(ValueError):
-    """A run's files are missing or damaged; the message names the file and the line."""
-
-
 @dataclass(frozen=True, slots=True)
 class Comparison:
     """What two runs, a and b, have in common.
@@ -97,7 +93,7 @@ class _Summary(msgspec.Struct, frozen=True):
 def compare_runs(a: Path, b: Path, tolerance: float) -> Comparison:
     """Compare two run directories; losses at most `tolerance` apart count as equal.
 
-    Raises CompareError for a file that is missing, damaged or without any committed step, and
+    Raises DamagedFile for a file that is missing, damaged or without any committed step, and
     ValueError for a tolerance that is negative or not a number.
     """
     if not tolerance >= 0:
@@ -188,15 +184,13 @@ def _read_steps(path: Path) -> dict[int, _Step]:
     try:
         for number, taken in read_lines(path, _Step):
             if taken.step in steps:
-                raise CompareError(f"{path}, line {number}: step {taken.step} is there twice")
+                raise DamagedFile(f"{path}, line {number}: step {taken.step} is there twice")
             steps[taken.step] = taken
-    except DamagedFile as damage:
-        raise CompareError(str(damage)) from None
     except OSError as error:
-        raise CompareError(f"{path}: cannot be read: {error}") from None
+        raise DamagedFile(f"{path}: cannot be read: {error}") from None
     if not steps:
         missing = "" if path.exists() else "cannot be read: there is no such file, or it "
-        raise CompareError(
+        raise DamagedFile(
             f"{path}: {missing}holds no committed step, so there is nothing to compare"
         )
     return steps
@@ -207,7 +201,5 @@ def _read_outcome(path: Path) -> str:
         return parse(path.read_bytes(), _Summary, str(path)).outcome
     except FileNotFoundError:
         return "no summary"
-    except DamagedFile as damage:
-        raise CompareError(str(damage)) from None
     except OSError as error:
-        raise CompareError(f"{path}: cannot be read: {error}") from None
+        raise DamagedFile(f"{path}: cannot be read: {error}") from None

@@ -11,9 +11,10 @@ from pathlib import Path
 from typing import Any
 
 import typer
-from rich.table import Table
+from rich.table import Column, Table
 
 from everstep.elastic.faults.schema import Fault
+from everstep.elastic.run_files.lines import read_summary
 from everstep.elastic.run_files.run_dir import CHECKPOINTS
 from everstep.trainer.cli.compare import Comparison, compare_runs
 from everstep.trainer.cli.console import console
@@ -35,15 +36,13 @@ def run_demo(config: RunConfig, faults: tuple[Fault, ...], runs: Path) -> ExitCo
     # Each in its own directory: the second one must not go on from the first one's.
     checkpoint = config.checkpoint.model_copy(update={"location": CHECKPOINTS})
     config = config.model_copy(update={"checkpoint": checkpoint})
-    summaries = []
     for run_dir, given in ((broken, faults), (reference, ())):
         ended = run_job(config, given, run_dir, run_dir.name, existing=Existing.REPLACE)
         if ended.outcome != "completed":
             typer.echo(f"{run_dir.name} {ended.outcome}: {ended.reason}", err=True)
             return ExitCode.of(ended.outcome)
-        summaries.append(ended.summary)
     comparison = compare_runs(broken, reference, TOLERANCE[config.train.dtype])
-    summary = summaries[0]
+    summary = read_summary(broken)
     console().print(recovery_table(summary, comparison))
     typer.echo(f"files are in {broken} and {reference}")
     if not comparison.equal or summary["lost_steps"] or summary["replicas_bitwise_equal"] is False:
@@ -54,9 +53,12 @@ def run_demo(config: RunConfig, faults: tuple[Fault, ...], runs: Path) -> ExitCo
 
 def recovery_table(summary: Mapping[str, Any], comparison: Comparison) -> Table:
     """Figures of a run with failures, beside a run of the same job without."""
-    table = Table(title="with the failure, against the run without", title_justify="left")
-    table.add_column("")
-    table.add_column("figure", justify="right")
+    table = Table(
+        "",
+        Column("figure", justify="right"),
+        title="with the failure, against the run without",
+        title_justify="left",
+    )
     for failure in summary["failures"]:
         seconds = failure["recover_seconds"]
         table.add_row(

@@ -17,22 +17,24 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum, auto
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import yaml
 from xxhash import xxh3_64_hexdigest
 
+from everstep.elastic.agent.events import Departure
 from everstep.elastic.agent.fork_server import leave_signals_to_parent
 from everstep.elastic.checkpoint.owner import FolderTaken, Owner
 from everstep.elastic.config.kubernetes import KubernetesConfig
 from everstep.elastic.config.metrics import MetricsConfig
 from everstep.elastic.config.store import StoreConfig
+from everstep.elastic.controller.events import Finish
 from everstep.elastic.faults.network import Network, NetworkRefused
 from everstep.elastic.faults.schema import Fault, dump_faults
 from everstep.elastic.launch.local import RunResult, run_local
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.launch.signals import outlive_terminal
-from everstep.elastic.launch.stored_job import OtherJob
+from everstep.elastic.launch.stored_job import OtherJob, end_job, request_drain
 from everstep.elastic.linux.system_calls import end_with
 from everstep.elastic.metrics.curves import TOOLS
 from everstep.elastic.run_files.journal import Listener
@@ -43,6 +45,7 @@ from everstep.elastic.run_files.run_dir import (
     claim,
     clear,
     held,
+    read_inputs,
     release,
     reopen,
     write_missing,
@@ -69,10 +72,6 @@ from everstep.trainer.config.payload import Payload
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.data.samples import check_vocabulary, copies_of, open_samples, open_validation
 from everstep.trainer.step.worker_entry import worker_main
-
-if TYPE_CHECKING:
-    from everstep.elastic.agent.events import Departure
-    from everstep.elastic.controller.events import Finish
 
 NODE_VARIABLES = ("EVERSTEP_NODE", "JOB_COMPLETION_INDEX")
 """Environment variables that may have the number of an agent's node."""
@@ -325,9 +324,7 @@ def run_controller(
     lingers: bool = False,
 ) -> Finish | None:
     """Lead or stand by; returns how the job ended, None if asked to end before."""
-    from everstep.elastic.controller.events import Finish
     from everstep.elastic.launch.serve import serve_controller
-    from everstep.elastic.run_files.run_dir import read_inputs
 
     is_launched = _end_with_parent()
     outlive_terminal()
@@ -371,7 +368,6 @@ def run_agent(
 
     Raises ValueError for a node that the job lacks.
     """
-    from everstep.elastic.agent.events import Departure
     from everstep.elastic.launch.serve import address_towards, serve_agent
 
     is_launched = _end_with_parent()
@@ -417,7 +413,6 @@ def node_number(node: str, environment: Mapping[str, str], host_name: str) -> in
 
 def stop_job(config: RunConfig, notify: Callable[[str], None], *, wait: bool, save: bool) -> None:
     """End a job on any hosts, with a checkpoint if `save`; see `end_job`."""
-    from everstep.elastic.launch.stored_job import end_job
     from everstep.elastic.store.open import open_store
 
     _check_endpoints(config, "stop")
@@ -436,7 +431,6 @@ def drain_node(config: RunConfig, node: int, reason: str) -> None:
 
     Raises ValueError if the job or the node does not exist, and for a store that cannot be used.
     """
-    from everstep.elastic.launch.stored_job import request_drain
     from everstep.elastic.store.open import open_store
 
     _check_endpoints(config, "drain")

@@ -40,6 +40,41 @@ GRID_ROWS = 8
 BAR_COLUMNS = 60
 MARGIN_COLUMNS = 6
 """What the panel's frame takes of a line."""
+SENTENCES = {
+    "launcher": "{says}",
+    "plan": "generation {generation}: {action}, {reason}",
+    "running": "generation {generation} runs",
+    "checkpoint_refused": "the checkpoint of step {step}{where} is of no use: {reason}",
+    "fork_server_lost": (
+        "node{node}: its fork server ended ({reason}); workers go on, "
+        "and none is started before the next one is ready"
+    ),
+    "fork_server_ready": "node{node} can start workers again",
+    "late_start": "begins late: {reason}",
+    "drained": "node{node} may leave: nothing of it is in use",
+    "pod_trouble": "node{node} has no agent; its pod: {reason}",
+    "quarantined": "quarantine: {reason}",
+    "quarantine_over": "{device} may be used again",
+    "stalled": "stalled: {reason}",
+    "replicas_differ": "REPLICAS DIFFER after step {step}: {digests}",
+    "non_finite": "step {step}: loss or gradients are not finite, update skipped",
+    "files_wait": (
+        "the run's files cannot be written, and {lines} lines wait in memory; "
+        "training goes on: {problem}"
+    ),
+    "damaged_file": "left out of the run's files: {problem}",
+    "disks_awaited": (
+        "step {step} is on the disks of nodes of which some are gone; they have "
+        "{seconds:.0f} s to return, or the job goes on with step {resume_step}"
+    ),
+    "last_checkpoint_awaited": "{reason}; the job ends once its last checkpoint is written",
+    "fault_not_injected": "fault {fault} never struck: nobody was in its place in time",
+    "fault_refused": (
+        "somebody injected fault {fault} ({component}) through the "
+        "store; it is refused, as the job was started without it"
+    ),
+}
+"""For the entries whose fields are only filled in."""
 
 
 @contextlib.contextmanager
@@ -229,49 +264,24 @@ def describe(event: str, fields: Mapping[str, Any]) -> str | None:
 
     How the job ended is not: whoever shows it says that behind the view.
     """
+    where = " on the nodes' disks" if fields.get("tier") == Tier.LOCAL else ""
     match event:
         case "start" | "restart":
             return (
                 f"starting {counted(fields['workers'], 'worker')}; the first import of torch takes"
                 " some seconds"
             )
-        case "launcher":
-            return str(fields["says"])
         case "failure":
             what = f"{fields['device'] or 'the program'} "
             # Where no process ended, the job goes on as it was.
             what += "failed" if fields["member"] else "has trouble"
             return f"{what}: {gist(fields['evidence'])} (step {fields['at_step']})"
-        case "plan":
-            action, reason = fields["action"], fields["reason"]
-            return f"generation {fields['generation']}: {action}, {reason}"
-        case "running":
-            return f"generation {fields['generation']} runs"
         case "taken_back" if fields["steps"]:
             steps = counted(fields["steps"], "committed step")
             return f"{steps} are taken again, from step {fields['step']} on"
         case "restored":
-            where = " on the nodes' disks" if fields["tier"] == Tier.LOCAL else ""
             source = fields["checkpoint"] or "the start, as there is no checkpoint"
             return f"all workers go on with step {fields['step']}, from {source}{where}"
-        case "checkpoint_refused":
-            where = " on the nodes' disks" if fields["tier"] == Tier.LOCAL else ""
-            return (
-                f"the checkpoint of step {fields['step']}{where} is of no use: {fields['reason']}"
-            )
-        case "fork_server_lost":
-            return (
-                f"node{fields['node']}: its fork server ended ({fields['reason']}); workers go on, "
-                "and none is started before the next one is ready"
-            )
-        case "fork_server_ready":
-            return f"node{fields['node']} can start workers again"
-        case "late_start":
-            return f"begins late: {fields['reason']}"
-        case "drained":
-            return f"node{fields['node']} may leave: nothing of it is in use"
-        case "pod_trouble":
-            return f"node{fields['node']} has no agent; its pod: {fields['reason']}"
         case "drain_requested":
             if not fields["reason"]:
                 return f"node{fields['node']} may work again"
@@ -279,55 +289,21 @@ def describe(event: str, fields: Mapping[str, Any]) -> str | None:
         case "drain_waits":
             nodes = ", ".join(f"node{node}" for node in fields["nodes"])
             return f"{nodes} is to leave, but the job cannot go on without: {fields['reason']}"
-        case "quarantined":
-            return f"quarantine: {fields['reason']}"
-        case "quarantine_over":
-            return f"{fields['device']} may be used again"
         case "connection_lost":
             return f"{fields['member']} lost a connection: {gist(fields['detail'])}"
         case "wall_clock_set":
             ahead = fields["ahead_seconds"]
             side = "ahead of" if ahead > 0 else "behind"
             return f"the wall clock was set: it is {abs(ahead):.0f} s {side} the times of this run"
-        case "stalled":
-            return f"stalled: {fields['reason']}"
-        case "replicas_differ":
-            return f"REPLICAS DIFFER after step {fields['step']}: {fields['digests']}"
-        case "non_finite":
-            return f"step {fields['step']}: loss or gradients are not finite, update skipped"
-        case "files_wait":
-            return (
-                f"the run's files cannot be written, and {fields['lines']} lines wait in memory; "
-                f"training goes on: {fields['problem']}"
-            )
         case "files_written_late":
             dropped = fields["dropped_steps"] + fields["dropped_entries"]
             lacking = f", but lack {dropped} lines for which memory had no room" if dropped else ""
             return f"the run's files are written again, after {fields['seconds']:.0f} s{lacking}"
-        case "damaged_file":
-            return f"left out of the run's files: {fields['problem']}"
-        case "disks_awaited":
-            return (
-                f"step {fields['step']} is on the disks of nodes of which some are gone; they have "
-                f"{fields['seconds']:.0f} s to return, or the job goes on with step "
-                f"{fields['resume_step']}"
-            )
-        case "last_checkpoint_awaited":
-            return f"{fields['reason']}; the job ends once its last checkpoint is written"
         case "checkpoint_alarm":
-            where = " ON THE NODES' DISKS" if fields["tier"] == Tier.LOCAL else ""
             return (
-                f"NO CHECKPOINT{where}: {fields['failures']} saves in a row failed, and training "
-                f"goes on: {gist(fields['reason'])}"
+                f"NO CHECKPOINT{where.upper()}: {fields['failures']} saves in a row failed, and "
+                f"training goes on: {gist(fields['reason'])}"
             )
         case "checkpoint_location_fails":
             return f"the location of checkpoints fails: {gist(fields['problem'])}"
-        case "fault_not_injected":
-            return f"fault {fields['fault']} never struck: nobody was in its place in time"
-        case "fault_refused":
-            return (
-                f"somebody injected fault {fields['fault']} ({fields['component']}) through the "
-                "store; it is refused, as the job was started without it"
-            )
-        case _:
-            return None
+    return SENTENCES.get(event, "").format_map({**fields, "where": where}) or None

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -123,11 +123,9 @@ def run(
     loaded, injected = _load(config, [*(overrides or []), *back], faults)
     stamp = time.strftime("%Y%m%d-%H%M%S")
     target = run_dir or Path("runs") / f"{loaded.job}-{stamp}"
-    try:
+    with _refusing(RunRefused):
         existing = Existing.REFUSE if new else Existing.GO_ON
         ended = run_job(loaded, injected, target, loaded.job, existing=existing)
-    except RunRefused as error:
-        refuse(str(error))
     skipped = ended.summary.get("skipped_updates", 0)
     warning = f"; WARNING: {skipped} updates were skipped, as loss or gradients were not finite"
     typer.echo(
@@ -153,10 +151,8 @@ def compare(
     """
     from everstep.trainer.cli.compare import compare_runs, render
 
-    try:
+    with _refusing(ValueError):
         comparison = compare_runs(run_a, run_b, tolerance)
-    except ValueError as error:
-        refuse(str(error))
     console().print(render(comparison))
     raise typer.Exit(ExitCode.COMPLETED if comparison.equal else ExitCode.DIFFERENT)
 
@@ -187,7 +183,7 @@ def status(
 
     from everstep.trainer.cli.status import EXIT_CODES, StatusReader, read_store, render, watched
 
-    try:
+    with _refusing(ValueError, RuntimeError):
         if job.is_file():
             config = _load(job, overrides or [], None)[0]
             read: Callable[[], JobStatus] = partial(read_store, config)
@@ -200,12 +196,9 @@ def status(
         elif not watch:
             console().print(render(found))
         else:
-            for each in watched(found, read):
-                found = each
-    except (ValueError, RuntimeError) as error:
-        refuse(str(error))
-    except KeyboardInterrupt:
-        pass
+            with suppress(KeyboardInterrupt):
+                for each in watched(found, read):
+                    found = each
     raise typer.Exit(EXIT_CODES[found.condition])
 
 
@@ -270,10 +263,8 @@ def demo(
     from everstep.trainer.cli.launch import RunRefused
 
     loaded, injected = _load(config, overrides or [], faults)
-    try:
+    with _refusing(RunRefused):
         raise typer.Exit(run_demo(loaded, injected, runs))
-    except RunRefused as error:
-        refuse(str(error))
 
 
 @app.command()
@@ -299,10 +290,8 @@ def controller(
     from everstep.trainer.cli.launch import run_controller
 
     loaded, injected = _load(config, overrides or [], faults)
-    try:
+    with _refusing(ValueError, RuntimeError, OSError):
         finish = run_controller(loaded, injected, run_dir, name, typer.echo, lingers=linger)
-    except (ValueError, RuntimeError, OSError) as error:
-        refuse(str(error))
     if finish is not None:
         typer.echo(f"{finish.outcome}: {finish.reason}")
         raise typer.Exit(ExitCode.of(finish.outcome))
@@ -356,11 +345,9 @@ def agent(
     from everstep.trainer.cli.launch import node_number, run_agent
 
     loaded, injected = _load(config, overrides or [], faults)
-    try:
+    with _refusing(ValueError, RuntimeError, OSError):
         number = node_number(node, os.environ, socket.gethostname())
         departure = run_agent(loaded, injected, run_dir, number, host, typer.echo, lingers=linger)
-    except (ValueError, RuntimeError, OSError) as error:
-        refuse(str(error))
     typer.echo(f"node{number} left: {departure or 'it was asked to end at once'}")
     codes: dict[Departure | None, int] = {
         Departure.JOB_OVER: ExitCode.COMPLETED,
@@ -423,10 +410,8 @@ def drain(
     from everstep.trainer.cli.launch import drain_node
 
     loaded, _ = _load(config, overrides or [], None)
-    try:
+    with _refusing(ValueError, RuntimeError, OSError):
         drain_node(loaded, node, "" if undo else reason)
-    except (ValueError, RuntimeError, OSError) as error:
-        refuse(str(error))
     asked = "may work again" if undo else "is to hand its work over"
     typer.echo(f"asked job {loaded.job}: node{node} {asked}; everstep status shows what follows")
 
@@ -454,13 +439,9 @@ def plan(
     from everstep.elastic.protocol.plan import NoPlan
     from everstep.trainer.cli.plan_svg import draw
     from everstep.trainer.cli.plan_text import render
-    from everstep.trainer.config.file import ConfigError, load
     from everstep.trainer.config.job_shape import cluster_devices, element_bytes, job_shape
 
-    try:
-        loaded = load(config, overrides or [])
-    except ConfigError as error:
-        refuse(str(error))
+    loaded, _ = _load(config, overrides or [], None)
     shape, devices = job_shape(loaded), cluster_devices(loaded)
     try:
         places = failed_places(failures or [], shape, devices)
@@ -528,7 +509,7 @@ def _load(
     from everstep.elastic.faults.schema import FaultsError, load_faults
     from everstep.trainer.config.file import ConfigError, load
 
-    try:
+    with _refusing(ConfigError, FaultsError):
         loaded = load(config, overrides)
         injected = load_faults(faults) if faults is not None else ()
         check_allowed(injected, loaded.faults, loaded.store)
@@ -541,9 +522,16 @@ def _load(
             loaded.store,
             loaded.checkpoint,
         )
-    except (ConfigError, FaultsError) as error:
-        refuse(str(error))
     return loaded, injected
+
+
+@contextmanager
+def _refusing(*kinds: type[Exception]) -> Iterator[None]:
+    """Refuse the command with the message of such an error."""
+    try:
+        yield
+    except kinds as error:
+        refuse(str(error))
 
 
 @contextmanager

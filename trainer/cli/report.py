@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from base64 import b64encode
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from html import escape
 from pathlib import Path
@@ -107,15 +107,16 @@ def report(run_dir: Path, other: Path | None = None) -> str:
     plans = [entry for entry in run.told if entry["event"] == "plan"]
     failures = summarize_failures(run.told)
     failed_in = [each["at_step"] for each in failures]
+    compared = "" if other is None else f'<p class="dim">Beneath: {escape(str(other))}</p>'
     parts = [
         _head(status, plans, failures),
         _notes(run),
-        *_section("Loss", _wide(loss_chart(run.losses, failed_in, beneath)), _compared(other)),
-        *_section("Where the time went", _time(status)),
-        *_section("Slots", _wide(slot_chart(plans, figures.last_at))),
-        *_section("Failures", _kinds(failures, status) + _failures(failures)),
-        *_section("Recoveries", _recoveries(figures.ledger.recoveries), NO_WORK),
-        *_section("Plans", _plans(plans) + _drawings(run_dir, plans)),
+        _section("Loss", _wide(loss_chart(run.losses, failed_in, beneath)), compared),
+        _section("Where the time went", _time(status)),
+        _section("Slots", _wide(slot_chart(plans, figures.last_at))),
+        _section("Failures", _kinds(failures, status) + _failures(failures)),
+        _section("Recoveries", _recoveries(figures.ledger.recoveries), NO_WORK),
+        _section("Plans", _plans(plans) + _drawings(run_dir, plans)),
         _configuration(run_dir),
     ]
     title = escape(f"{status.job}: {status.condition}")
@@ -157,14 +158,13 @@ def _notes(run: _Run) -> str:
 
 
 def _head(status: JobStatus, plans: Sequence[Entry], failures: Sequence[dict[str, Any]]) -> str:
-    took = [each["recover_seconds"] for each in failures if each["recover_seconds"] is not None]
     figures = {
         **figures_of(status.progress),
         "steps lost": f"{sum(plan['lost_steps'] for plan in plans):,}",
         "steps redone": f"{sum(bool(plan['redone']) for plan in plans):,}",
         "goodput": "?" if status.goodput is None else f"{status.goodput:.1%}",
         "failures": f"{len(failures):,}",
-        "mean time to recover": duration(sum(took) / len(took)) if took else "none",
+        "mean time to recover": _time_to_recover(failures) or "none",
         **delays_of(status.progress, status.slowest_nodes),
     }
     shown = "".join(
@@ -176,18 +176,13 @@ def _head(status: JobStatus, plans: Sequence[Entry], failures: Sequence[dict[str
     )
 
 
-def _section(title: str, content: str, note: str = "") -> Iterator[str]:
-    if content:
-        yield f"<h2>{title}</h2>{note}{content}"
+def _section(title: str, content: str, note: str = "") -> str:
+    return f"<h2>{title}</h2>{note}{content}" if content else ""
 
 
 def _wide(drawing: str) -> str:
-    """A drawing that a narrow window scrolls."""
+    """A drawing or table that a narrow window scrolls."""
     return f'<div class="wide">{drawing}</div>' if drawing else ""
-
-
-def _compared(other: Path | None) -> str:
-    return "" if other is None else f'<p class="dim">Beneath: {escape(str(other))}</p>'
 
 
 def _time(status: JobStatus) -> str:
@@ -199,79 +194,75 @@ def _time(status: JobStatus) -> str:
         share = status.ledger.get(state, 0.0) / total if total else 0.0
         if share > 0:
             place = f"margin-left:{before:.2%};width:{share:.2%}"
-            cells = (
-                _cell(state),
-                _cell(meaning),
-                _number(duration(share * total)),
-                _number(f"{share:.1%}"),
-                f'<td class="track"><div class="bar {state}" style="{place}"></div></td>',
+            cells = _cells((state, meaning, duration(share * total), f"{share:.1%}"), (2, 3))
+            rows.append(
+                f'<tr>{cells}<td class="track"><div class="bar {state}" style="{place}"></div>'
+                "</td></tr>"
             )
-            rows.append(f"<tr>{''.join(cells)}</tr>")
             before += share
     return f'<div class="wide"><table>{"".join(rows)}</table></div>' if rows else ""
 
 
 def _kinds(failures: Sequence[dict[str, Any]], status: JobStatus) -> str:
     """How often each kind of failure comes, and how long it takes."""
-    by_kind: dict[str, list[float | None]] = defaultdict(list)
+    by_kind: dict[str, list[Entry]] = defaultdict(list)
     for failure in failures:
-        by_kind[failure["kind"]].append(failure["recover_seconds"])
+        by_kind[failure["kind"]].append(failure)
     wall_clock = sum(status.ledger.values())
-    rows = []
-    for kind, seconds in sorted(by_kind.items(), key=lambda each: -len(each[1])):
-        took = [each for each in seconds if each is not None]
-        cells = (
-            _cell(kind),
-            _number(f"{len(seconds):,}"),
-            _number(duration(sum(took) / len(took)) if took else ""),
-            _number(duration(wall_clock / len(seconds))),
-        )
-        rows.append(f"<tr>{''.join(cells)}</tr>")
+    rows = [
+        (kind, f"{len(found):,}", _time_to_recover(found), duration(wall_clock / len(found)))
+        for kind, found in sorted(by_kind.items(), key=lambda each: -len(each[1]))
+    ]
     head = ("kind", "failures", "mean time to recover", "mean time between")
     return _table(head, (1, 2, 3), rows)
 
 
 def _failures(failures: Sequence[dict[str, Any]]) -> str:
-    def row(failure: dict[str, Any]) -> str:
-        took = failure["recover_seconds"]
-        cells = (
-            _number(str(failure["at_step"])),
-            _cell(failure["kind"]),
-            _cell(failure["device"] or "the program"),
-            _cell(failure["action"] or "nothing to do"),
-            _number("" if took is None else duration(took)),
-            _cell(failure["reason"]),
+    rows = [
+        (
+            each["at_step"],
+            each["kind"],
+            each["device"] or "the program",
+            each["action"] or "nothing to do",
+            _time_to_recover([each]),
+            each["reason"],
         )
-        return f"<tr>{''.join(cells)}</tr>"
+        for each in failures
+    ]
+    return _table(("step", "what", "device", "answer", "recovered in", "reason"), (0, 4), rows)
 
-    head = ("step", "what", "device", "answer", "recovered in", "reason")
-    return _table(head, (0, 4), [row(each) for each in failures])
+
+def _time_to_recover(failures: Sequence[Entry]) -> str:
+    """The mean one; nothing if none is known."""
+    took = [each["recover_seconds"] for each in failures if each["recover_seconds"] is not None]
+    return duration(sum(took) / len(took)) if took else ""
 
 
 def _recoveries(recoveries: Sequence[Recovery]) -> str:
-    def row(recovery: Recovery) -> str:
-        names = ", ".join(str(each["device"]) for each in recovery.failures) or "a device came back"
-        parts = (_number(duration(recovery.seconds[state])) for state in RECOVERING)
-        return f"<tr>{_cell(names)}{''.join(parts)}{_number(duration(recovery.total))}</tr>"
-
+    rows = [
+        (
+            ", ".join(str(failure["device"]) for failure in each.failures) or "a device came back",
+            *(duration(each.seconds[state]) for state in RECOVERING),
+            duration(each.total),
+        )
+        for each in recoveries
+    ]
     head = ("what", *RECOVERING, "all")
-    return _table(head, range(1, len(head)), [row(each) for each in recoveries])
+    return _table(head, range(1, len(head)), rows)
 
 
 def _plans(plans: Sequence[Entry]) -> str:
-    def row(plan: Entry) -> str:
-        degrees = "+".join("/".join(map(str, stages)) for stages in plan["degrees"])
-        cells = (
-            _number(str(plan["generation"])),
-            _cell(plan["action"]),
-            _cell(degrees[:60]),
-            _number(f"{plan.get('throughput', 1.0):.1%}"),
-            _cell(plan["reason"]),
+    rows = [
+        (
+            plan["generation"],
+            plan["action"],
+            "+".join("/".join(map(str, stages)) for stages in plan["degrees"])[:60],
+            f"{plan.get('throughput', 1.0):.1%}",
+            plan["reason"],
         )
-        return f"<tr>{''.join(cells)}</tr>"
-
-    head = ("generation", "action", "active slots", "throughput", "reason")
-    table = _table(head, (0, 3), [row(each) for each in plans])
+        for plan in plans
+    ]
+    table = _table(("generation", "action", "active slots", "throughput", "reason"), (0, 3), rows)
     return f"<details><summary>{len(plans)} generations</summary>{table}</details>" if plans else ""
 
 
@@ -318,24 +309,19 @@ def _configuration(run_dir: Path) -> str:
     return f"<h2>Configuration</h2>{text}"
 
 
-def _table(head: Sequence[str], numbers: Iterable[int], rows: Sequence[str]) -> str:
+def _table(head: Sequence[str], numbers: Sequence[int], rows: Sequence[Sequence[object]]) -> str:
     """A table of the last rows; columns with `numbers` stand to the right."""
     if not rows:
         return ""
-    right = set(numbers)
-    names = "".join(
-        f'<th class="number">{name}</th>' if place in right else f"<th>{name}</th>"
-        for place, name in enumerate(head)
-    )
     left_out = len(rows) - MOST_ROWS
     note = f'<p class="dim">The first {left_out:,} are left out.</p>' if left_out > 0 else ""
-    table = f"<table><tr>{names}</tr>{''.join(rows[-MOST_ROWS:])}</table>"
-    return f'{note}<div class="wide">{table}</div>'
+    body = "".join(f"<tr>{_cells(row, numbers)}</tr>" for row in rows[-MOST_ROWS:])
+    return note + _wide(f"<table><tr>{_cells(head, numbers, 'th')}</tr>{body}</table>")
 
 
-def _cell(words: object) -> str:
-    return f"<td>{escape(str(words))}</td>"
-
-
-def _number(words: str) -> str:
-    return f'<td class="number">{escape(words)}</td>'
+def _cells(row: Sequence[object], numbers: Sequence[int], tag: str = "td") -> str:
+    return "".join(
+        (f'<{tag} class="number">' if place in numbers else f"<{tag}>")
+        + f"{escape(str(each))}</{tag}>"
+        for place, each in enumerate(row)
+    )

@@ -159,9 +159,8 @@ def _rows(status: JobStatus, now: float) -> Iterator[tuple[str, str]]:
         what = f"{failure['kind']} of {failure['device'] or 'the program'}"
         if failure["at_step"] is not None:
             what += f" in step {failure['at_step']}"
-        if "action" not in failure:
-            yield "failure", f"{what}: {failure['reason']}"
-            continue
-        took = failure["recover_seconds"]
+        # The store knows why something failed, the files what became of it.
+        answer = failure.get("action", failure["reason"]) or "nothing to do"
+        took = failure.get("recover_seconds")
         seconds = f" in {duration(took)}" if took is not None else ""
-        yield "failure", f"{what}: {failure['action'] or 'nothing to do'}{seconds}"
+        yield "failure", f"{what}: {answer}{seconds}"

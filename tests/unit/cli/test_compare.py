@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from everstep.trainer.cli.compare import CompareError, Comparison, compare_runs, render
+from everstep.elastic.run_files.lines import DamagedFile
+from everstep.trainer.cli.compare import Comparison, compare_runs, render
 
 
 def step_lines(count: int = 5) -> list[dict[str, Any]]:
@@ -145,19 +146,19 @@ def test_an_infinite_loss_on_one_side_decides(first: Path) -> None:
 def test_a_damaged_line_is_named(first: Path, line: str, message: str) -> None:
     path = first / "steps.jsonl"
     path.write_text(path.read_text() + line + "\n")
-    with pytest.raises(CompareError) as caught:
+    with pytest.raises(DamagedFile) as caught:
         compare_runs(first, first, 0.0)
     assert str(caught.value).startswith(f"{path}, line 6: {message}")
 
 
 def test_missing_and_empty_files_are_named(first: Path, tmp_path: Path) -> None:
-    with pytest.raises(CompareError, match=r"none.steps\.jsonl: cannot be read"):
+    with pytest.raises(DamagedFile, match=r"none.steps\.jsonl: cannot be read"):
         compare_runs(first, tmp_path / "none", 0.0)
     (first / "summary.json").write_text("{}")
-    with pytest.raises(CompareError, match=r"summary\.json: field outcome must be str"):
+    with pytest.raises(DamagedFile, match=r"summary\.json: field outcome must be str"):
         compare_runs(first, first, 0.0)
     (first / "steps.jsonl").write_text("")
-    with pytest.raises(CompareError, match="holds no committed step"):
+    with pytest.raises(DamagedFile, match="holds no committed step"):
         compare_runs(first, first, 0.0)
 
 
