@@ -25,7 +25,7 @@ CPU_INDEX := https://download.pytorch.org/whl/cpu
 STAMP := $(VENV)/.everstep-$(TORCH)-$(firstword $(shell cat pyproject.toml constraints.txt | cksum))
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo conda-demo gpu-check gpu-wheels test planted kube-setup kube-test observe-tools image check bench chaos clean
+.PHONY: help setup demo conda-demo gpu-check gpu-wheels test planted kube-setup kube-test s3-test observe-tools image check bench chaos clean
 
 help: ## Show this help
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sort \
@@ -120,12 +120,25 @@ observe-tools: ## Install Prometheus, Alertmanager and Chromium (Debian), which 
 planted: $(STAMP) ## Plant bugs in the product, which the simulation must find
 	$(BIN)/python -m pytest -q -n auto tests/planted
 
+# An S3 server, and the client that goes with our fsspec. That stays out of the environment: botocore
+# needs an older python-dateutil than constraints.txt has.
+S3 := $(abspath $(VENV)-s3)
+$(S3)/.installed: $(STAMP)
+	rm -rf $(S3)
+	micromamba create --yes --quiet --prefix $(S3) --channel conda-forge seaweedfs=4.18
+	$(PIP) install --target $(S3)/client $$(sed -n 's/^fsspec==/s3fs==/p' constraints.txt)
+	touch $@
+
+s3-test: $(S3)/.installed ## Save a job to SeaweedFS, kill it and go on (needs micromamba)
+	EVERSTEP_WEED=$(S3)/bin/weed PYTHONPATH=$(S3)/client \
+		$(BIN)/python -m pytest -q -m chaos tests/chaos/test_s3.py
+
 # What is run again by the rules of NCCL.
 STRICT := anomalies corruption kills recoveries restores saves sequences spares
 
-chaos: $(STAMP) planted ## Kill workers in every phase, cut nodes off, mix twenty faults in a job (an hour)
+chaos: $(STAMP) planted s3-test ## Kill workers in every phase, cut nodes off, mix twenty faults in a job (an hour)
 	EVERSTEP_SIM_SEEDS=2000 $(BIN)/python -m pytest -q -n auto tests/sim
-	$(BIN)/python -m pytest -q -n 2 --dist loadfile -m chaos tests/gloo tests/chaos
+	$(BIN)/python -m pytest -q -n 2 --dist loadfile -m chaos tests/store tests/gloo tests/chaos
 	EVERSTEP_STRICT=1 $(BIN)/python -m pytest -q -n 2 --dist loadfile -m 'chaos or not chaos' \
 		$(addprefix tests/chaos/test_,$(addsuffix .py,$(STRICT))) tests/gloo/test_sharded_optimizer.py
 
@@ -145,11 +158,13 @@ check: $(STAMP) ## Check formatting, lint, types and the direction of imports
 
 # What everstep's recovery is measured beside. Their environment sees the packages of ours, so that
 # all run on one torch, and keeps their own apart. A peer that cannot be installed is left out.
-$(PEERS)/.installed: $(STAMP)
+# torchft allows newer versions of opentelemetry than it can import.
+$(PEERS)/.installed: $(STAMP) Makefile
 	test -x $(PEERS)/bin/pip || $(BIN)/python -m venv --clear $(PEERS)
 	$(BIN)/python -c '$(PURELIB)' > "$$($(PEERS)/bin/python -c '$(PURELIB)')/everstep.pth"
 	echo $(CURDIR)/src >> "$$($(PEERS)/bin/python -c '$(PURELIB)')/everstep.pth"
-	-$(PEERS)/bin/python -m pip install -c constraints.txt torchft-nightly==2026.10.26
+	-$(PEERS)/bin/python -m pip install -c constraints.txt torchft-nightly==2026.10.26 \
+		'opentelemetry-sdk==1.40.*'
 	-$(PEERS)/bin/python -m pip install -c constraints.txt nvidia-resiliency-ext==0.4.1
 	touch $@
 

@@ -134,9 +134,9 @@ def _everstep(
 
 
 def _row(peer: Peer, options: argparse.Namespace, config: RunConfig, scratch: Path) -> Row:
-    if not peer.is_installed():
-        missing = Missing("not installed: make bench installs it")
-        return dict.fromkeys(options.strikes, missing)
+    if (error := peer.import_error()) is not None:
+        progress(f"{peer.name} cannot start: {error}; make bench installs the peers")
+        return dict.fromkeys(options.strikes, Missing("cannot start"))
     return {strike: _cell(peer, strike, options, config, scratch) for strike in options.strikes}
 
 

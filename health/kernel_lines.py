@@ -16,7 +16,8 @@ from everstep.health.rules import Section
 from everstep.health.signals import Message
 
 SOURCE = "kernel log"
-_XID = re.compile(r"NVRM: Xid \((?:PCI:)?([0-9a-fA-F:.]+)\): (\d{1,4}), *(.*)")
+# Under MIG the instance follows the address: (PCI:0000:01:00 GPU-I:05).
+_XID = re.compile(r"NVRM: Xid \((?:PCI:)?([0-9a-fA-F:.]+)(?: [^)]*)?\): (\d{1,4}), *(.*)")
 _SXID = re.compile(r"(nvswitch\d*): SXid \([^)]*\): (\d{1,6}), *(Non-fatal|Fatal), *(.*)", re.I)
 _PCI = re.compile(r"(?:([0-9a-fA-F]{4,8}):)?([0-9a-fA-F]{2}):([0-9a-fA-F]{2})(?:\.[0-7])?")
 _OFF_BUS = re.compile(r"NVRM: .*fallen off the bus")

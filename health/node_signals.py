@@ -13,8 +13,11 @@ from typing import Protocol
 
 import msgspec
 
-UNCORDONED = "k8saas.nvidia.com/quarantinedNodeUncordonedManually"
-"""NVSentinel's annotation of a node that a person took back into service."""
+UNCORDONED = (
+    "quarantinedNodeUncordonedManually",
+    "k8saas.nvidia.com/quarantinedNodeUncordonedManually",
+)
+"""NVSentinel's annotation of a node that a person took back into service, in both spellings."""
 NVSENTINEL = "dgxc.nvidia.com/"
 
 
@@ -105,7 +108,7 @@ def _reason(node: KubeNode, settings: NodeSettings) -> str:
         if each.status == "True" and _matches(each.type, settings.leave_on_conditions):
             return f"condition {each.type}"
     for key, value in node.metadata.labels.items():
-        taken_back = key.startswith(NVSENTINEL) and UNCORDONED in node.metadata.annotations
+        taken_back = key.startswith(NVSENTINEL) and node.metadata.annotations.keys() & UNCORDONED
         if _matches(f"{key}={value}", settings.leave_on_labels) and not taken_back:
             return f"label {key}={value}"
     if node.spec.unschedulable and settings.leave_when_cordoned:

@@ -10,7 +10,7 @@
  *   value.1.margin 30          another figure of board 1
  *   error.board.1 15           calls about board 1 return 15
  *   error.nvmlDeviceGetUUID 9  this call returns 9
- *   event.0 1 8 79             the first event: board 1, type 8, data 79
+ *   event.0 1 8 79             the first event: board 1, type 8, data 79; only XIDs have data
  *   microseconds 50            how long a call takes
  *   hangs 1                    calls do not return while this line is there
  */
@@ -26,6 +26,7 @@
 enum { SUCCESS = 0, NOT_SUPPORTED = 3, TIMEOUT = 10, VERSION_MISMATCH = 25 };
 enum { UNSIGNED_INT = 1, UNSIGNED_LONG_LONG = 3 };
 enum { RECOVERY_ACTION = 230, LINK_STATE = 165 };
+enum { XID_EVENT = 8 };
 
 typedef struct {
     char text[1 << 16];
@@ -269,6 +270,7 @@ int nvmlEventSetWait_v2(void *events, EventData *data, unsigned int milliseconds
         return TIMEOUT;
     }
     data->device = (void *)(intptr_t)(board + 1);
+    if (data->type != XID_EVENT) data->data = 0;
     ++*next;
     return SUCCESS;
 }

@@ -57,12 +57,16 @@ class Peer:
     module: str
     launch: Callable[[Site], Launch]
 
-    def is_installed(self) -> bool:
-        """Whether the interpreter that runs the peers finds its module."""
-        found = (
-            f"import importlib.util, sys; sys.exit(not importlib.util.find_spec('{self.module}'))"
-        )
-        return subprocess.run([python(), "-c", found], check=False).returncode == 0
+    def import_error(self) -> str | None:
+        """Why the interpreter that runs the peers cannot import its module; None if it can.
+
+        A launcher would start such ranks again and again.
+        """
+        command = [python(), "-c", f"import {self.module}"]
+        tried = subprocess.run(command, check=False, capture_output=True, text=True)
+        if tried.returncode == 0:
+            return None
+        return tried.stderr.strip().rpartition("\n")[2] or f"exit code {tried.returncode}"
 
 
 def python() -> str:
@@ -178,12 +182,12 @@ PEERS: Final = (
     ),
     Peer(
         "nvrx ft_launcher, default",
-        "nvidia_resiliency_ext",
+        "nvidia_resiliency_ext.fault_tolerance",
         partial(_ft_launcher, options=("--ft-rank-heartbeat-timeout", "2700")),
     ),
     Peer(
         "nvrx ft_launcher, tuned",
-        "nvidia_resiliency_ext",
+        "nvidia_resiliency_ext.fault_tolerance",
         partial(
             _ft_launcher,
             options=(
@@ -195,8 +199,12 @@ PEERS: Final = (
     ),
     Peer(
         "nvrx in-process, default",
-        "nvidia_resiliency_ext",
+        "nvidia_resiliency_ext.inprocess",
         partial(_in_process, settings="default"),
     ),
-    Peer("nvrx in-process, tuned", "nvidia_resiliency_ext", partial(_in_process, settings="tuned")),
+    Peer(
+        "nvrx in-process, tuned",
+        "nvidia_resiliency_ext.inprocess",
+        partial(_in_process, settings="tuned"),
+    ),
 )

@@ -44,7 +44,7 @@ def open_file(path: str) -> BinaryIO:
     """A file, to read it. Raises OSError."""
     files, name = open_location(path)
     # Reading ahead, which is the default for remote files, would fetch more than is asked for.
-    return cast("BinaryIO", files.open(name, "rb"))
+    return cast("BinaryIO", files.open(name, "rb", cache_type="none"))
 
 
 @dataclass(frozen=True)

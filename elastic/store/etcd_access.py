@@ -28,6 +28,10 @@ CHANNEL_OPTIONS: tuple[tuple[str, str | int], ...] = (
     ("grpc.max_reconnect_backoff_ms", 500),
     ("grpc.keepalive_time_ms", 6_000),
     ("grpc.keepalive_timeout_ms", 3_000),
+    # Without these two, gRPC holds pings back on a quiet watch and waits a minute for an answer.
+    ("grpc.http2.max_pings_without_data", 0),
+    ("grpc.http2.ping_timeout_ms", 3_000),
+    ("grpc.dns_min_time_between_resolutions_ms", 1_000),  # a new pod has a new address
     ("grpc.max_receive_message_length", -1),
 )
 

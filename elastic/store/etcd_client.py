@@ -7,6 +7,9 @@ was given up may still be on its way, and would then be applied after its repeti
 
 The client authenticates when it has no token, and again when etcd does not accept the token any
 more: tokens end with time and with etcd's process. Refusals are raised as the port's errors.
+
+Calls and watches ask for a member that has a leader. One that is cut off from the others would
+keep them waiting; so it refuses them, and the next attempt goes to another member.
 """
 
 from __future__ import annotations
@@ -48,7 +51,7 @@ WAIT_CODES = frozenset(
         grpc.StatusCode.CANCELLED,
         grpc.StatusCode.DEADLINE_EXCEEDED,
         grpc.StatusCode.INTERNAL,
-        grpc.StatusCode.RESOURCE_EXHAUSTED,  # overloaded, or out of the space that it may use
+        grpc.StatusCode.RESOURCE_EXHAUSTED,  # overloaded, or full until somebody makes room
         grpc.StatusCode.UNAVAILABLE,
         grpc.StatusCode.UNKNOWN,
     }
@@ -89,6 +92,17 @@ class Outage:
         logger.warning("%s answers again, after %.1f s", self._name, seconds)
 
 
+def call_metadata(token: str | None) -> tuple[tuple[str, str], ...]:
+    """What goes with each call: the demand for a leader, and the user's token if there is one."""
+    leader = ("hasleader", "true")
+    return (leader,) if token is None else (leader, ("token", token))
+
+
+def needs_new_token(error: Exception) -> bool:
+    """Whether the token has ended, or users or roles were changed after it was issued."""
+    return any(words in str(error) for words in ("invalid auth token", "auth store is old"))
+
+
 class EtcdCalls:
     """One client's connection to etcd. `revision` is the newest one in any answer."""
 
@@ -111,7 +125,7 @@ class EtcdCalls:
         self._channels.append(channel)
         self._access = access
         self._auth = AuthService(channel, max_attempts=1)
-        self._token: str | None = None
+        self.token: str | None = None
         self.kv = KVService(channel, max_attempts=1)
         self.leases = LeaseService(channel, max_attempts=1)
         self._watches = WatchStub(channel)
@@ -128,7 +142,7 @@ class EtcdCalls:
         """
         pause, repeated, renewed = FIRST_PAUSE_SECONDS, False, False
         while True:
-            token = self._token
+            token = self.token
             try:
                 async with asyncio.timeout(ATTEMPT_SECONDS):
                     token = await self._valid_token()
@@ -137,10 +151,10 @@ class EtcdCalls:
                 match _verdict(error):
                     case _Verdict.AUTHENTICATE if token is not None and not renewed:
                         renewed = True
-                        if self._token == token:
-                            self._token = None
+                        if self.token == token:
+                            self.token = None
                     case _Verdict.WAIT:
-                        self.outage.failed(str(error) or "no answer in time")
+                        self.outage.failed(_reason_to_wait(error))
                         if (access := self._access.renewed()) is not None:
                             logger.warning("connecting to %s with other certificates", access)
                             self._connect(access)
@@ -162,8 +176,7 @@ class EtcdCalls:
 
         Raises grpc.aio.AioRpcError if it breaks.
         """
-        metadata = None if self._token is None else (("token", self._token),)
-        stream = self._watches.Watch(metadata=metadata)
+        stream = self._watches.Watch(metadata=call_metadata(self.token))
         try:
             request = WatchCreateRequest(key=start, range_end=end, start_revision=start_revision)
             await stream.write(WatchRequest(create_request=request))
@@ -173,12 +186,12 @@ class EtcdCalls:
             stream.cancel()
 
     async def _valid_token(self) -> str | None:
-        if self._access.user is not None and self._token is None:
+        if self._access.user is not None and self.token is None:
             answer = await self._auth.authenticate(self._access.user, self._access.password)
-            self._token = answer.token
-            for service in (self.kv, self.leases):
-                service.set_token(self._token)
-        return self._token
+            self.token = answer.token
+        for service in (self.kv, self.leases):
+            service._metadata = call_metadata(self.token)  # set_token takes only a token
+        return self.token
 
 
 class _Verdict(Enum):
@@ -193,15 +206,25 @@ def _verdict(error: Exception) -> _Verdict:
     match error:
         case EtcdConnectionError() | EtcdTransientError() | TimeoutError():
             return _Verdict.WAIT
-        case EtcdUnauthenticatedError():
+        case _ if isinstance(error, EtcdUnauthenticatedError) or needs_new_token(error):
             return _Verdict.AUTHENTICATE
+        case _ if "larger than max" in str(error):
+            return _Verdict.REFUSED  # It has the code of an overload, but never passes.
+        case _ if "not supported for learner" in str(error):
+            return _Verdict.WAIT  # FAILED_PRECONDITION since etcd 3.6; another member answers.
         case grpc.aio.AioRpcError() if error.code() in WAIT_CODES:
             return _Verdict.WAIT
-        case grpc.aio.AioRpcError() if "auth store is old" in (error.details() or ""):
-            # Users or roles were changed after the token was issued.
-            return _Verdict.AUTHENTICATE
         case _:
             return _Verdict.REFUSED
+
+
+def _reason_to_wait(error: Exception) -> str:
+    if "database space exceeded" in str(error):
+        return (
+            "it is full, and takes no writes until you run etcdctl compact, defrag and "
+            "alarm disarm: see docs/runbook.md"
+        )
+    return str(error) or "no answer in time"
 
 
 def _refusal(error: Exception, access: EtcdAccess) -> Exception:
@@ -219,7 +242,7 @@ def _refusal(error: Exception, access: EtcdAccess) -> Exception:
         remedy = "it requires a user; set store.user and store.password_env"
     elif "invalid user ID or password" in details:
         remedy = "check store.user and its password"
-    elif "too large" in details:
+    elif "too large" in details or "larger than max" in details:
         remedy = "start etcd with a larger --max-request-bytes"
     else:
         remedy = "a repetition would not help"

@@ -6,6 +6,9 @@ not delay a renewal.
 A renewal is due every third of the time to live. Without an answer it is repeated every
 RETRY_SECONDS: an etcd that restarts gives every lease its whole time to live again, so an outage
 of etcd ends no lease. The lease is over when etcd answers with a time to live of zero.
+
+From 3.5.28 and 3.6.9 on, etcd checks the user's token of a renewal. The thread begins with that of
+its client, and gets a new one by itself.
 """
 
 from __future__ import annotations
@@ -21,10 +24,16 @@ from contextlib import suppress
 import grpc
 
 # The generated stubs are not public in etcd3aio, but its lease service works in an event loop only.
-from etcd3aio._protobuf import LeaseKeepAliveRequest, LeaseStub
+from etcd3aio._protobuf import AuthenticateRequest, AuthStub, LeaseKeepAliveRequest, LeaseStub
 
 from everstep.elastic.store.etcd_access import EtcdAccess
-from everstep.elastic.store.etcd_client import EtcdCalls, Outage
+from everstep.elastic.store.etcd_client import (
+    ATTEMPT_SECONDS,
+    EtcdCalls,
+    Outage,
+    call_metadata,
+    needs_new_token,
+)
 from everstep.elastic.store.port import LeaseLost
 
 SHORTEST_SECONDS = 2
@@ -48,6 +57,7 @@ class EtcdLease:
         loop = asyncio.get_running_loop()
         self._renewal = _Renewal(
             access,
+            calls.token,
             id,
             seconds,
             asked_at,
@@ -106,6 +116,7 @@ class _Renewal:
     def __init__(
         self,
         access: EtcdAccess,
+        token: str | None,
         id: int,
         seconds: float,
         asked_at: float,
@@ -113,6 +124,7 @@ class _Renewal:
         on_lost: Callable[[], object],
     ) -> None:
         self._request = LeaseKeepAliveRequest(ID=id)
+        self._token = token
         self._every = seconds / 3
         self.lasts_until = asked_at + seconds
         self._outage = outage
@@ -132,7 +144,6 @@ class _Renewal:
     def _connect(self, access: EtcdAccess) -> None:
         self._access = access
         self._channel = access.blocking_channel()
-        self._stub = LeaseStub(self._channel)
 
     def _run(self) -> None:
         pause = self._every
@@ -141,7 +152,9 @@ class _Renewal:
             try:
                 left = self._renew()
             except (grpc.RpcError, StopIteration) as error:
-                if not self._stopped.is_set():
+                if needs_new_token(error):
+                    self._token = None
+                elif not self._stopped.is_set():
                     self._outage.failed(f"no renewal of a lease: {_reason(error)}")
                     if (access := self._access.renewed()) is not None:
                         self._channel.close()
@@ -161,8 +174,13 @@ class _Renewal:
 
     def _renew(self) -> int:
         """Seconds that the lease has from now; 0 when it is over."""
+        if self._access.user is not None and self._token is None:
+            user = AuthenticateRequest(name=self._access.user, password=self._access.password)
+            self._token = AuthStub(self._channel).Authenticate(user, timeout=ATTEMPT_SECONDS).token
         # Each renewal is a stream of one request: an old stream would hide a restart of etcd.
-        stream = self._stub.LeaseKeepAlive(iter([self._request]), timeout=self._every)
+        stream = LeaseStub(self._channel).LeaseKeepAlive(
+            iter([self._request]), timeout=self._every, metadata=call_metadata(self._token)
+        )
         try:
             return int(next(stream).TTL)
         finally:

@@ -47,10 +47,13 @@ class EtcdWatch:
         try:
             self._keys = await self._keys_at_start()
             while True:
-                async with aclosing(self._stream()) as changes:
-                    async for change in changes:
-                        self._position = change.revision
-                        yield change
+                # Twice: calls go to the members in turn, so of two members the call below would
+                # always get the one that is well, and the stream the one that is cut off.
+                for _ in range(2):
+                    async with aclosing(self._stream()) as changes:
+                        async for change in changes:
+                            self._position = change.revision
+                            yield change
                 await asyncio.sleep(RESTART_SECONDS)
                 # Waits for the end of an outage, renews the token, and raises what is refused.
                 await self._calls.ask(

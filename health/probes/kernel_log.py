@@ -97,7 +97,8 @@ class KernelLog:
         except OSError as error:
             if shutil.which(JOURNAL[0]) is None:
                 raise ProbeAbsent(
-                    f"{path}: {error.strerror}; give the agent this file and CAP_SYSLOG, or "
+                    f"{path}: {error.strerror}; give the agent this file and CAP_SYSLOG "
+                    "(in a pod: make it privileged), or "
                     "journalctl"
                 ) from None
         # First the new lines, then the old ones, so that none is missing.

@@ -35,8 +35,9 @@ from everstep.health.pod_signals import Pod, node_of_pod, pod_trouble
 
 Listed = TypeVar("Listed")
 PAGE_OBJECTS = 500
-WATCH_SECONDS = 600
-"""The API server ends a watch after so long, and the next one begins."""
+WATCH_SECONDS = 120
+"""The API server ends a watch after so long, and the next one begins. So a connection that is
+silent for ANSWER_SECONDS more is dead, whether or not bookmarks come each minute."""
 ANSWER_SECONDS = 30.0
 """For an answer to begin, or to go on."""
 FIRST_DELAY_SECONDS, LONGEST_DELAY_SECONDS = 1.0, 60.0

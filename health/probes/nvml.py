@@ -46,10 +46,14 @@ LINK_ERRORS = (
     "NVML_FI_DEV_NVLINK_ERROR_DL_REPLAY",
     "NVML_FI_DEV_NVLINK_ERROR_DL_RECOVERY",
     "NVML_FI_DEV_NVLINK_ERROR_DL_CRC",
+    # From Blackwell on, a device has these instead.
+    "NVML_FI_DEV_NVLINK_COUNT_RCV_ERRORS",
+    "NVML_FI_DEV_NVLINK_COUNT_LOCAL_LINK_INTEGRITY_ERRORS",
+    "NVML_FI_DEV_NVLINK_COUNT_LINK_RECOVERY_EVENTS",
 )
 SLOW_EVERY = 6
 """Readings of a device after which also that is read which changes slowly."""
-MOST_LINKS = 32
+MOST_LINKS = 36
 LINK_DOWN = 0
 """NVML_NVLINK_STATE_INACTIVE."""
 RESET = 1
@@ -221,9 +225,7 @@ class NvmlReadings:
 
     def _read_device(self, device: DeviceId, handle: Any) -> Iterator[HardwareSignal]:
         api, session = self._session.api, self._session
-        links = range(MOST_LINKS)
-        if device in self._links_up:
-            links = range(max(self._links_up[device], default=-1) + 1)
+        links = self._links_up.get(device, range(MOST_LINKS))
         wanted: list[tuple[str, int]] = [(name, 0) for name, _ in FIELDS.values()]
         wanted += [(name, 0) for name in ("NVML_FI_DEV_GET_GPU_RECOVERY_ACTION", *THERMAL)]
         is_whole = self._times[device] % SLOW_EVERY == 0
@@ -334,7 +336,14 @@ class NvmlEvents:
             if event.eventType == api.nvmlEventTypeDoubleBitEccError:
                 yield Message(Section.XID, 48, device, SOURCE)
             elif event.eventType == getattr(api, "nvmlEventTypeGpuRecoveryAction", None):
-                yield Message(Section.RECOVERY_ACTION, code, device, SOURCE)
+                # Only XIDs come with data. The readings report a device that cannot be asked.
+                with suppress(api.NVMLError):
+                    field = api.NVML_FI_DEV_GET_GPU_RECOVERY_ACTION
+                    (answer,) = api.nvmlDeviceGetFieldValues(event.device, [field])
+                    if answer.nvmlReturn == api.NVML_SUCCESS:
+                        yield Message(
+                            Section.RECOVERY_ACTION, int(_value(api, answer)), device, SOURCE
+                        )
             elif code != RECOVERY_ACTION_CHANGED:
                 yield Message(Section.XID, code, device, SOURCE)
 

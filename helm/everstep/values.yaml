@@ -102,7 +102,7 @@ etcd:
   # -- Secret whose key `password` has the user's password.
   authSecret: ""
   # -- Image of the bundled members.
-  image: registry.k8s.io/etcd:3.6.4-0
+  image: gcr.io/etcd-development/etcd:v3.6.14
   # -- Storage of each bundled member.
   size: 8Gi
   # -- Storage class of the bundled members; it should be a fast disk.

@@ -195,3 +195,11 @@ def test_a_secret_is_only_named() -> None:
     rendered = "".join(render(merged(CPU, {"etcd": etcd})).values())
     assert re.search(r"secretKeyRef:\s+name: etcd-login\s+key: password", rendered)
     assert yaml.safe_load(render(merged(CPU, {"etcd": etcd}))["job-config.yaml"])
+
+
+def test_clients_reach_each_member_of_etcd_and_the_released_service_keeps_its_address() -> None:
+    found = objects(CPU)
+    job = yaml.safe_load(find(found, "ConfigMap", "-job")["data"]["job.yaml"])
+    assert job["store"]["endpoints"] == ["run1-etcd-ready.prod.svc:2379"]
+    assert find(found, "Service", "-etcd-ready")["spec"]["clusterIP"] == "None"
+    assert "clusterIP" not in find(found, "Service", "-etcd")["spec"]

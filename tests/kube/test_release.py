@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import subprocess
 from collections.abc import Iterator
+from pathlib import Path
 
 import helm_python as helm
 import pytest
@@ -119,3 +121,24 @@ def test_a_release_from_its_install_to_its_end(
     # From Kubernetes 1.27 on these go too.
     claims = {f"persistentvolumeclaim/data-run1-etcd-{number}" for number in range(3)}
     assert there(cluster) == {"persistentvolumeclaim/run1-run"} | claims
+
+
+def test_a_release_of_the_chart_before_is_upgraded(
+    cluster: Cluster, config: helm.Config, values: Values, tmp_path: Path
+) -> None:
+    packed = tmp_path / "everstep.tgz"
+    pack = ["git", "archive", f"--output={packed}", "34fa3e2:helm"]
+    if subprocess.run(pack, cwd=CHART.parents[1], check=False).returncode:
+        pytest.skip("this checkout lacks the commit 34fa3e2")
+
+    def address(service: str) -> str:
+        return cluster.kubectl(
+            "-n", NAMESPACE, "get", "service", service, "-o", "jsonpath={.spec.clusterIP}"
+        )
+
+    config.install(str(packed), "old", values)
+    before = address("old-etcd")
+    config.upgrade(str(CHART), "old", values)
+    assert address("old-etcd") == before != "None", "agents that run still use it"
+    assert address("old-etcd-ready") == "None"
+    config.uninstall("old")

@@ -64,7 +64,7 @@ securityContext:
 {{- if eq .Values.etcd.mode "external" -}}
 {{ toJson .Values.etcd.endpoints }}
 {{- else -}}
-{{ list (printf "%s-etcd.%s.svc:2379" (include "everstep.name" .) .Release.Namespace) | toJson }}
+{{ list (printf "%s-etcd-ready.%s.svc:2379" (include "everstep.name" .) .Release.Namespace) | toJson }}
 {{- end -}}
 {{- end -}}
 

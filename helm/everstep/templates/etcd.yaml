@@ -4,6 +4,19 @@
 {{- range $number := until 3 }}
 {{- $members = append $members (printf "%s-%d=http://%s-%d.%s-peers.%s.svc:2380" $name $number $name $number $name $.Release.Namespace) }}
 {{- end }}
+# Headless: a client connects to every member, so its next attempt reaches another one.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}-ready
+  labels: {{- include "everstep.labels" (list . "etcd") | nindent 4 }}
+spec:
+  clusterIP: None
+  selector: {{- include "everstep.selector" (list . "etcd") | nindent 4 }}
+  ports:
+    - {name: client, port: 2379, protocol: TCP}
+---
+# For etcdctl, and for agents that were started with this address. Its clusterIP is immutable.
 apiVersion: v1
 kind: Service
 metadata:

@@ -190,7 +190,7 @@ spec:
         app.kubernetes.io/instance: run1
         app.kubernetes.io/component: controller
       annotations:
-        checksum/job: e594216da1611e54716c0883fc67d72c5343a1d70f4634e86f908a2fa839fe15
+        checksum/job: 97ea8e807c3a02b4728d05b0d0cf480aa8a065f6abf0fbab278b6af4ae9ef553
     spec:
       serviceAccountName: run1-controller
       automountServiceAccountToken: false
@@ -330,6 +330,28 @@ spec:
       app.kubernetes.io/instance: run1
       app.kubernetes.io/component: etcd
 # etcd.yaml
+# Headless: a client connects to every member, so its next attempt reaches another one.
+apiVersion: v1
+kind: Service
+metadata:
+  name: run1-etcd-ready
+  labels:
+    helm.sh/chart: everstep-0.1.0
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: etcd
+spec:
+  clusterIP: None
+  selector:
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: etcd
+  ports:
+    - {name: client, port: 2379, protocol: TCP}
+---
+# For etcdctl, and for agents that were started with this address. Its clusterIP is immutable.
 apiVersion: v1
 kind: Service
 metadata:
@@ -427,7 +449,7 @@ spec:
                     app.kubernetes.io/component: etcd
       containers:
         - name: etcd
-          image: registry.k8s.io/etcd:3.6.4-0
+          image: gcr.io/etcd-development/etcd:v3.6.14
           command: [etcd]
           args:
             - --name=$(POD_NAME)
@@ -508,7 +530,7 @@ data:
       tensor: 2
     store:
       endpoints:
-      - run1-etcd.prod.svc:2379
+      - run1-etcd-ready.prod.svc:2379
       kind: etcd
     train:
       global_batch_size: 8

@@ -189,7 +189,7 @@ spec:
         app.kubernetes.io/instance: run1
         app.kubernetes.io/component: controller
       annotations:
-        checksum/job: 519974d0dec1aef7f73af240a9035464382290217d6585e0208b80dafd0170f4
+        checksum/job: 460adc9953f9dc617197893759c7293043564b77e8068e38c8e057173f95bc58
     spec:
       serviceAccountName: run1-controller
       automountServiceAccountToken: true
@@ -329,6 +329,28 @@ spec:
       app.kubernetes.io/instance: run1
       app.kubernetes.io/component: etcd
 # etcd.yaml
+# Headless: a client connects to every member, so its next attempt reaches another one.
+apiVersion: v1
+kind: Service
+metadata:
+  name: run1-etcd-ready
+  labels:
+    helm.sh/chart: everstep-0.1.0
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: etcd
+spec:
+  clusterIP: None
+  selector:
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: etcd
+  ports:
+    - {name: client, port: 2379, protocol: TCP}
+---
+# For etcdctl, and for agents that were started with this address. Its clusterIP is immutable.
 apiVersion: v1
 kind: Service
 metadata:
@@ -426,7 +448,7 @@ spec:
                     app.kubernetes.io/component: etcd
       containers:
         - name: etcd
-          image: registry.k8s.io/etcd:3.6.4-0
+          image: gcr.io/etcd-development/etcd:v3.6.14
           command: [etcd]
           args:
             - --name=$(POD_NAME)
@@ -521,7 +543,7 @@ data:
       tensor: 8
     store:
       endpoints:
-      - run1-etcd.prod.svc:2379
+      - run1-etcd-ready.prod.svc:2379
       kind: etcd
     train:
       dtype: bfloat16

@@ -229,3 +229,11 @@ def test_a_process_says_which_device_it_uses(root: Path) -> None:
     assert names.known == {SECOND: "0000:02:00"}
     names.assign(SECOND, "")
     assert names.known == {}
+
+
+@pytest.mark.parametrize("instance", ["GPU-I:05", "GPU-I:01 GPU-CI:02"])
+def test_an_xid_under_mig_is_that_of_the_device(instance: str) -> None:
+    device = DeviceId(0, 0)
+    line = f"NVRM: Xid (PCI:0000:01:00 {instance}): 94, pid=7194, Contained: CE User Channel (0x9)"
+    (message,) = KernelLines({"0000:01:00": device}.get).read(line)
+    assert (message.code, message.device) == (94, device)

@@ -172,3 +172,15 @@ def test_a_server_that_fails_behind_the_first_list_is_named_once(
     complaint, *others = watched.next(4)
     assert "the API server fails (503" in str(complaint)
     assert others == [NodeState("b", f"taint {TAINT}"), NodeState("a"), AllListed()]
+
+
+def test_a_silent_watch_is_replaced(
+    server: ApiServer, watched: Watched, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert kubernetes.WATCH_SECONDS + kubernetes.ANSWER_SECONDS <= 150
+    monkeypatch.setattr(kubernetes, "WATCH_SECONDS", 0)
+    monkeypatch.setattr(kubernetes, "ANSWER_SECONDS", 1.0)
+    server.answers.put(page(5))
+    watched.watch.start()
+    asked = [server.asked.get(timeout=WAIT_SECONDS) for _ in range(3)]
+    assert [each["resourceVersion"] for each in asked[1:]] == ["5", "5"]

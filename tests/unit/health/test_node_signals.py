@@ -8,9 +8,10 @@ import msgspec
 import pytest
 
 from everstep.elastic.config.kubernetes import KubernetesConfig
-from everstep.health.node_signals import UNCORDONED, KubeNode, NodeState, node_state
+from everstep.health.node_signals import KubeNode, NodeState, node_state
 
 SENTINEL = "dgxc.nvidia.com/nvsentinel-state"
+UNCORDONED = "quarantinedNodeUncordonedManually"
 BY_DEFAULT = KubernetesConfig()
 
 
@@ -51,6 +52,13 @@ def state(
         ({"labels": {SENTINEL: "draining"}}, f"label {SENTINEL}=draining"),
         ({"labels": {SENTINEL: "remediation-succeeded"}}, ""),
         ({"labels": {SENTINEL: "quarantined"}, "annotations": {UNCORDONED: "True"}}, ""),
+        (
+            {
+                "labels": {SENTINEL: "quarantined"},
+                "annotations": {f"k8saas.nvidia.com/{UNCORDONED}": "true"},
+            },
+            "",
+        ),
     ],
 )
 def test_only_signs_that_the_settings_name_count(sent: dict[str, Any], reason: str) -> None:

@@ -210,7 +210,8 @@ def test_events_name_the_device_and_not_its_index(driver: FakeDriver, session: N
         {
             "event.0": f"0 {XID_EVENT} 79",
             "event.1": f"1 {ECC_EVENT} 0",
-            "event.2": f"1 {ACTION_EVENT} 2",
+            "event.2": f"1 {ACTION_EVENT} 0",
+            f"field.1.{RECOVERY_ACTION}.0": 2,
         }
     )
     assert read(probe) == [
@@ -220,6 +221,23 @@ def test_events_name_the_device_and_not_its_index(driver: FakeDriver, session: N
     ]
     assert read(probe) == []
     probe.close()
+
+
+@pytest.mark.parametrize("error", [None, 16])
+def test_an_action_that_cannot_be_read_is_not_taken_for_none(
+    driver: FakeDriver, session: Nvml, error: int | None
+) -> None:
+    driver.write({"error.nvmlDeviceGetFieldValues": error})
+    driver.write({"event.0": f"0 {ACTION_EVENT} 0", "event.1": f"1 {XID_EVENT} 13"})
+    assert codes(read(NvmlEvents(session))) == [(13, SECOND)]
+
+
+def test_the_last_link_is_read_with_the_fields_of_blackwell(
+    driver: FakeDriver, session: Nvml
+) -> None:
+    link, errors = pynvml.NVML_NVLINK_MAX_LINKS - 1, pynvml.NVML_FI_DEV_NVLINK_COUNT_RCV_ERRORS
+    driver.write({f"field.0.{LINK_STATE}.{link}": 1, f"field.0.{errors}.{link}": 7})
+    assert Reading("nvlink_errors", FIRST, 7, f"link {link}") in read(NvmlReadings(session, 5.0))
 
 
 def test_devices_without_events_have_no_such_probe(driver: FakeDriver, session: Nvml) -> None:
