@@ -122,5 +122,8 @@ def test_a_job_saves_is_killed_and_goes_on(bucket: str, tmp_path: Path) -> None:
     run = run_job(tmp_path, overrides=settings)
     assert run.exit_code == 0, run.output
     assert [(each["step"], each["tier"]) for each in run.summary["restores"]] == [(saved, "shared")]
-    assert list_checkpoints(location)[0].manifest.id.step == 29 and leftovers(location) == ()
+    assert list_checkpoints(location)[0].manifest.id.step == 29
+    # SeaweedFS, unlike S3, still lists a folder after its last object is gone.
+    files, root = open_location(location)
+    assert [o for each in leftovers(location) for o in files.find(f"{root}/{each.folder}")] == []
     check_comparison(run.directory, run_job(tmp_path / "calm", overrides=ONE_PIECE).directory, 1e-9)
