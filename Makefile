@@ -158,13 +158,14 @@ check: $(STAMP) ## Check formatting, lint, types and the direction of imports
 
 # What everstep's recovery is measured beside. Their environment sees the packages of ours, so that
 # all run on one torch, and keeps their own apart. A peer that cannot be installed is left out.
-# torchft allows newer versions of opentelemetry than it can import.
+# torchft allows newer versions of opentelemetry than it can import, and 1.40 needs an older protobuf
+# than constraints.txt has.
 $(PEERS)/.installed: $(STAMP) Makefile
 	test -x $(PEERS)/bin/pip || $(BIN)/python -m venv --clear $(PEERS)
 	$(BIN)/python -c '$(PURELIB)' > "$$($(PEERS)/bin/python -c '$(PURELIB)')/everstep.pth"
 	echo $(CURDIR)/src >> "$$($(PEERS)/bin/python -c '$(PURELIB)')/everstep.pth"
-	-$(PEERS)/bin/python -m pip install -c constraints.txt torchft-nightly==2026.10.26 \
-		'opentelemetry-sdk==1.40.*'
+	-$(PEERS)/bin/python -m pip install torchft-nightly==2026.10.26 \
+		'opentelemetry-sdk==1.40.*' 'opentelemetry-exporter-otlp-proto-http==1.40.*'
 	-$(PEERS)/bin/python -m pip install -c constraints.txt nvidia-resiliency-ext==0.4.1
 	touch $@
 
