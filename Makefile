@@ -78,7 +78,7 @@ gpu-wheels: ## Collect in build/wheels what gpu-check needs on a machine without
 	$(PYTHON) -m pip download --quiet --no-deps --only-binary :all: --python-version 3.12 \
 		$(foreach each,2014 _2_24 _2_28,--platform manylinux$(each)_$(shell uname -m)) \
 		--dest $(WHEELS).part megatron-core==$(CONDA_MEGATRON) $$(grep -E \
-		'^(annotated-types|etcd3aio|msgspec|pydantic|shellingham|typing[-_])' constraints.txt)
+		'^(annotated-types|etcd3aio|msgspec|pydantic|setproctitle|shellingham|typing[-_])' constraints.txt)
 	mv $(WHEELS).part $(WHEELS)
 
 $(WHEELS)/unpacked:

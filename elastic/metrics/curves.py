@@ -9,7 +9,6 @@ one. Both packages are optional, and imported here alone.
 from __future__ import annotations
 
 import logging
-import os
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
@@ -109,7 +108,6 @@ def _tensorboard(run_dir: Path) -> Iterator[Write]:
 
 @contextmanager
 def _wandb(run_dir: Path) -> Iterator[Write]:
-    os.environ.update(WANDB_MODE="offline", WANDB_ERROR_REPORTING="false")
     import wandb
 
     # Output and machine of the leader say nothing of training.

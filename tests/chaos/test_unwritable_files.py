@@ -56,9 +56,9 @@ def test_files_are_whole_when_there_is_room_again(
         os.kill(started.process.pid, signal.SIGINT)
         output = started.output.read()
         assert started.process.wait() == 18, output
-    steps = steps_of(moved) + steps_of(target)
+    steps = steps_of(moved)
     assert steps == list(range(len(steps)))
-    assert (target / "config.yaml").read_bytes() == (moved / "config.yaml").read_bytes()
+    assert target.resolve() == moved
     summary = json.loads((target / "summary.json").read_text())
     assert (summary["outcome"], summary["committed_steps"]) == ("saved", len(steps))
 

@@ -252,7 +252,7 @@ class TrainConfig(Settings):
     tensorboard: bool = False
     """Write loss, speed and saves for TensorBoard, to the folder tensorboard of the run."""
     wandb: bool = False
-    """Write the same for Weights & Biases, offline, to the folder wandb of the run."""
+    """Send the same to Weights & Biases, as its variables WANDB_* say."""
     weights_digest_every: int = Field(default=1, ge=0, le=MOST_STEPS)
     """Steps between digests of the logical weights; 0: never."""
 
