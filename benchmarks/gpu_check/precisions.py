@@ -26,8 +26,8 @@ from everstep.trainer.config.file import load
 from everstep.trainer.config.run import RunConfig, model_shape
 from everstep.trainer.step.device import take_device
 from everstep.trainer.step.initial_weights import initialize
+from everstep.trainer.step.layout_switch import model_numerics
 from everstep.trainer.step.shard_state import ShardState
-from everstep.trainer.step.training import model_numerics
 
 ACTIVE = (0, 1, 3)
 MODEL = (

@@ -1,13 +1,8 @@
 """The controller: one pure state machine that takes a job from failure to failure.
 
 Events go in with the time, effects come out, and the leader performs them. `TABLE` is the protocol:
-for each phase and event the handler, and the phases that may follow. A handler returns effects and
-the phases that the job enters, in order. What the table does not allow is a ProtocolError.
-docs/protocol.md shows phases and table.
-
-One event may pass several phases: a report of the last worker may end two parts of adopting a plan,
-and an announcement for which no worker has to stop is planned at once. Each of these moves must be
-allowed by the row of the event in the phase that it leaves.
+for each phase and event the handler. The job holds its phase, and `elastic.controller.phases` names
+the next one for each of its moves. docs/protocol.md shows both tables.
 
 A job starts in QUIESCING, as generation 1: all workers are awaited, and none has to stop. Whatever
 the controller decides is in the store before anybody acts on it, so a new leader goes on from what
@@ -17,7 +12,6 @@ is stored, in whatever phase the former one was lost (`begin`).
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
-from dataclasses import dataclass
 from typing import Any, get_args
 
 from everstep.elastic.checkpoint.manifest import Tier
@@ -25,6 +19,7 @@ from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.controller import journal_entries
+from everstep.elastic.controller.draining import Draining
 from everstep.elastic.controller.ending import end
 from everstep.elastic.controller.events import (
     AgentGone,
@@ -36,14 +31,12 @@ from everstep.elastic.controller.events import (
     LocationFailed,
     NodeLost,
     Outage,
-    Phase,
     PodTrouble,
-    Result,
     Send,
     Tick,
-    enters_phase,
 )
 from everstep.elastic.controller.generations import Job
+from everstep.elastic.controller.phases import OVER, Phase, ProtocolError
 from everstep.elastic.controller.saves import NO_SAVES
 from everstep.elastic.controller.takeover import EMPTY_SNAPSHOT, JobSnapshot, TakeOver, take_over
 from everstep.elastic.planning.job_shape import JobShape
@@ -81,11 +74,6 @@ from everstep.health.words import duration
 BY_DEFAULT = RerunConfig()
 
 
-class ProtocolError(RuntimeError):
-    """An event or a next phase that the controller's phase does not allow: a bug, or a foreign
-    message."""
-
-
 class Controller:
     """The machine. `begin` comes first, and then `handle`, event by event."""
 
@@ -99,7 +87,6 @@ class Controller:
         checkpoints: CheckpointConfig = NO_SAVES,
         reruns: RerunConfig = BY_DEFAULT,
     ) -> None:
-        self._phase = Phase.QUIESCING
         self._recorded = recorded
         self._job = Job(
             shape,
@@ -112,11 +99,12 @@ class Controller:
             plans=recorded.plans,
             committed=recorded.committed,
         )
+        self._draining = Draining(self._job)
 
     @property
     def phase(self) -> Phase:
         """The phase of the job."""
-        return self._phase
+        return self._job.phases.current
 
     @property
     def generation(self) -> int:
@@ -156,37 +144,27 @@ class Controller:
 
         Raises ProtocolError if the table does not allow the event in this phase.
         """
-        kind = type(event)
-        transition = TABLE[self._phase].get(kind)
-        if transition is None:
-            raise ProtocolError(f"{kind.__name__} in phase {self._phase}")
-        effects: list[Effect] = []
-        for item in transition.handler(self, event, now):
-            if isinstance(item, Phase):
-                self._move(kind, item)
-            else:
-                effects.append(item)
-        if self._phase not in OVER:
-            effects += self._job.dismiss()
+        handler = TABLE[self.phase].get(type(event))
+        if handler is None:
+            raise ProtocolError(f"{type(event).__name__} in phase {self.phase}")
+        self._job.phases.begin_event()
+        effects = handler(self, event, now)
+        if self.phase not in OVER:
+            effects += self._draining.dismiss()
         return effects
-
-    def _move(self, kind: type[Event | TakeOver], phase: Phase) -> None:
-        """Enter `phase`, if the table allows it for an event of this kind."""
-        if phase not in TABLE[self._phase][kind].next:
-            raise ProtocolError(f"{kind.__name__} in phase {self._phase} leads to {phase}")
-        self._phase = phase
 
     # Handlers. The first line of each is its summary in docs/protocol.md.
 
-    def _ignore(self, event: Event, now: float) -> Result:
+    def _ignore(self, event: Event, now: float) -> list[Effect]:
         """Do nothing."""
         return []
 
-    def _take_over(self, event: TakeOver, now: float) -> Result:
+    def _take_over(self, event: TakeOver, now: float) -> list[Effect]:
         """Go on from what the store says."""
-        return take_over(self._job, event, now)
+        result = take_over(self._job, event, now)
+        return result + self._draining.improve(now) if self.phase is Phase.RUNNING else result
 
-    def _agent_record(self, event: AgentRecord, now: float) -> Result:
+    def _agent_record(self, event: AgentRecord, now: float) -> list[Effect]:
         """Add the ready workers; announce if the agent began anew and former workers are needed."""
         job = self._job
         saved = job.tiers[Tier.LOCAL].record_parts(event.parts)
@@ -195,23 +173,25 @@ class Controller:
             job.quarantine.record_return(device, now)
         # The former agent was lost and nobody observed when.
         evidence = "its agent was gone, and another one is there"
-        result: Result = [*saved, *job.record_losses(ended, evidence, self._phase, now)]
+        result: list[Effect] = [*saved, *job.record_losses(ended, evidence, now)]
         if ended & job.involved():
             names = ", ".join(str(member.device) for member in sorted(ended))
             result += job.announce(f"the agent of {names} began anew", True, now)
         return result
 
-    def _agent_record_quiescing(self, event: AgentRecord, now: float) -> Result:
+    def _agent_record_quiescing(self, event: AgentRecord, now: float) -> list[Effect]:
         """Add the ready workers; announce if the agent began anew; plan if no worker is awaited."""
         result = self._agent_record(event, now)
-        return result if enters_phase(result) else result + self._job.plan_if_quiesced(now)
+        return (
+            result if self._job.phases.is_interrupted else result + self._job.plan_if_quiesced(now)
+        )
 
-    def _agent_record_running(self, event: AgentRecord, now: float) -> Result:
+    def _agent_record_running(self, event: AgentRecord, now: float) -> list[Effect]:
         """Add the ready workers; announce if the agent began anew, or a better plan is possible."""
         result = self._agent_record(event, now)
-        return result if enters_phase(result) else result + self._job.improve(now)
+        return result if self._job.phases.is_interrupted else result + self._draining.improve(now)
 
-    def _failed(self, event: Failed, now: float) -> Result:
+    def _failed(self, event: Failed, now: float) -> list[Effect]:
         """Record the failure; announce if the worker is needed."""
         job, member = self._job, event.member
         if not job.record_incident(event):
@@ -220,7 +200,7 @@ class Controller:
         is_new = not job.members.is_gone(member)
         job.members.remove(member)
         job.quiescence.record_lost(member)
-        result: Result = [job.failure_entry(event, self._phase)]
+        result: list[Effect] = [job.failure_entry(event)]
         if is_new:
             result += job.quarantine.record_failure(event.failure, now)
         if involved and job.plans:
@@ -233,45 +213,45 @@ class Controller:
         # start times out.
         return result
 
-    def _node_lost(self, event: NodeLost, now: float) -> Result:
+    def _node_lost(self, event: NodeLost, now: float) -> list[Effect]:
         """Record the loss of the node's workers; announce if one of them is needed."""
         job = self._job
         lost = job.members.remove_node(event.node)
         needed = lost & job.involved() if job.plans else set()
-        result: Result = [*job.record_losses(lost, event.evidence, self._phase, now)]
+        result = job.record_losses(lost, event.evidence, now)
         if needed:
             result += job.announce(f"node{event.node} is lost", True, now)
         return result
 
-    def _agent_gone(self, event: AgentGone, now: float) -> Result:
+    def _agent_gone(self, event: AgentGone, now: float) -> list[Effect]:
         """If it is the node's present agent, delete its record and handle the loss of the node."""
         if self._job.members.life(event.node) != event.life:
             return []
         lost = NodeLost(event.node, "its agent's connections closed, and nobody listens there")
         return [ForgetNode(event.node), *self._node_lost(lost, now)]
 
-    def _component_fault(self, event: ComponentFault, now: float) -> Result:
+    def _component_fault(self, event: ComponentFault, now: float) -> list[Effect]:
         """Record an injected fault."""
         self._job.record_component_fault(event)
         return [journal_entries.component_fault_entry(event)]
 
-    def _node_alive(self, event: NodeAlive, now: float) -> Result:
+    def _node_alive(self, event: NodeAlive, now: float) -> list[Effect]:
         """Record that the agent answered."""
         if event.generation == self._job.generation:
             self._job.quiescence.record_agent_alive(event.node)
         return []
 
-    def _node_report(self, event: NodeReport, now: float) -> Result:
+    def _node_report(self, event: NodeReport, now: float) -> list[Effect]:
         """Record where the node's workers stopped; plan if no worker is awaited."""
         if event.generation != self._job.generation:
             return []
         self._job.quiescence.add_report(event)
         return self._job.plan_if_quiesced(now)
 
-    def _node_progress(self, event: NodeProgress, now: float) -> Result:
+    def _node_progress(self, event: NodeProgress, now: float) -> list[Effect]:
         """Record commits, saves and stalls."""
         job = self._job
-        result: Result = []
+        result: list[Effect] = []
         for note in event.reports:
             match note:
                 case StepDone() if note.generation >= job.history_since:
@@ -282,9 +262,7 @@ class Controller:
                     for saves in job.tiers.values():
                         saves.record_step(note, now)
                 case ShareWritten() | Sealed() | SaveFailed() | SaveSkipped():
-                    others = (saves for tier, saves in job.tiers.items() if tier != note.tier)
-                    beside = any(saves.is_under_way for saves in others)
-                    result += job.tiers[note.tier].record(note, now, beside_others=beside)
+                    result += job.tiers.record(note, now)
                     result += job.clean_after(note)
                 case CheckpointRefused():
                     result += job.refuse_checkpoint(note, now)
@@ -295,14 +273,14 @@ class Controller:
                 case ConnectionLost() if note.generation == job.generation:
                     detail = {"member": str(note.member), "detail": note.detail}
                     result.append(JournalEntry("connection_lost", detail))
-                    is_building = self._phase is Phase.REBUILDING
+                    is_building = job.phases.at_event is Phase.REBUILDING
                     job.suspect(note.member, now, note.detail if is_building else "")
                 case FaultFired() | ForkServerLost() | DeviceNotice() if not job.record_incident(
                     note
                 ):
                     continue
                 case DeviceNotice():
-                    result.append(job.failure_entry(note, self._phase))
+                    result.append(job.failure_entry(note))
                 case ProbeChanged():
                     result.append(journal_entries.probe_entry(note))
                 case SignsDropped():
@@ -320,42 +298,42 @@ class Controller:
         job.stalls.record_stall(event.node, event.stall)
         return result
 
-    def _node_progress_adopting(self, event: NodeProgress, now: float) -> Result:
+    def _node_progress_adopting(self, event: NodeProgress, now: float) -> list[Effect]:
         """Record commits, saves, stalls and parts of adoption; complete after the last step.
 
         Announce if a worker cannot go on from the plan's checkpoint.
         """
         result = self._node_progress(event, now)
-        if Phase.QUIESCING in result or Phase.HALTED in result:
+        if self._job.phases.is_interrupted:
             return result
-        if Phase.RUNNING in result:
+        if self.phase is Phase.RUNNING:
             return result + self._end_or_improve(now)
         return result + self._job.complete_if_done(now)
 
-    def _node_progress_running(self, event: NodeProgress, now: float) -> Result:
+    def _node_progress_running(self, event: NodeProgress, now: float) -> list[Effect]:
         """Record commits, saves, stalls; end what is done or diverged; announce a better plan."""
         result = self._node_progress(event, now)
-        if enters_phase(result):
+        if self._job.phases.is_interrupted:
             return result
         return [*result, *self._job.forget_plans(), *self._end_or_improve(now)]
 
-    def _end_or_improve(self, now: float) -> Result:
+    def _end_or_improve(self, now: float) -> list[Effect]:
         job = self._job
-        return job.complete_if_done(now) or job.halt_if_diverged() or job.improve(now)
+        return job.complete_if_done(now) or job.halt_if_diverged() or self._draining.improve(now)
 
-    def _checkpoints_found(self, event: CheckpointsFound, now: float) -> Result:
+    def _checkpoints_found(self, event: CheckpointsFound, now: float) -> list[Effect]:
         """Record which checkpoints there are."""
-        return [*self._job.saves.record_found(event)]
+        return self._job.saves.record_found(event)
 
-    def _checkpoints_found_quiescing(self, event: CheckpointsFound, now: float) -> Result:
+    def _checkpoints_found_quiescing(self, event: CheckpointsFound, now: float) -> list[Effect]:
         """Record which checkpoints there are; plan if no worker is awaited."""
         return self._checkpoints_found(event, now) + self._job.plan_if_quiesced(now)
 
-    def _location_failed(self, event: LocationFailed, now: float) -> Result:
+    def _location_failed(self, event: LocationFailed, now: float) -> list[Effect]:
         """Record why checkpoints cannot be listed or removed."""
-        return [*self._job.saves.record_problem(event.problem)]
+        return self._job.saves.record_problem(event.problem)
 
-    def _tick_quiescing(self, event: Tick, now: float) -> Result:
+    def _tick_quiescing(self, event: Tick, now: float) -> list[Effect]:
         """Announce if agents are silent or all awaited workers are stalled; fence late workers.
 
         Before the first plan, start without late workers if spares can take their places.
@@ -363,13 +341,13 @@ class Controller:
         job, limits = self._job, self._job.limits
         job.await_first_agent(now)
         result = job.end_if_saved(now)
-        if enters_phase(result):
+        if self._job.phases.is_interrupted:
             return result
         for node in job.quiescence.silent_nodes(now):
             waited = limits.agent_timeout_seconds
             evidence = f"its agent did not answer for {duration(waited)} when all were asked"
             result += [ForgetNode(node), *self._node_lost(NodeLost(node, evidence), now)]
-            if any(phase in result for phase in OVER):
+            if self.phase in OVER:
                 break
         result = result or job.break_stall(job.quiescence.awaited, now)
         if not result and job.plans and not job.quiescence.awaited:
@@ -387,19 +365,19 @@ class Controller:
         late = sorted(job.quiescence.awaited)
         return [Send(Fence(member, FaultKind.HANG, evidence)) for member in late]
 
-    def _tick_adopting(self, event: Tick, now: float) -> Result:
+    def _tick_adopting(self, event: Tick, now: float) -> list[Effect]:
         """Announce if no failure explains a lost connection, or all awaited workers are stalled."""
         return self._check_waits(self._job.adoption.awaited, now)
 
-    def _tick_running(self, event: Tick, now: float) -> Result:
+    def _tick_running(self, event: Tick, now: float) -> list[Effect]:
         """Announce as while adopting, or if a better plan is possible; ask for a due save."""
         job = self._job
         result = self._check_waits(job.commits.behind, now)
-        for check in (job.improve, job.end_before_drain, job.save_if_due):
-            result = result if enters_phase(result) else result + check(now)
+        for check in (self._draining.improve, self._draining.end_before_drain, job.save_if_due):
+            result = result if self._job.phases.is_interrupted else result + check(now)
         return result
 
-    def _check_waits(self, awaited: Iterable[Member], now: float) -> Result:
+    def _check_waits(self, awaited: Iterable[Member], now: float) -> list[Effect]:
         job = self._job
         if ending := job.end_if_saved(now):
             return ending
@@ -408,7 +386,7 @@ class Controller:
             return [*released, *job.announce(cause, True, now, ask_agents=True)]
         return [*released, *job.break_stall(awaited, now)]
 
-    def _outage(self, event: Outage, now: float) -> Result:
+    def _outage(self, event: Outage, now: float) -> list[Effect]:
         """Extend all deadlines by the time in which no report could arrive."""
         self._job.quiescence.postpone(event.seconds)
         self._job.adoption.postpone(event.seconds)
@@ -417,97 +395,69 @@ class Controller:
             saves.postpone(event.seconds)
         return [JournalEntry("store_outage", {"seconds": event.seconds})]
 
-    def _pod_trouble(self, event: PodTrouble, now: float) -> Result:
+    def _pod_trouble(self, event: PodTrouble, now: float) -> list[Effect]:
         """Record why a node has no agent."""
         return [JournalEntry("pod_trouble", {"node": event.node, "reason": event.reason})]
 
-    def _drain_requested(self, event: DrainRequested, now: float) -> Result:
+    def _drain_requested(self, event: DrainRequested, now: float) -> list[Effect]:
         """Record which node is to hand its work over, or not any more."""
         if not self._job.members.ask_to_leave(event.node, event.reason):
             return []
         fields = {"node": event.node, "reason": event.reason}
         return [JournalEntry("drain_requested", fields)]
 
-    def _stop_requested(self, event: StopRequested, now: float) -> Result:
+    def _stop_requested(self, event: StopRequested, now: float) -> list[Effect]:
         """End the job, if asked for it with a checkpoint of the step in flight."""
         if event.save:
             return self._job.stop_saved(event.outcome, event.reason, now)
-        return [Phase.HALTED, *end(event.outcome, event.reason)]
+        return end(self._job.phases, event.outcome, event.reason)
 
 
-@dataclass(frozen=True, slots=True)
-class Transition:
-    """What an event does in a phase, and the phases that may follow instead of this one."""
+_Handlers = Mapping[type[Any], Callable[[Controller, Any, float], list[Effect]]]
 
-    handler: Callable[[Controller, Any, float], Result]
-    next: tuple[Phase, ...] = ()
-
-
-OVER = (Phase.COMPLETED, Phase.HALTED)
-
-# What may follow an announcement; and what may follow in QUIESCING, where it is another one.
-# A job that is over but for its last checkpoint is completed, whatever keeps it from that.
-_ANNOUNCE = (Phase.QUIESCING, *OVER)
-_PLAN = (Phase.QUIESCING, Phase.REBUILDING, *OVER)
-
-_WHILE_LIVE: Mapping[type[Any], Transition] = {
-    ComponentFault: Transition(Controller._component_fault),
-    CheckpointsFound: Transition(Controller._checkpoints_found),
-    LocationFailed: Transition(Controller._location_failed),
-    PodTrouble: Transition(Controller._pod_trouble),
-    Outage: Transition(Controller._outage),
-    StopRequested: Transition(Controller._stop_requested, (Phase.HALTED,)),
-    DrainRequested: Transition(Controller._drain_requested),
+_WHILE_LIVE: _Handlers = {
+    TakeOver: Controller._take_over,
+    Failed: Controller._failed,
+    NodeLost: Controller._node_lost,
+    AgentGone: Controller._agent_gone,
+    ComponentFault: Controller._component_fault,
+    CheckpointsFound: Controller._checkpoints_found,
+    LocationFailed: Controller._location_failed,
+    PodTrouble: Controller._pod_trouble,
+    Outage: Controller._outage,
+    StopRequested: Controller._stop_requested,
+    DrainRequested: Controller._drain_requested,
 }
 
-_WITH_A_PLAN: Mapping[type[Any], Transition] = {
+_ADOPTING: _Handlers = {
     **_WHILE_LIVE,
-    AgentRecord: Transition(Controller._agent_record, _ANNOUNCE),
-    Failed: Transition(Controller._failed, _ANNOUNCE),
-    NodeLost: Transition(Controller._node_lost, _ANNOUNCE),
-    AgentGone: Transition(Controller._agent_gone, _ANNOUNCE),
-    NodeAlive: Transition(Controller._ignore),
-    NodeReport: Transition(Controller._ignore),
-    Tick: Transition(Controller._tick_adopting, _ANNOUNCE),
+    AgentRecord: Controller._agent_record,
+    NodeAlive: Controller._ignore,
+    NodeReport: Controller._ignore,
+    NodeProgress: Controller._node_progress_adopting,
+    Tick: Controller._tick_adopting,
 }
 
 
-def _adopting(following: Phase) -> Mapping[type[Any], Transition]:
-    """The row of a part of adopting a plan, which `following` comes after."""
-    return {
-        **_WITH_A_PLAN,
-        TakeOver: Transition(Controller._take_over, (following, *_ANNOUNCE)),
-        NodeProgress: Transition(Controller._node_progress_adopting, (following, *_ANNOUNCE)),
-    }
-
-
-TABLE: Mapping[Phase, Mapping[type[Any], Transition]] = {
+TABLE: Mapping[Phase, _Handlers] = {
     Phase.QUIESCING: {
         **_WHILE_LIVE,
-        TakeOver: Transition(Controller._take_over, _PLAN),
-        AgentRecord: Transition(Controller._agent_record_quiescing, _PLAN),
-        Failed: Transition(Controller._failed, _PLAN),
-        NodeLost: Transition(Controller._node_lost, _PLAN),
-        AgentGone: Transition(Controller._agent_gone, _PLAN),
-        NodeAlive: Transition(Controller._node_alive),
-        NodeReport: Transition(Controller._node_report, (Phase.REBUILDING, *OVER)),
-        NodeProgress: Transition(Controller._node_progress),
-        CheckpointsFound: Transition(Controller._checkpoints_found_quiescing, _PLAN),
-        Tick: Transition(Controller._tick_quiescing, _PLAN),
+        AgentRecord: Controller._agent_record_quiescing,
+        NodeAlive: Controller._node_alive,
+        NodeReport: Controller._node_report,
+        NodeProgress: Controller._node_progress,
+        CheckpointsFound: Controller._checkpoints_found_quiescing,
+        Tick: Controller._tick_quiescing,
     },
-    Phase.REBUILDING: _adopting(Phase.RESHARDING),
-    Phase.RESHARDING: _adopting(Phase.RESUMING),
-    Phase.RESUMING: _adopting(Phase.RUNNING),
+    Phase.REBUILDING: _ADOPTING,
+    Phase.RESHARDING: _ADOPTING,
+    Phase.RESUMING: _ADOPTING,
     Phase.RUNNING: {
-        **_WITH_A_PLAN,
-        TakeOver: Transition(Controller._take_over, _ANNOUNCE),
-        AgentRecord: Transition(Controller._agent_record_running, _ANNOUNCE),
-        NodeProgress: Transition(Controller._node_progress_running, _ANNOUNCE),
-        Tick: Transition(Controller._tick_running, _ANNOUNCE),
+        **_ADOPTING,
+        AgentRecord: Controller._agent_record_running,
+        NodeProgress: Controller._node_progress_running,
+        Tick: Controller._tick_running,
     },
-    **{
-        phase: {event: Transition(Controller._ignore) for event in get_args(Event)}
-        for phase in OVER
-    },
+    **{phase: dict.fromkeys(get_args(Event), Controller._ignore) for phase in OVER},
 }
 """By phase and kind of event. A new leader passes the phases that its predecessor passed."""

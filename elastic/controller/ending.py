@@ -11,7 +11,8 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from everstep.elastic.controller.events import Effect, Finish, JournalEntry, Phase, Result, Send
+from everstep.elastic.controller.events import Effect, Finish, JournalEntry, Send
+from everstep.elastic.controller.phases import Move, Phases
 from everstep.elastic.controller.saves import Saves
 from everstep.elastic.protocol.messages import Stop
 
@@ -29,6 +30,7 @@ class Ending:
     the journal says that the job waits for it. Times are those of the job's clock, in seconds.
     """
 
+    phases: Phases
     outcome: str
     reason: str
     after: int
@@ -44,7 +46,7 @@ class Ending:
         running: int | None,
         timeout_seconds: float,
         now: float,
-    ) -> Result:
+    ) -> list[Effect]:
         """Ask for the checkpoint, and end the job when it is complete, or cannot be.
 
         `committed` is the newest committed step, and `running` the generation that all workers run;
@@ -74,21 +76,20 @@ class Ending:
         self.asked_in, self.asked_at = running, now
         return [saves.ask(self.after, self.reason, now, last=True)]
 
-    def end(self, saves: Saves, problem: str | None = None) -> Result:
+    def end(self, saves: Saves, problem: str | None = None) -> list[Effect]:
         """End the job; `problem`: why its last checkpoint is not complete."""
-        if problem is None and self.outcome == "completed":
-            return [Phase.COMPLETED, *end(self.outcome, self.reason)]
-        if problem is None and saves.holds(self.after) and self.outcome not in SAYS_MORE:
-            return [Phase.HALTED, *end("saved", self.reason)]
         outcome, reason = self.outcome, self.reason
         if problem is not None:
             reason += f"; its last checkpoint could not be saved: {problem}"
-        if outcome == "completed":
-            # The last steps are lost with the processes.
-            outcome = "halted"
-        return [Phase.HALTED, *end(outcome, reason)]
+            if outcome == "completed":
+                # The last steps are lost with the processes.
+                outcome = "halted"
+        elif saves.holds(self.after) and outcome not in ("completed", *SAYS_MORE):
+            outcome = "saved"
+        return end(self.phases, outcome, reason)
 
 
-def end(outcome: str, reason: str) -> list[Effect]:
+def end(phases: Phases, outcome: str, reason: str) -> list[Effect]:
     """End the job."""
+    phases.move(Move.COMPLETE if outcome == "completed" else Move.HALT)
     return [Send(Stop(reason, outcome)), Finish(outcome, reason)]

@@ -1,4 +1,4 @@
-"""Events, effects and phases of the controller, as values.
+"""Events and effects of the controller, as values.
 
 Pure. An event is a message from the store, the loss of a node, or the passing of time. An effect is
 what the leader must do: write to the store, write to the journal, end the job.
@@ -8,32 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from enum import StrEnum
 from typing import Any
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.protocol.messages import Order, Reported, Requested
-
-
-class Phase(StrEnum):
-    """Phases of a job.
-
-    QUIESCING: a generation is announced; each worker of the newest plan stops and reports its state
-    REBUILDING: the plan of the generation is published; its workers create their process groups
-    RESHARDING: all workers have their groups; shards move
-    RESUMING: all workers hold their shards; the first step is under way
-    RUNNING: all workers run steps of this generation
-    COMPLETED: every worker committed the last step
-    HALTED: the job was stopped, or cannot go on; the journal says why
-    """
-
-    QUIESCING = "quiescing"
-    REBUILDING = "rebuilding"
-    RESHARDING = "resharding"
-    RESUMING = "resuming"
-    RUNNING = "running"
-    COMPLETED = "completed"
-    HALTED = "halted"
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,12 +131,3 @@ class Finish:
 
 
 Effect = JournalEntry | Send | ForgetNode | ForgetPlan | CleanCheckpoints | Finish
-
-
-Result = list[Effect | Phase]
-"""What a handler returns: effects, and the phases that the job enters, in order."""
-
-
-def enters_phase(result: Result) -> bool:
-    """Whether the job enters a phase."""
-    return any(isinstance(item, Phase) for item in result)

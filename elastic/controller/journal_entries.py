@@ -12,7 +12,8 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, TypeAlias
 
-from everstep.elastic.controller.events import JournalEntry, Phase
+from everstep.elastic.controller.events import JournalEntry
+from everstep.elastic.controller.phases import Phase
 from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.situation import Answers
 from everstep.elastic.protocol.messages import (

@@ -18,14 +18,7 @@ from typing import Any, TypeVar
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.controller.adoption import Adoption
-from everstep.elastic.controller.events import (
-    Effect,
-    ForgetPlan,
-    JournalEntry,
-    Phase,
-    Result,
-    enters_phase,
-)
+from everstep.elastic.controller.events import Effect, ForgetPlan, JournalEntry
 from everstep.elastic.controller.generations import Job
 from everstep.elastic.controller.journal_entries import (
     EntryId,
@@ -34,6 +27,7 @@ from everstep.elastic.controller.journal_entries import (
     plan_entries,
     plan_entry,
 )
+from everstep.elastic.controller.phases import Move
 from everstep.elastic.planning.situation import Answers
 from everstep.elastic.protocol.messages import (
     Adopt,
@@ -189,7 +183,7 @@ class TakeOver:
     journaled: Collection[EntryId]
 
 
-def take_over(job: Job, event: TakeOver, now: float) -> Result:
+def take_over(job: Job, event: TakeOver, now: float) -> list[Effect]:
     """Go on from what is recorded; `job` was made of it."""
     recorded, members = event.recorded, job.members
     job.skipped.take_over(event.journaled, job.commits.newest)
@@ -205,17 +199,17 @@ def take_over(job: Job, event: TakeOver, now: float) -> Result:
         job.record_incident(failed)
         members.remove(failed.member)
     job.quarantine.take_over(recorded.failures, members.is_ready, now)
-    result: Result = [*_learn_history(job, recorded, event.journaled)]
-    result += (job.failure_entry(failed, Phase.QUIESCING) for failed in recorded.failures)
+    result = _learn_history(job, recorded, event.journaled)
+    result += (job.failure_entry(failed) for failed in recorded.failures)
     result += (drained_entry(node, life) for node, life in sorted(recorded.dismissed))
-    gone = job.placed() - members.alive()
+    gone = job.placed - members.alive()
     unrecorded = {
         member
         for member in gone - {failed.member for failed in recorded.failures}
         if entry_id("failure", {"id": str(member)}) not in event.journaled
     }
     evidence = "its agent was gone when another controller began to lead"
-    result += job.record_losses(unrecorded, evidence, Phase.QUIESCING, now)
+    result += job.record_losses(unrecorded, evidence, now)
     result += map(ForgetPlan, recorded.outdated)
     result += _missing_plan_entries(recorded, event.journaled, job.shape.sizes)
     written = [share for status in recorded.statuses.values() for share in status.written]
@@ -250,10 +244,10 @@ def _learn_history(job: Job, recorded: JobSnapshot, journaled: Collection[EntryI
     ones workers refused, and with which generation the job may begin."""
     for plan in recorded.plans.values():
         if plan.goes_back:
-            job.take_back(plan.generation, plan.resume_step)
+            job.tiers.take_back(plan.generation, plan.resume_step)
     for event, *fields in journaled:
         if event == "taken_back":
-            job.take_back(*fields)
+            job.tiers.take_back(*fields)
         if event == "checkpoint" and fields[-1] == Tier.LOCAL:
             job.tiers[Tier.LOCAL].record_known(CheckpointId(*fields[:2]))
         if event == "checkpoint_refused" and recorded.generation:
@@ -263,12 +257,12 @@ def _learn_history(job: Job, recorded: JobSnapshot, journaled: Collection[EntryI
         known = [fields[0] for event, *fields in journaled if event in ("plan", "quiesce")]
         job.begin_after(max(known, default=0))
     refusals = (s.refused for s in recorded.statuses.values() if s.refused is not None)
-    return [entry for refused in refusals for entry in job.exclude_checkpoint(refused)]
+    return [entry for refused in refusals for entry in job.tiers.exclude(refused)]
 
 
 def _await_answers(
     job: Job, recorded: JobSnapshot, announced: Quiesce, gone: Collection[Member], now: float
-) -> Result:
+) -> list[Effect]:
     """The newest announcement has no plan yet: go on with the answers that are stored."""
     entry = job.quiesce(announced, now)
     if job.plans and not announced.sever_all:
@@ -283,9 +277,10 @@ def _await_answers(
     return [entry, *job.plan_if_quiesced(now)]
 
 
-def _continue_adoption(job: Job, recorded: JobSnapshot, now: float) -> Result:
+def _continue_adoption(job: Job, recorded: JobSnapshot, now: float) -> list[Effect]:
     """The newest plan is published: find out how far its workers are in adopting it."""
-    result: Result = [Phase.REBUILDING, *newest_plan_entries(recorded, job.shape.sizes)]
+    job.phases.move(Move.PLAN)
+    result: list[Effect] = [*newest_plan_entries(recorded, job.shape.sizes)]
     involved = job.involved()
     current = [
         status
@@ -294,7 +289,7 @@ def _continue_adoption(job: Job, recorded: JobSnapshot, now: float) -> Result:
     ]
     # A worker that resumed has passed the barrier behind which donors are not needed.
     if any(RecoveryPhase.RESUME in status.phases for status in current):
-        involved = job.placed()
+        involved = job.placed
     job.adoption = Adoption(involved)
     for phase in RecoveryPhase:
         for status in current:
@@ -306,19 +301,15 @@ def _continue_adoption(job: Job, recorded: JobSnapshot, now: float) -> Result:
         if status.refused is not None and status.refused.generation == job.generation:
             return result + job.refuse_checkpoint(status.refused, now)
         if status.anomaly is not None and status.anomaly.generation == job.generation:
-            moved = job.record_anomaly(status.anomaly, now)
-            result += moved
-            if enters_phase(moved):
+            result += job.record_anomaly(status.anomaly, now)
+            if job.phases.is_interrupted:
                 return result
         if status.broken:
             job.suspect(status.member, now)
-    completed = job.complete_if_done(now)
-    if completed or Phase.RUNNING not in result:
-        return result + completed
-    return result + job.improve(now)
+    return result + job.complete_if_done(now)
 
 
-def _announce_lost(job: Job, lost: Iterable[Member], now: float) -> Result:
+def _announce_lost(job: Job, lost: Iterable[Member], now: float) -> list[Effect]:
     names = ", ".join(str(member.device) for member in lost)
     return job.announce(f"{names} failed while nobody led", True, now)
 

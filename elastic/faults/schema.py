@@ -7,8 +7,7 @@ of an entry by their annotations, and plain functions how they fit together; `el
 makes the checks that need the run. All wrong entries are reported at once, each with the field and
 what is allowed.
 
-The format names more than this version can inject. Such entries are refused rather than skipped: a
-fault that silently does not happen would make a run look more robust than it is.
+`KINDS` has a row for each kind: how its target and time are checked, and which arguments it takes.
 """
 
 from __future__ import annotations
@@ -22,7 +21,6 @@ from typing import Annotated, Any, Final, TypeAlias, TypeVar
 import msgspec
 import yaml
 from pydantic import (
-    AfterValidator,
     ConfigDict,
     Discriminator,
     Field,
@@ -79,55 +77,28 @@ class FaultInjection(StrEnum):
     EXIT = "exit"
     RAISE = "raise"
     SLOW = "slow"
+    PARTITION = "partition"
+    DISK_FULL = "disk_full"
+    DISK_SLOW = "disk_slow"
+    TORN_FILE = "torn_file"
+    BITFLIP = "bitflip"
     NAN_LOSS = "nan_loss"
     SPIKE = "spike"
-    BITFLIP = "bitflip"
     XID = "xid"
     ECC = "ecc"
     NVLINK = "nvlink"
     THERMAL = "thermal"
     NIC_DOWN = "nic_down"
-    PARTITION = "partition"
-    DISK_FULL = "disk_full"
-    DISK_SLOW = "disk_slow"
-    TORN_FILE = "torn_file"
 
 
 RECOVERY_PHASES: Final = (FaultPhase.REBUILD, FaultPhase.RESHARD)
 """Phases of a change of generation; some other fault has to cause one."""
-HARDWARE_KINDS: Final = (
-    FaultInjection.XID,
-    FaultInjection.ECC,
-    FaultInjection.NVLINK,
-    FaultInjection.THERMAL,
-    FaultInjection.NIC_DOWN,
-)
-"""What the probes of a node report of its hardware."""
-SUPPORTED_KINDS: Final = (
-    FaultInjection.SIGKILL,
-    FaultInjection.SIGSTOP,
-    FaultInjection.EXIT,
-    FaultInjection.RAISE,
-    FaultInjection.SLOW,
-    FaultInjection.PARTITION,
-    FaultInjection.DISK_FULL,
-    FaultInjection.DISK_SLOW,
-    FaultInjection.TORN_FILE,
-    FaultInjection.BITFLIP,
-    FaultInjection.NAN_LOSS,
-    FaultInjection.SPIKE,
-    *HARDWARE_KINDS,
-)
 COMPONENT_KINDS: Final = (FaultInjection.SIGKILL, FaultInjection.SIGSTOP)
 DAMAGES: Final = (FaultInjection.TORN_FILE, FaultInjection.BITFLIP)
 """What is done to the stored bytes of a checkpoint."""
-DISK_KINDS: Final = (FaultInjection.DISK_FULL, FaultInjection.DISK_SLOW, *DAMAGES)
-"""What happens where a writer writes."""
 WRONG_NUMBERS: Final = (FaultInjection.NAN_LOSS, FaultInjection.SPIKE)
 """What a device, or bad samples, make of a loss and its gradient."""
-TRAINING_KINDS: Final = (FaultInjection.RAISE, FaultInjection.SLOW)
-"""What only the thread that trains can do, and it has no part in writing."""
-PHASES, KINDS = ", ".join(FaultPhase), ", ".join(SUPPORTED_KINDS)
+PHASES, NAMES = ", ".join(FaultPhase), ", ".join(FaultInjection)
 NO_OTHERS: Final = ConfigDict(extra="forbid")
 
 
@@ -144,18 +115,6 @@ def _or(remedy: str) -> WrapValidator:
             raise ValueError(f"{shown(value)} given; {remedy}") from None
 
     return WrapValidator(check)
-
-
-def _only(supported: Sequence[StrEnum]) -> AfterValidator:
-    """Refuse the members of an enum that are not `supported`."""
-
-    def check(choice: StrEnum) -> StrEnum:
-        if choice not in supported:
-            allowed = ", ".join(supported)
-            raise ValueError(f"{choice} is not supported in this version; allowed: {allowed}")
-        return choice
-
-    return AfterValidator(check)
 
 
 # Strict, as YAML's true is an int to Python, but not to whoever wrote it.
@@ -274,7 +233,7 @@ class Fault:
     )
     phase: Annotated[FaultPhase, _or(f"allowed: {PHASES}")] | None
     target: Target
-    kind: Annotated[FaultInjection, _or(f"allowed: {KINDS}"), _only(SUPPORTED_KINDS)]
+    kind: Annotated[FaultInjection, _or(f"allowed: {NAMES}")]
     heal_at_step: Whole | None
     args: tuple[tuple[str, int | float | str], ...] = ()
 
@@ -304,11 +263,6 @@ class Fault:
         return bool(self.argument("persistent"))
 
     @property
-    def lasts(self) -> bool:
-        """Whether it strikes again after a restart of the job, as bad data are still there."""
-        return isinstance(self.target, SampleTarget)
-
-    @property
     def fails_worker(self) -> bool:
         """Whether the worker that it strikes fails of it."""
         harmless = self.kind is FaultInjection.SLOW or isinstance(self.target, SampleTarget)
@@ -318,7 +272,7 @@ class Fault:
     @property
     def is_of_hardware(self) -> bool:
         """Whether the probes of the node report it; what follows is up to the rules for that."""
-        return self.kind in HARDWARE_KINDS
+        return KINDS[self.kind].check is _check_hardware
 
     @property
     def moment(self) -> SaveMoment:
@@ -393,8 +347,8 @@ def _text(pattern: str, remedy: str) -> TypeAdapter[str]:
 
 ARGUMENTS: Final[Mapping[str, TypeAdapter[Any]]] = {
     "seconds": TypeAdapter(Annotated[Number, Field(gt=0), _or(f"{SECONDS} above 0")]),
-    # Status 0 says that nothing is wrong, and the system keeps a byte.
     "run": TypeAdapter(Annotated[int, Strict(), Field(ge=1, le=9), _or("must be a run in 1..9")]),
+    # Status 0 says that nothing is wrong, and the system keeps a byte.
     "code": TypeAdapter(Annotated[int, Strict(), Field(ge=1, le=255), _or(CODES)]),
     "xid.code": TypeAdapter(
         Annotated[
@@ -428,19 +382,17 @@ def _fault(number: int, entry: object) -> Fault:
             raise FaultsError(_unknown(name, "entry", ENTRY_FIELDS))
     given = {name: None if entry.get(name) == "None" else entry.get(name) for name in ENTRY_FIELDS}
     if given["kind"] is None:
-        raise FaultsError(f"kind: required; one of {KINDS}")
+        raise FaultsError(f"kind: required; one of {NAMES}")
     fault = _validated(FAULT, given | {"id": number, "args": ()})
     fault = replace(fault, args=_arguments(given["args"], fault))
-    _check_combination(fault)
-    takes = (FaultInjection.SLOW, FaultInjection.DISK_SLOW)
-    if fault.kind in takes and fault.argument("seconds") is None:
-        raise FaultsError(
-            f"args: {fault.kind} needs to know for how long; write args: {{seconds: 2}}"
-        )
-    if fault.kind is FaultInjection.XID and fault.argument("code") is None:
-        raise FaultsError("args: an XID has a number; write args: {code: 79}")
-    if fault.kind is FaultInjection.SPIKE and fault.argument("factor") is None:
-        raise FaultsError("args: spike multiplies loss and gradient; write args: {factor: 100}")
+    if (fault.at_step is None) == (fault.at_seconds is None):
+        found = "neither" if fault.at_step is None else "both"
+        raise FaultsError(f"at_step, at_seconds: exactly one must be given, not {found}")
+    row = KINDS[fault.kind]
+    check = _check_writer_fault if fault.strikes_writer else row.check
+    check(fault)
+    if row.if_missing and fault.argument(row.arguments[0]) is None:
+        raise FaultsError(f"args: {row.if_missing}")
     return replace(fault, phase=FaultPhase.CHECKPOINT) if fault.strikes_writer else fault
 
 
@@ -472,50 +424,49 @@ def _unknown(name: object, where: str, allowed: Sequence[str]) -> str:
     return f"{shown(name)}: no such field of the {where};{hint} allowed: {', '.join(allowed)}"
 
 
-def _check_combination(fault: Fault) -> None:
-    """Raise FaultsError if fields that are right by themselves contradict each other."""
-    kind, target = fault.kind, fault.target
-    if (fault.at_step is None) == (fault.at_seconds is None):
-        given = "neither" if fault.at_step is None else "both"
-        raise FaultsError(f"at_step, at_seconds: exactly one must be given, not {given}")
-    if fault.strikes_writer:
-        _check_writer_fault(fault)
-    elif kind is FaultInjection.BITFLIP and isinstance(target, SlotTarget):
-        if fault.phase is not None or fault.heal_at_step is not None:
-            raise FaultsError("phase, heal_at_step: a bit flips between two steps; leave them out")
-    elif kind in DISK_KINDS:
+def _check_process(fault: Fault) -> None:
+    if isinstance(fault.target, SampleTarget):
         raise FaultsError(
-            f"target: {kind} is for what is written of checkpoints; write {{component: writer}}"
+            f"target: samples cannot be struck by {fault.kind}; allowed: {', '.join(WRONG_NUMBERS)}"
         )
-    elif kind in HARDWARE_KINDS:
-        _check_hardware(fault)
-    elif kind in WRONG_NUMBERS:
-        _check_wrong_numbers(fault)
-    elif isinstance(target, SampleTarget):
+    if isinstance(fault.target, ComponentTarget):
+        _check_component_fault(fault, fault.target)
+
+
+def _check_training(fault: Fault) -> None:
+    _check_process(fault)
+    if fault.moment is not SaveMoment.STAGING:
         raise FaultsError(
-            f"target: samples cannot be struck by {kind}; allowed: {', '.join(WRONG_NUMBERS)}"
-        )
-    elif isinstance(target, ComponentTarget):
-        _check_component_fault(fault, target)
-    elif kind in TRAINING_KINDS and fault.moment is not SaveMoment.STAGING:
-        raise FaultsError(
-            f"args.during: {kind} is for the thread that trains, which does not write; write "
+            f"args.during: {fault.kind} is for the thread that trains, which does not write; write "
             "staging, or leave it out"
         )
-    if kind is FaultInjection.PARTITION:
-        if not isinstance(target, NodeTarget):
-            raise FaultsError("target: a partition cuts off a node; write {node: 1}")
-        if fault.phase is not None:
-            raise FaultsError("phase: a node is cut off between steps; leave it out")
-        if fault.heal_at_step == 0 or (fault.args and fault.heal_at_step is not None):
-            raise FaultsError(
-                "heal_at_step: a partition lasts until the others have committed this step, which "
-                "is after at_step, or for args.seconds, or without both for the rest of the run"
-            )
+
+
+def _check_partition(fault: Fault) -> None:
+    _check_process(fault)
+    if not isinstance(fault.target, NodeTarget):
+        raise FaultsError("target: a partition cuts off a node; write {node: 1}")
+    if fault.phase is not None:
+        raise FaultsError("phase: a node is cut off between steps; leave it out")
+    if fault.heal_at_step == 0 or (fault.args and fault.heal_at_step is not None):
+        raise FaultsError(
+            "heal_at_step: a partition lasts until the others have committed this step, which "
+            "is after at_step, or for args.seconds, or without both for the rest of the run"
+        )
+
+
+def _check_bytes(fault: Fault) -> None:
+    if fault.kind is not FaultInjection.BITFLIP or not isinstance(fault.target, SlotTarget):
+        raise FaultsError(
+            f"target: {fault.kind} is for what is written of checkpoints; write "
+            "{component: writer}"
+        )
+    if fault.phase is not None or fault.heal_at_step is not None:
+        raise FaultsError("phase, heal_at_step: a bit flips between two steps; leave them out")
 
 
 def _check_writer_fault(fault: Fault) -> None:
-    allowed = (*COMPONENT_KINDS, *DISK_KINDS)
+    allowed = (*COMPONENT_KINDS, *(kind for kind in KINDS if KINDS[kind].check is _check_bytes))
     if fault.kind not in allowed:
         raise FaultsError(
             f"kind: {fault.kind} cannot strike the writer; allowed: {', '.join(allowed)}"
@@ -583,48 +534,78 @@ def _arguments(value: object, fault: Fault) -> tuple[tuple[str, int | float | st
             remedy = f"allowed: {', '.join(allowed)}" if allowed else "leave args out"
             raise FaultsError(f"args.{name}: {what} has no such argument; {remedy}")
     return tuple(
-        (name, _validated(_checks(kind, name), value[name], f"args.{name}"))
+        (
+            name,
+            _validated(
+                ARGUMENTS.get(f"{kind}.{name}", ARGUMENTS[name]), value[name], f"args.{name}"
+            ),
+        )
         for name in sorted(value)
     )
 
 
-def _checks(kind: FaultInjection, name: str) -> TypeAdapter[Any]:
-    return ARGUMENTS[f"{kind}.{name}" if f"{kind}.{name}" in ARGUMENTS else name]
-
-
 def _arguments_of(fault: Fault) -> tuple[str, ...]:
     """The names of the arguments that such a fault may have."""
-    when: tuple[str, ...] = ()
-    if fault.phase is FaultPhase.CHECKPOINT:
-        when = ("during",)
-    elif isinstance(fault.target, SlotTarget) and fault.phase not in RECOVERY_PHASES:
-        when = ("run",)
+    row = KINDS[fault.kind]
     match fault.kind, fault.target:
         case FaultInjection.BITFLIP, SlotTarget():
             return "state", "bit"
-        case ((FaultInjection.TORN_FILE | FaultInjection.BITFLIP), _):
-            return "file", "tensor"
-        case FaultInjection.DISK_FULL, _:
-            return ()
-        case FaultInjection.SPIKE, target:
-            return ("factor",) if isinstance(target, SampleTarget) else ("factor", "persistent")
-        case FaultInjection.NAN_LOSS, target:
-            return () if isinstance(target, SampleTarget) else ("persistent",)
-        case FaultInjection.DISK_SLOW, _:
+        case kind, SampleTarget() if kind in WRONG_NUMBERS:
+            return tuple(name for name in row.arguments if name != "persistent")
+        case (FaultInjection.SIGSTOP, ComponentTarget()) | (
+            FaultInjection.SIGKILL,
+            ComponentTarget(Component.STORE),
+        ) if not fault.strikes_writer:
             return ("seconds",)
-        case _, ComponentTarget(Component.WRITER):
-            return ("during",)
-        case ((FaultInjection.SLOW | FaultInjection.PARTITION), _):
-            return "seconds", *when
-        case FaultInjection.XID, _:
-            return ("code",)
-        case kind, _ if kind in HARDWARE_KINDS:
-            return ()
-        case FaultInjection.EXIT, _:
-            return "code", *when
-        case FaultInjection.SIGSTOP, ComponentTarget():
-            return ("seconds",)
-        case FaultInjection.SIGKILL, ComponentTarget(Component.STORE):
-            return ("seconds",)
+        case _ if row.is_timed and (fault.phase is FaultPhase.CHECKPOINT or fault.strikes_writer):
+            return *row.arguments, "during"
+        case _, SlotTarget() if row.is_timed and fault.phase not in RECOVERY_PHASES:
+            return *row.arguments, "run"
         case _:
-            return when
+            return row.arguments
+
+
+@dataclass(frozen=True, slots=True)
+class Kind:
+    """What a file may say about a kind of fault.
+
+    Attributes:
+        check: raises FaultsError if target, phase and healing do not fit the kind. Faults of the
+            writer have one check for all kinds.
+        arguments: their names; `_arguments_of` has the targets that take other ones.
+        if_missing: the message if the first argument is left out; empty if it may be.
+        is_timed: a further argument may name the run of a step, or the part of a save.
+    """
+
+    check: Callable[[Fault], None]
+    arguments: tuple[str, ...] = ()
+    if_missing: str = ""
+    is_timed: bool = False
+
+
+HOW_LONG: Final = "needs to know for how long; write args: {seconds: 2}"
+KINDS: Final[Mapping[FaultInjection, Kind]] = {
+    FaultInjection.SIGKILL: Kind(_check_process, is_timed=True),
+    FaultInjection.SIGSTOP: Kind(_check_process, is_timed=True),
+    FaultInjection.EXIT: Kind(_check_process, ("code",), is_timed=True),
+    FaultInjection.RAISE: Kind(_check_training, is_timed=True),
+    FaultInjection.SLOW: Kind(_check_training, ("seconds",), f"slow {HOW_LONG}", is_timed=True),
+    FaultInjection.PARTITION: Kind(_check_partition, ("seconds",), is_timed=True),
+    FaultInjection.DISK_FULL: Kind(_check_bytes),
+    FaultInjection.DISK_SLOW: Kind(_check_bytes, ("seconds",), f"disk_slow {HOW_LONG}"),
+    FaultInjection.TORN_FILE: Kind(_check_bytes, ("file", "tensor")),
+    FaultInjection.BITFLIP: Kind(_check_bytes, ("file", "tensor")),
+    FaultInjection.NAN_LOSS: Kind(_check_wrong_numbers, ("persistent",)),
+    FaultInjection.SPIKE: Kind(
+        _check_wrong_numbers,
+        ("factor", "persistent"),
+        "spike multiplies loss and gradient; write args: {factor: 100}",
+    ),
+    FaultInjection.XID: Kind(
+        _check_hardware, ("code",), "an XID has a number; write args: {code: 79}"
+    ),
+    FaultInjection.ECC: Kind(_check_hardware),
+    FaultInjection.NVLINK: Kind(_check_hardware),
+    FaultInjection.THERMAL: Kind(_check_hardware),
+    FaultInjection.NIC_DOWN: Kind(_check_hardware),
+}

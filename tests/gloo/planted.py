@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 import everstep.ntp.model.layers
 import everstep.ntp.sync.bucket_sync
-import everstep.trainer.step.training
+import everstep.trainer.step.layout_switch
 from everstep.elastic.protocol.plan import Plan
 from everstep.ntp.comm.exchange import Message
 from everstep.ntp.comm.marked_exchange import MarkedExchange
@@ -30,8 +30,9 @@ from everstep.ntp.sync.buckets import Countdown
 from everstep.ntp.sync.bundles import Bundle
 from everstep.ntp.sync.grad_sync import GradientSync
 from everstep.trainer.step.initial_weights import initialize
+from everstep.trainer.step.layout_switch import LayoutSwitch, TrainState
 from everstep.trainer.step.shard_state import ShardState
-from everstep.trainer.step.training import Training, TrainState
+from everstep.trainer.step.training import Training
 
 
 def _change_views(change: Callable[[LocalShards, Placement, Tensor, Tensor], Tensor]) -> None:
@@ -111,7 +112,7 @@ def seeded_per_rank() -> None:
     def seeded(state: ShardState, seed: int, *arguments: Any) -> None:
         initialize(state, seed + 10 * state.layout.replica + state.slot, *arguments)
 
-    everstep.trainer.step.training.initialize = seeded
+    everstep.trainer.step.layout_switch.initialize = seeded
 
 
 def replicated_skipped() -> None:
@@ -136,7 +137,7 @@ def replicated_skipped() -> None:
 def averaged_per_replica() -> None:
     """Each replica averages over its own samples, and the averages are averaged."""
 
-    def joined(self: Training, plan: Plan, place: Coordinate, *arguments: Any) -> TrainState:
+    def joined(self: LayoutSwitch, plan: Plan, place: Coordinate, *arguments: Any) -> TrainState:
         generation = original(self, plan, place, *arguments)
         numbers = [replica.replica for replica in plan.layout.replicas]
         mine = plan.batch_split[numbers.index(place.replica)]
@@ -149,8 +150,8 @@ def averaged_per_replica() -> None:
         generation.passes._forward = weighted  # type: ignore[method-assign]
         return generation
 
-    original = Training._joined
-    Training._joined = joined  # type: ignore[method-assign]
+    original = LayoutSwitch._joined
+    LayoutSwitch._joined = joined  # type: ignore[method-assign]
 
 
 def piece_added_twice() -> None:

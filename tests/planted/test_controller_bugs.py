@@ -10,9 +10,11 @@ from violations import first_violation
 
 from everstep.elastic.agent.progress import PendingProgress
 from everstep.elastic.controller.adoption import Adoption
-from everstep.elastic.controller.events import Effect, ForgetPlan, Phase, Result
+from everstep.elastic.controller.draining import Draining
+from everstep.elastic.controller.events import Effect, ForgetPlan
 from everstep.elastic.controller.generations import Job
 from everstep.elastic.controller.membership import Membership
+from everstep.elastic.controller.phases import Move
 from everstep.elastic.controller.stalls import Stalls
 from everstep.elastic.controller.takeover import JobSnapshot, newest_plan_entries
 from everstep.elastic.protocol.messages import Adopt
@@ -26,10 +28,11 @@ from everstep.health.liveness import Stalled
 def test_a_take_over_that_counts_on_the_living_alone_is_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def go_on(job: Job, recorded: JobSnapshot, now: float) -> Result:
+    def go_on(job: Job, recorded: JobSnapshot, now: float) -> list[Effect]:
         """Nobody looks who was lost while nobody led."""
         job.adoption = Adoption(job.involved() & job.members.alive())
-        return [Phase.REBUILDING, *newest_plan_entries(recorded, job.shape.sizes)]
+        job.phases.move(Move.PLAN)
+        return [*newest_plan_entries(recorded, job.shape.sizes)]
 
     monkeypatch.setattr("everstep.elastic.controller.takeover._continue_adoption", go_on)
     assert first_violation()[0] == "stuck"
@@ -48,11 +51,9 @@ def test_a_take_over_that_leaves_the_loss_of_a_node_untold_is_found(
 ) -> None:
     record_losses = Job.record_losses
 
-    def late(
-        job: Job, lost: Collection[Member], evidence: str, phase: Phase, now: float
-    ) -> list[Effect]:
+    def late(job: Job, lost: Collection[Member], evidence: str, now: float) -> list[Effect]:
         found = "began to lead" in evidence
-        return [] if found else record_losses(job, lost, evidence, phase, now)
+        return [] if found else record_losses(job, lost, evidence, now)
 
     monkeypatch.setattr(Job, "record_losses", late)
     found = first_violation()[0]
@@ -62,15 +63,14 @@ def test_a_take_over_that_leaves_the_loss_of_a_node_untold_is_found(
 def test_a_node_that_may_leave_while_it_hands_over_is_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    dismiss = Job.dismiss
+    dismiss = Draining.dismiss
 
-    def without_donors(job: Job) -> list[Effect]:
-        placed = job.placed()
+    def without_donors(draining: Draining) -> list[Effect]:
         with monkeypatch.context() as patch:
-            patch.setattr(Job, "involved", lambda job: placed)
-            return dismiss(job)
+            patch.setattr(Job, "involved", lambda job: job.placed)
+            return dismiss(draining)
 
-    monkeypatch.setattr(Job, "dismiss", without_donors)
+    monkeypatch.setattr(Draining, "dismiss", without_donors)
     assert first_violation()[0].startswith("a drain alone")
 
 

@@ -33,7 +33,8 @@ from sim_worker import SimWorker
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.config.checkpoint import CheckpointConfig, LocalCheckpointConfig
-from everstep.elastic.controller.events import Finish, Phase
+from everstep.elastic.controller.events import Finish
+from everstep.elastic.controller.phases import Phase
 from everstep.elastic.controller.saves import NO_SAVES
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.planning.job_shape import JobShape, PlacementRules, SplitBatchBy

@@ -28,11 +28,11 @@ from everstep.elastic.controller.events import (
     ForgetPlan,
     JournalEntry,
     NodeLost,
-    Phase,
     Send,
     Tick,
 )
 from everstep.elastic.controller.journal_entries import EntryId, entry_id
+from everstep.elastic.controller.phases import Phase
 from everstep.elastic.controller.saves import NO_SAVES
 from everstep.elastic.controller.takeover import EMPTY_SNAPSHOT, JobSnapshot, read_snapshot
 from everstep.elastic.planning.job_shape import JobShape

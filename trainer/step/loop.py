@@ -48,8 +48,10 @@ from everstep.trainer.data.sampling import combine
 from everstep.trainer.rerun.machine import Finding, Next, Ruling
 from everstep.trainer.rerun.results import ShareResult, StepResult
 from everstep.trainer.step.device import take_device
+from everstep.trainer.step.layout_switch import DTYPES
 from everstep.trainer.step.megatron_import import import_megatron
-from everstep.trainer.step.training import DTYPES, Training, Vote
+from everstep.trainer.step.training import Training
+from everstep.trainer.step.vote import Vote
 from everstep.trainer.step.wrong_numbers import WrongNumbers
 
 READ_AHEAD_STEPS = 2

@@ -19,11 +19,11 @@ from everstep.elastic.controller.events import (
     JournalEntry,
     NodeLost,
     Outage,
-    Phase,
     PodTrouble,
     Send,
     Tick,
 )
+from everstep.elastic.controller.phases import Phase
 from everstep.elastic.protocol.keys import agent_key, key_of
 from everstep.elastic.protocol.messages import (
     AgentRecord,

@@ -9,7 +9,8 @@ from stage import Stage
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.config.checkpoint import CheckpointConfig
-from everstep.elastic.controller.events import Effect, JournalEntry, Phase
+from everstep.elastic.controller.events import Effect, JournalEntry
+from everstep.elastic.controller.phases import Phase
 from everstep.elastic.protocol.messages import CheckpointRefused, NodeProgress, RecoveryPhase
 from everstep.elastic.protocol.plan import StateSource
 from everstep.elastic.protocol.topology import Member

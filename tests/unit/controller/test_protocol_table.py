@@ -15,13 +15,11 @@ import pytest
 from builders import LIMITS, devices_of, job_shape
 
 from everstep.elastic.controller.controller import (
-    OVER,
     TABLE,
     Controller,
-    ProtocolError,
-    Transition,
 )
-from everstep.elastic.controller.events import Event, Phase
+from everstep.elastic.controller.events import Event
+from everstep.elastic.controller.phases import NEXT, OVER, Move, Phase, ProtocolError
 from everstep.elastic.controller.takeover import TakeOver
 from everstep.elastic.protocol.messages import StopRequested
 
@@ -38,18 +36,19 @@ def rendered() -> str:
     for line in phases.splitlines():
         name, meaning = line.split(": ", 1)
         lines.append(f"| {Phase[name]} | {meaning} |")
-    lines += ["", "| event | in phase | the controller | next phase |", "|---|---|---|---|"]
+    lines += ["", f"| in phase | {' | '.join(Move)} |", "|---" * (len(Move) + 1) + "|"]
+    for phase, moves in NEXT.items():
+        lines.append(f"| {phase} | {' | '.join(moves.get(move, '') for move in Move)} |")
+    lines += ["", "| event | in phase | the controller |", "|---|---|---|"]
     for event in (TakeOver, *EVENTS):
-        rows: dict[tuple[str, str], list[str]] = {}
-        for phase, transitions in TABLE.items():
-            if event in transitions and phase not in OVER:
-                transition = transitions[event]
-                summary = str(inspect.getdoc(transition.handler)).partition("\n")[0]
-                follow = ", ".join(transition.next) or "stays"
-                rows.setdefault((summary, follow), []).append(phase)
+        rows: dict[str, list[str]] = {}
+        for phase, handlers in TABLE.items():
+            if event in handlers and phase not in OVER:
+                summary = str(inspect.getdoc(handlers[event])).partition("\n")[0]
+                rows.setdefault(summary, []).append(phase)
         lines += [
-            f"| {event.__name__} | {', '.join(phases)} | {summary} | {follow} |"
-            for (summary, follow), phases in rows.items()
+            f"| {event.__name__} | {', '.join(phases)} | {summary} |"
+            for summary, phases in rows.items()
         ]
     return "\n".join(lines) + "\n"
 
@@ -65,7 +64,7 @@ def test_the_page_shows_the_table() -> None:
 
 
 def test_every_phase_has_a_row_for_every_event_and_for_no_other() -> None:
-    assert set(TABLE) == set(Phase)
+    assert set(TABLE) == set(NEXT) == set(Phase)
     for phase, transitions in TABLE.items():
         assert set(transitions) - {TakeOver} == set(EVENTS), phase
         assert (TakeOver in transitions) == (phase not in OVER), phase
@@ -73,31 +72,29 @@ def test_every_phase_has_a_row_for_every_event_and_for_no_other() -> None:
 
 def test_no_event_leaves_a_phase_in_which_the_job_is_over() -> None:
     for phase in OVER:
-        for event, transition in TABLE[phase].items():
-            assert transition.next == (), event
+        assert NEXT[phase] == {}
 
 
-def test_a_phase_that_the_row_does_not_allow_is_a_protocol_error_that_names_it(
+def test_a_move_that_the_row_does_not_allow_is_a_protocol_error_that_names_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     shape = job_shape()
     controller = Controller(shape, devices_of(shape), LIMITS, 0.0)
-    row = Transition(Controller._stop_requested, (Phase.REBUILDING,))
-    monkeypatch.setitem(TABLE[Phase.QUIESCING], StopRequested, row)  # type: ignore[arg-type]
-    with pytest.raises(ProtocolError, match="StopRequested in phase quiescing leads to halted"):
+    monkeypatch.delitem(NEXT[Phase.QUIESCING], Move.HALT)
+    with pytest.raises(ProtocolError, match="halt in phase quiescing"):
         controller.handle(StopRequested("enough"), 0.0)
     assert controller.phase is Phase.QUIESCING
 
 
 def functions_that_assign_a_phase(path: Path) -> list[str]:
-    """Those that assign an attribute `phase` or `_phase`, once for each assignment."""
+    """Those that assign an attribute that holds a phase, once for each assignment."""
     return [
         function.name
         for function in ast.walk(ast.parse(path.read_text()))
         if isinstance(function, ast.FunctionDef)
         for node in ast.walk(function)
         if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
-        if node.attr in ("phase", "_phase")
+        if node.attr in ("phase", "_phase", "current")
     ]
 
 
@@ -105,5 +102,5 @@ def test_one_line_assigns_the_phase_behind_the_first_one() -> None:
     room = Path(inspect.getfile(Controller)).parent
     found = {path.name: functions_that_assign_a_phase(path) for path in room.glob("*.py")}
     assert {name: functions for name, functions in found.items() if functions} == {
-        "controller.py": ["__init__", "_move"]
+        "phases.py": ["__init__", "move"]
     }

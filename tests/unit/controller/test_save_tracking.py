@@ -12,9 +12,9 @@ from everstep.elastic.controller.events import (
     CleanCheckpoints,
     Finish,
     JournalEntry,
-    Phase,
     Send,
 )
+from everstep.elastic.controller.phases import Phase
 from everstep.elastic.protocol.messages import SaveRequested, Seal
 
 

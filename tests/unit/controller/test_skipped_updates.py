@@ -7,7 +7,8 @@ import pytest
 from builders import FIGURES, step_done
 from stage import Stage, running
 
-from everstep.elastic.controller.events import Finish, Phase
+from everstep.elastic.controller.events import Finish
+from everstep.elastic.controller.phases import Phase
 from everstep.elastic.controller.skipped_updates import SkippedUpdates
 from everstep.elastic.protocol.messages import NodeProgress
 

@@ -10,7 +10,8 @@ from stage import Stage, running
 
 from everstep.elastic.agent.progress import PendingProgress
 from everstep.elastic.controller.adoption import Adoption
-from everstep.elastic.controller.events import Effect, Outage, Phase, Send
+from everstep.elastic.controller.events import Effect, Outage, Send
+from everstep.elastic.controller.phases import Phase
 from everstep.elastic.controller.stalls import Stalls
 from everstep.elastic.protocol.messages import PhaseDone, Quiesce, RecoveryPhase
 from everstep.elastic.protocol.topology import Member

@@ -13,7 +13,7 @@ import pytest
 from stage import Stage
 from transcript import COMMANDS, TranscriptError, perform
 
-from everstep.elastic.controller.events import Phase
+from everstep.elastic.controller.phases import Phase
 from everstep.elastic.protocol.topology import Member
 
 TRANSCRIPTS = sorted((Path(__file__).parent / "transcripts").glob("*.txt"))

@@ -34,10 +34,10 @@ from everstep.elastic.controller.events import (
     JournalEntry,
     LocationFailed,
     Outage,
-    Phase,
     Send,
     Tick,
 )
+from everstep.elastic.controller.phases import Phase
 from everstep.elastic.controller.saves import NO_SAVES
 from everstep.elastic.protocol.messages import (
     Adopt,

@@ -20,7 +20,7 @@ from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.faults.checks import check_allowed, check_faults, check_launcher
 from everstep.elastic.faults.network import NetworkRefused
 from everstep.elastic.faults.schema import (
-    SUPPORTED_KINDS,
+    KINDS,
     Component,
     ComponentTarget,
     Fault,
@@ -106,7 +106,7 @@ def test_a_file_without_faults_is_refused(read: Reader, content: str) -> None:
 @given(
     step=st.integers(0, 10**6),
     phase=st.none() | st.sampled_from(FaultPhase),
-    kind=st.sampled_from(SUPPORTED_KINDS),
+    kind=st.sampled_from(FaultInjection),
     args=st.dictionaries(st.text(max_size=5), st.integers(), max_size=3),
 )
 def test_faults_encode_as_json(
@@ -294,12 +294,8 @@ def test_a_wrong_entry_is_named_with_what_is_allowed(
     assert lines[1].startswith(f"fault 2: {message}")
 
 
-@pytest.mark.parametrize(
-    "kind", sorted(kind.value for kind in FaultInjection if kind not in SUPPORTED_KINDS)
-)
-def test_kinds_that_would_not_happen_are_refused(read: Reader, kind: str) -> None:
-    with pytest.raises(FaultsError, match=f"fault 1: kind: {kind} is not supported"):
-        read([GOOD | {"kind": kind}])
+def test_every_kind_has_a_row() -> None:
+    assert list(KINDS) == list(FaultInjection)
 
 
 def test_every_wrong_entry_is_reported_at_once(read: Reader) -> None:

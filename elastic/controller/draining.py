@@ -1,0 +1,128 @@
+"""Generations that no failure forces: nodes hand their work over, and ready workers take places.
+
+Pure. Such a generation begins after the step in flight. A node that drains may leave once no plan
+needs it; if nobody comes who could replace it, the job saves a checkpoint first.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+
+from everstep.elastic.controller.events import Effect, JournalEntry, Send
+from everstep.elastic.controller.generations import Job
+from everstep.elastic.controller.journal_entries import (
+    drained_entry,
+)
+from everstep.elastic.planning.planner import can_replace, newcomers, still_needed
+from everstep.elastic.planning.situation import Situation
+from everstep.elastic.protocol.messages import (
+    Leave,
+)
+from everstep.elastic.protocol.plan import Plan
+from everstep.health.events import DeviceId
+
+_Available = tuple[int, frozenset[DeviceId]]
+"""Which workers are available: how often that changed, and which devices are quarantined."""
+
+
+class Draining:
+    """What was considered for `job` already, and how long a node that drains is kept waiting."""
+
+    def __init__(self, job: Job) -> None:
+        self._job = job
+        self._considered: tuple[int, _Available] = (0, (0, frozenset()))
+        self._drain_considered = self._considered[1]
+        self._drain_waits_until = math.inf
+        self._in_use: tuple[tuple[int, int], frozenset[int]] = ((0, 0), frozenset())
+
+    def improve(self, now: float) -> list[Effect]:
+        """Announce the next generation if it can do without a node that drains, or if ready workers
+        could take a place."""
+        job, plan = self._job, self._job.plan
+        # A plan that does not want the available workers does not want them until they change.
+        available = (job.members.changes, job.quarantine.held(now))
+        considered = (job.generation, available)
+        is_last = job.step_in_flight() >= job.shape.steps - 1
+        if plan is None or considered == self._considered or is_last or job.ending:
+            return []
+        self._considered = considered
+        situation = job.situation(now)
+        waits: list[Effect] = []
+        # Once for the available workers: if no plan is possible without the node, none will be.
+        if available != self._drain_considered:
+            self._drain_considered = available
+            waits = self._give_up_draining(situation.with_degraded(), plan, now)
+            if job.phases.is_interrupted:
+                return waits
+        impaired = sorted(m.device for m in job.placed if m.device in situation.degraded)
+        if impaired and can_replace(job.shape, situation, plan):
+            names = ", ".join(map(str, impaired))
+            return [*waits, *job.announce(f"others can take the place of {names}", False, now)]
+        wanted = newcomers(job.shape, situation, plan)
+        if not wanted:
+            return waits
+        names = ", ".join(str(member.device) for member in wanted)
+        return [*waits, *job.announce(f"{names} can take a place", False, now)]
+
+    def _give_up_draining(self, situation: Situation, plan: Plan, now: float) -> list[Effect]:
+        """Announce the next generation if it can do without nodes that are to leave, or without
+        those of them that cannot wait."""
+        waits: list[Effect] = []
+        while nodes := self._placed_nodes(situation.leaving):
+            needed = still_needed(self._job.shape, situation, plan)
+            if needed is None:
+                names = ", ".join(f"node{node} drains" for node in nodes)
+                return [*waits, *self._job.announce(names, False, now)]
+            waits.append(JournalEntry("drain_waits", {"nodes": nodes, "reason": needed}))
+            if not situation.asked:
+                # Half of the time is for others to come, and half for a checkpoint.
+                waits_until = now + self._job.limits.drain_timeout_seconds / 2
+                self._drain_waits_until = min(self._drain_waits_until, waits_until)
+                break
+            situation = situation.with_asked()
+        return waits
+
+    def _placed_nodes(self, devices: Collection[DeviceId]) -> list[int]:
+        """The nodes of those `devices` that the newest plan uses."""
+        return sorted({m.device.node for m in self._job.placed if m.device in devices})
+
+    def end_before_drain(self, now: float) -> list[Effect]:
+        """End the job with a checkpoint if nobody came who could replace a node that drains."""
+        job, plan = self._job, self._job.plan
+        if now < self._drain_waits_until or plan is None or not job.saves.is_on or job.ending:
+            return []
+        self._drain_waits_until = math.inf
+        situation = job.situation(now).with_asked()
+        nodes = self._placed_nodes(situation.leaving)
+        needed = still_needed(job.shape, situation, plan) if nodes else None
+        if needed is None:
+            return []
+        if job.shape.return_seconds is not None:
+            # The job goes on from there when somebody comes.
+            reason = f"{needed}, and the nodes that it needs drain"
+            return (
+                [] if job.saves.is_under_way else [job.saves.ask(job.commits.newest, reason, now)]
+            )
+        names = ", ".join(f"node{node}" for node in nodes)
+        are = "is" if len(nodes) == 1 else "are"
+        reason = f"the job cannot go on without {names}, which {are} to leave: {needed}"
+        return job.stop_saved("interrupted", reason, now)
+
+    def dismiss(self) -> list[Effect]:
+        """Let the agents leave that drain and whose nodes are not in use any more."""
+        job, draining = self._job, self._job.members.draining
+        if not draining:
+            return []
+        # Called with every event; the same until there is another plan or the newest one runs.
+        known = (max(job.plans, default=0), job.ran)
+        if known != self._in_use[0]:
+            self._in_use = known, frozenset(member.device.node for member in job.involved())
+        meeting_at = job.plan.rendezvous if job.plan and known[0] != job.ran else None
+        effects: list[Effect] = []
+        for agent in draining:
+            if agent.node not in self._in_use[1] and agent.rendezvous != meeting_at:
+                job.members.dismiss(agent.node, agent.life)
+                effects.append(Send(Leave(agent.node, agent.life)))
+                effects.append(drained_entry(agent.node, agent.life))
+        return effects

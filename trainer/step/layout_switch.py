@@ -1,0 +1,457 @@
+"""The model and the state of one slot, and their switch from one layout to the next.
+
+Where a plan changes this slot's layout, what the slot lacks is received beside the present state,
+which stays valid until the runtime calls `promote`, once every worker has received its own. Then
+the next state takes its place, without a second copy of what stays. Where a plan leaves the
+replica's layout as it is, state and model stay, and the slot only sends. `trainer.step.resharding`
+exchanges the state, `trainer.step.restoring` reads it from a checkpoint, and `trainer.step.loop`
+runs the steps on it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from everstep.elastic.checkpoint.manifest import saved_tensors
+from everstep.elastic.protocol.plan import Plan, StateSource
+from everstep.elastic.protocol.salvage import StepShare
+from everstep.ntp.comm.partial_sums import PartialSums
+from everstep.ntp.comm.process_groups import ProcessGroups
+from everstep.ntp.layout.atoms import TensorSpec
+from everstep.ntp.layout.groups import Coordinate
+from everstep.ntp.layout.model_shape import EMBEDDING
+from everstep.ntp.layout.parts import Part
+from everstep.ntp.layout.stages import (
+    Chunk,
+    TransformerImplementation,
+    copied_names,
+    stage_chunks,
+    stage_specs,
+)
+from everstep.ntp.layout.sync_plan import plan_sync
+from everstep.ntp.model.layers import bind_parameters, build_chunk
+from everstep.ntp.model.local_shards import LocalShards
+from everstep.ntp.model.megatron_layers import ModelNumerics
+from everstep.ntp.model.pipeline import ForwardBackward
+from everstep.ntp.reshard.chunks import TransferLimits
+from everstep.ntp.reshard.layout_change import LayoutChange
+from everstep.ntp.sync.bucket_sync import SyncGroups
+from everstep.ntp.sync.grad_sync import GradientSync
+from everstep.ntp.sync.parameter_gather import ParameterGather
+from everstep.trainer.config.run import RunConfig, model_shape
+from everstep.trainer.rerun.runtime import Reruns
+from everstep.trainer.rerun.spike import SpikeDetector
+from everstep.trainer.rerun.state_check import HeldState, StateCheck
+from everstep.trainer.step.held_parts import HeldPart
+from everstep.trainer.step.initial_weights import initialize
+from everstep.trainer.step.loss_scale import LossScale, initial_scale
+from everstep.trainer.step.optim import adam_settings
+from everstep.trainer.step.resharding import Resharding
+from everstep.trainer.step.restoring import Restoring
+from everstep.trainer.step.shard_state import ModelBuffers, ShardState, SlotBuffers, state_dtype
+
+DTYPES = {
+    "float64": torch.float64,
+    "float32": torch.float32,
+    "bfloat16": torch.bfloat16,
+    "float16": torch.float16,
+}
+
+
+@dataclass(frozen=True, slots=True)
+class TrainState:
+    """All that one slot trains with under one plan: model, shards, gradient sync, optimizer, and
+    what is done about wrong numbers."""
+
+    plan: Plan
+    place: Coordinate
+    state: SlotBuffers
+    held: tuple[HeldPart, ...]
+    chunks: tuple[nn.Module, ...]
+    passes: ForwardBackward
+    sync: GradientSync
+    gather: ParameterGather | None
+    reruns: Reruns
+    check: StateCheck
+
+    @property
+    def gives_loss(self) -> bool:
+        """Whether this rank reports the loss of its replica."""
+        is_last = self.place.stage == self.plan.stages - 1
+        return is_last and self.place.slot == self.state.layout.active[0]
+
+    def share(self, step: int, replica: int | None = None) -> StepShare:
+        """The samples of this replica, or of another one, in `step`."""
+        wanted = self.place.replica if replica is None else replica
+        return next(share for number, share in self.plan.shares(step) if number == wanted)
+
+
+@dataclass(frozen=True, slots=True)
+class NextState:
+    """What becomes the TrainState of a plan: the state of each part that is held, or what was
+    received of it.
+
+    `chunks` have no parameters yet, unless the model `stays`.
+    """
+
+    plan: Plan
+    place: Coordinate
+    parts: Mapping[Part | None, ShardState | LayoutChange]
+    chunks: tuple[nn.Module, ...]
+    loss_scale: LossScale
+    stays: bool = False
+
+
+class LayoutSwitch:
+    """What a slot has under the present plan, and what it has received for the next one.
+
+    `token` is that of the job. `spikes` knows the newest steps, and `sums` the run of the step in
+    flight.
+    """
+
+    def __init__(
+        self, config: RunConfig, groups: ProcessGroups, device: torch.device, token: str
+    ) -> None:
+        self._config = config
+        self._groups = groups
+        self._device = device
+        self._shape = model_shape(config)
+        self._numerics = model_numerics(config)
+        self._resharding = Resharding(
+            groups,
+            TransferLimits(
+                chunk_bytes=config.train.reshard_chunk_bytes,
+                timeout_seconds=config.health.collective_timeout_seconds,
+            ),
+            state_dtype(self._numerics.dtype),
+            device,
+        )
+        self._restoring = Restoring(
+            groups,
+            config.checkpoint.location,
+            saved_tensors(
+                self._shape,
+                config.parallel.pipeline,
+                config.parallel.virtual_pipeline,
+                config.parallel.sequence_parallel,
+            ),
+            config.health.progress_initial_seconds,
+            device,
+            token,
+        )
+        self._current: TrainState | None = None
+        self._next: NextState | None = None
+        self.loss_scale = initial_scale(config.train)
+        self.spikes = SpikeDetector(config.spike)
+        self.sums = PartialSums(state_dtype(self._numerics.dtype))
+        if config.rerun.mode != "disabled":
+            groups.tensor.sums = self.sums
+
+    @property
+    def current(self) -> TrainState:
+        """The state that steps run on."""
+        assert self._current is not None, "no plan was adopted yet"
+        return self._current
+
+    @property
+    def _has_loss_scale(self) -> bool:
+        return self._config.train.dtype == "float16"
+
+    def donate(self, plan: Plan, place: Coordinate) -> None:
+        """Send what others need of the shards held at `place`, which `plan` does not fill."""
+        for each in self.current.held:
+            self._resharding.send(plan, place, each.state)
+        self._agree_on_loss_scale(self.loss_scale)
+
+    def reshard(self, plan: Plan, place: Coordinate) -> None:
+        """Receive what this slot lacks for `plan` beside the present shards, which stay valid."""
+        layout = plan.layout.replica(place.replica)
+        current = self._current
+        if current is not None and current.place == place and current.state.layout == layout:
+            # Nothing changes for this replica: keep the model, and all that it still holds.
+            held = self._exchanged(plan, place, stays=True)
+            scale = self._agree_on_loss_scale(self.loss_scale)
+            self._next = NextState(plan, place, held, current.chunks, scale, stays=True)
+            return
+        scale = initial_scale(self._config.train)
+        fresh: dict[Part | None, ShardState] = {}
+        if plan.state_source is not StateSource.PEERS:
+            self.spikes.forget()
+            fresh = {
+                part: self._state_of(plan, place, part)
+                for part in plan.parts
+                if plan.holds(place.replica, part)
+            }
+        parts: Mapping[Part | None, ShardState | LayoutChange] = fresh
+        match plan.state_source:
+            case StateSource.INITIALIZE:
+                model = self._config.model
+                seed, layers = self._config.train.seed, model.num_layers
+                for state in fresh.values():
+                    initialize(state, seed, model.init_method_std, layers, plan.draws_by_counters)
+            case StateSource.CHECKPOINT:
+                manifest = self._restoring.read(plan, place, tuple(fresh.values()))
+                known = manifest is not None and manifest.loss_scale
+                scale = self._agree_on_loss_scale(LossScale(*known) if known else None)
+                for state in fresh.values():
+                    self._resharding.hand_out(plan, place, state)
+                    state.publish()
+            case StateSource.PEERS:
+                parts = self._exchanged(plan, place, stays=False)
+                scale = self._agree_on_loss_scale(self.loss_scale if current else None)
+        models = tuple(
+            build_chunk(
+                self._shape,
+                self._numerics,
+                chunk,
+                layout.shards,
+                place.slot,
+                layout.degree,
+                self._groups.tensor,
+                self._device,
+            )
+            for chunk in self._chunks_of(place.stage)
+        )
+        self._next = NextState(plan, place, parts, models, scale)
+
+    def _exchanged(
+        self, plan: Plan, place: Coordinate, *, stays: bool
+    ) -> dict[Part | None, ShardState | LayoutChange]:
+        """Receive what this slot lacks of each part, and send what others need of those that it
+        had.
+
+        `stays`: its layout does not change.
+        """
+        current = self._current
+        before = {each.part: each.state for each in current.held} if current is not None else {}
+        found: dict[Part | None, ShardState | LayoutChange] = {}
+        for part in plan.parts:
+            had = before.get(part)
+            held = (current.place, had) if current is not None and had is not None else None
+            if not plan.holds(place.replica, part):
+                if held is not None:
+                    self._resharding.send(plan, *held)
+            elif stays and had is not None:
+                self._resharding.send(plan, place, had)
+                found[part] = had
+            else:
+                layout = plan.layout.replica(place.replica)
+                specs = self._specs_of(place.stage)
+                shards = LocalShards(specs, layout.shards, place.slot, part)
+                found[part] = self._resharding.receive(plan, place, shards, held)
+        return found
+
+    def _agree_on_loss_scale(self, known: LossScale | None) -> LossScale:
+        """The loss scale that some ranks of the meeting group know; all of them take part."""
+        if not self._has_loss_scale:
+            return self.loss_scale
+        fields = torch.tensor(known or (0.0, 0, -math.inf), dtype=torch.float64)
+        fields = fields.to(self._device)
+        dist.all_reduce(fields, dist.ReduceOp.MAX, group=self._groups.meeting)
+        value, fine, left = self._groups.meeting.read_together(fields).tolist()
+        if not value:
+            return initial_scale(self._config.train)
+        return LossScale(value, int(fine), int(left))
+
+    def promote(self) -> None:
+        """Switch to the state received last."""
+        following, self._next = self._next, None
+        assert following is not None, "a plan is promoted once its state is received"
+        plan, place = following.plan, following.place
+        self.loss_scale = following.loss_scale
+        present = self._current
+        # Messages that refer to gradients, and the buffers of the optimizer, go first.
+        self._current = None
+        model = present.state if present is not None and following.stays else None
+        kept: dict[Part | None, HeldPart] = {}
+        before: dict[Part | None, ShardState] = {}
+        if present is not None:
+            if model is None:
+                present.state.free_volatile()
+            before = {each.part: each.state for each in present.held}
+            kept = {e.part: e for e in present.held if following.parts.get(e.part) is e.state}
+        del present
+        states: dict[Part | None, ShardState] = {}
+        for part, each in following.parts.items():
+            if isinstance(each, LayoutChange):
+                old = before.pop(part, None)
+                if old is not None and part is not None:
+                    old.free_volatile()
+                persistent = each.complete(old.flat if old is not None else None)
+                each = self._state_of(plan, place, part, persistent)
+            states[part] = each
+        del before
+        if model is None:
+            model = state = states.get(None) or self._buffers_of(plan, place)
+            bind_parameters(
+                following.chunks,
+                state.shards,
+                state.parameters,
+                state.gradients,
+                self._numerics.implementation,
+                self._accumulated,
+            )
+        settings = adam_settings(self._config.train)
+        held = tuple(
+            kept.get(part) or HeldPart(part, each, model, settings) for part, each in states.items()
+        )
+        self._current = self._joined(plan, place, model, held, following.chunks)
+
+    def discard(self) -> None:
+        """Drop the state received last, if any."""
+        self._next = None
+
+    def release(self) -> None:
+        """Drop all state: others go on without this worker."""
+        self._current = self._next = None
+
+    def _accumulated(self, name: str) -> None:
+        """Called when a backward pass has added to the gradient of a tensor."""
+        # A tied weight is complete only once its two stages' gradients are summed.
+        if name != EMBEDDING or not self._is_tied_across_stages:
+            self.current.sync.ready(name)
+
+    def _joined(
+        self,
+        plan: Plan,
+        place: Coordinate,
+        state: SlotBuffers,
+        held: tuple[HeldPart, ...],
+        chunks: tuple[nn.Module, ...],
+    ) -> TrainState:
+        """The TrainState of `plan` on these buffers, and the parts that are held."""
+        train = self._config.train
+        gather = None
+        if plan.holders:
+            gather = ParameterGather(
+                plan.layout,
+                plan.holders,
+                place.slot_ref,
+                state.specs,
+                state.shards,
+                state.parameters,
+                plan.stage_ranks(),
+                self._groups.stage,
+            )
+        sync = GradientSync(
+            plan_sync(plan.layout),
+            plan.layout,
+            place.slot_ref,
+            plan.stage_ranks(),
+            state.shards,
+            SyncGroups(self._groups.stage, self._groups.home),
+            contributes_replicated=place.slot == state.layout.active[0],
+            bucket_bytes=train.gradient_bucket_bytes,
+            apart=frozenset({EMBEDDING}) if self._is_tied_across_stages else frozenset(),
+        )
+        return TrainState(
+            plan=plan,
+            place=place,
+            state=state,
+            held=held,
+            chunks=chunks,
+            passes=ForwardBackward(
+                chunks,
+                self._groups.tensor,
+                self._groups.pipeline,
+                self._device,
+                self._groups.tensor.sums,
+            ),
+            sync=sync,
+            gather=gather,
+            reruns=Reruns(
+                self._config.rerun,
+                self._config.spike.patience,
+                # Rounding errors grow like a random walk in a sum.
+                math.sqrt(torch.finfo(self._numerics.dtype).eps),
+                plan,
+                place,
+                self._groups,
+                self._device,
+                self.sums,
+            ),
+            check=StateCheck(
+                self._config.sdc.every_steps,
+                HeldState(None, (state.gradients,), state.shards.sharded)
+                if self._config.sdc.check_reduced
+                else None,
+                plan,
+                place,
+                [
+                    HeldState(each.part, each.state.persistent, each.state.shards.sharded)
+                    for each in held
+                ],
+                HeldState(None, (state.parameters,), state.shards.sharded)
+                if plan.holders
+                else None,
+                self._groups,
+                self._device,
+            ),
+        )
+
+    @property
+    def _is_tied_across_stages(self) -> bool:
+        return self._shape.tied and self._config.parallel.pipeline > 1
+
+    def _buffers_of(self, plan: Plan, place: Coordinate) -> ModelBuffers:
+        """Buffers for the model of `place`, whose optimizer has other ones."""
+        return ModelBuffers(
+            self._specs_of(place.stage),
+            plan.layout.replica(place.replica),
+            place.slot,
+            self._numerics.dtype,
+            self._device,
+            copied_names(self._shape, self._chunks_of(place.stage)),
+        )
+
+    def _state_of(
+        self,
+        plan: Plan,
+        place: Coordinate,
+        part: Part | None,
+        persistent: Sequence[Tensor] | None = None,
+    ) -> ShardState:
+        """The state of a part at `place`, with these master parameters and moments, if any."""
+        dtype = self._numerics.dtype
+        return ShardState(
+            self._specs_of(place.stage),
+            plan.layout.replica(place.replica),
+            place.slot,
+            # The model has a copy of its own.
+            dtype if part is None else state_dtype(dtype),
+            self._device,
+            copied_names(self._shape, self._chunks_of(place.stage)),
+            persistent,
+            part,
+        )
+
+    def _specs_of(self, stage: int) -> tuple[TensorSpec, ...]:
+        sequence_parallel = self._config.parallel.sequence_parallel
+        return stage_specs(self._shape, self._chunks_of(stage), sequence_parallel)
+
+    def _chunks_of(self, stage: int) -> tuple[Chunk, ...]:
+        parallel = self._config.parallel
+        return stage_chunks(self._shape.layers, parallel.pipeline, stage, parallel.virtual_pipeline)
+
+
+def model_numerics(config: RunConfig) -> ModelNumerics:
+    """The settings of the model besides its shape."""
+    model = config.model
+    return ModelNumerics(
+        dtype=DTYPES[config.train.dtype],
+        max_sequence_length=config.train.seq_length,
+        rms_norm=model.normalization == "RMSNorm",
+        norm_epsilon=model.layernorm_epsilon,
+        rotary_base=model.rotary_base,
+        rotary_percent=model.rotary_percent,
+        activation=model.activation,
+        sequence_parallel=config.parallel.sequence_parallel,
+        recompute=model.recompute_granularity,
+        implementation=TransformerImplementation(model.transformer_impl),
+    )
