@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.common import BenchmarkError, log_tail, progress
+from benchmarks.rendezvous import serve
 from everstep.elastic.agent.spawn import Child, ForkServer
-from everstep.elastic.rendezvous.server import serve
 
 LOOPBACK = "127.0.0.1"
 STORE_TIMEOUT_SECONDS = 60.0

@@ -44,6 +44,7 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks.common import BenchmarkError, run_main, scratch_folder
+from benchmarks.layouts import plan_reshard, vacate
 from benchmarks.ranks import LOOPBACK, STORE_TIMEOUT_SECONDS, give, run_ranks, say
 from everstep.elastic.rendezvous.client import RendezvousStore
 from everstep.ntp.comm.communicator import GroupSettings
@@ -51,13 +52,13 @@ from everstep.ntp.comm.exchange import Message, post
 from everstep.ntp.comm.process_groups import ProcessGroups
 from everstep.ntp.comm.stable_group import StableGroup
 from everstep.ntp.layout.atoms import Axis, TensorSpec, atom_elements_by_axis
-from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout, vacate, with_active
+from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout, with_active
 from everstep.ntp.layout.groups import GroupAxis, GroupSpec
 from everstep.ntp.layout.model_shape import ModelShape, atom_counts, tensor_specs
 from everstep.ntp.model.local_shards import LocalShards
 from everstep.ntp.reshard.chunks import MIB, TransferLimits
 from everstep.ntp.reshard.layout_change import LayoutChange, change_in_place
-from everstep.ntp.reshard.plan import ReshardPlan, plan_reshard
+from everstep.ntp.reshard.plan import ReshardPlan
 from everstep.ntp.reshard.run import reshard
 from everstep.trainer.step.shard_state import ShardState
 
@@ -384,7 +385,8 @@ def _print(
     console = Console()
     console.print(table)
     console.print(
-        f"Targets: 1.00 over least; extra memory at most {LIMITS.staging_bytes / MB:.1f} MB"
+        f"Targets: 1.00 over least; extra memory at most "
+        f"{LIMITS.chunk_bytes * LIMITS.in_flight / MB:.1f} MB"
         f" ({LIMITS.in_flight} messages of {LIMITS.chunk_bytes / MB:.1f} MB) whatever the state."
     )
     console.print(

@@ -15,11 +15,12 @@ from multiprocessing.connection import Connection
 import torch
 import torch.distributed as dist
 
+from benchmarks.layouts import vacate
 from benchmarks.ranks import LOOPBACK, STORE_TIMEOUT_SECONDS, give
 from everstep.elastic.rendezvous.client import RendezvousStore
 from everstep.ntp.comm.communicator import GroupSettings
 from everstep.ntp.comm.process_groups import ProcessGroups
-from everstep.ntp.layout.geometry import SlotRef, full_layout, vacate
+from everstep.ntp.layout.geometry import SlotRef, full_layout
 from everstep.ntp.layout.groups import groups_of
 from everstep.ntp.layout.model_shape import atom_counts, tensor_specs
 from everstep.ntp.layout.sync_plan import plan_sync

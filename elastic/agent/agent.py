@@ -27,10 +27,10 @@ from uuid import uuid4
 
 from everstep.elastic.agent import events
 from everstep.elastic.agent.events import Departure, Effect, Event, InjectedFault, Notice, Timer
-from everstep.elastic.agent.hardware import Hardware, NodeHardware
+from everstep.elastic.agent.hardware import NodeHardware
 from everstep.elastic.agent.job_token import join_token
 from everstep.elastic.agent.machine import AgentMachine, DeviceState, State
-from everstep.elastic.agent.node_disk import Disk, NodeDisk
+from everstep.elastic.agent.node_disk import NodeDisk
 from everstep.elastic.agent.processes import NodeProcesses, NodeSpec
 from everstep.elastic.agent.spawn import ServerEvent, Spawner
 from everstep.elastic.faults.schema import Fault, strikes_one
@@ -87,8 +87,8 @@ class Agent:
         spawner: Spawner,
         make_processes: Callable[..., NodeProcesses] = NodeProcesses,
         make_rendezvous: Callable[[str], RendezvousServer] = RendezvousServer,
-        make_disk: Callable[[str | None, str], Disk] = NodeDisk,
-        make_hardware: Callable[..., Hardware] = NodeHardware,
+        make_disk: Callable[[str | None, str], NodeDisk] = NodeDisk,
+        make_hardware: Callable[..., NodeHardware] = NodeHardware,
     ) -> None:
         self._spec = spec
         self._store = store
@@ -156,9 +156,9 @@ class _Life:
         store: Store,
         spawner: Spawner,
         make_processes: Callable[..., NodeProcesses],
-        make_hardware: Callable[..., Hardware],
+        make_hardware: Callable[..., NodeHardware],
         rendezvous: RendezvousServer,
-        disk: Disk,
+        disk: NodeDisk,
         failures: Counter[tuple[DeviceId, FaultKind]],
     ) -> None:
         self._spec = spec

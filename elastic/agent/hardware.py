@@ -7,7 +7,6 @@ import errno
 import socket
 from collections.abc import Callable
 from pathlib import Path
-from typing import Protocol
 
 from xxhash import xxh3_64_hexdigest
 
@@ -30,15 +29,6 @@ from everstep.health.signals import ProbeChange, ProbeState
 ROOT = Path("/")
 LOOK_SECONDS = 0.25
 """Between two looks at the monitor."""
-
-
-class Hardware(Protocol):
-    """What a life of an agent needs of the node's hardware."""
-
-    async def watch(self) -> None: ...
-    def inject(self, device: DeviceId, fault: int | None) -> None: ...
-    def identify(self, device: DeviceId, accelerator: str) -> None: ...
-    def close(self) -> None: ...
 
 
 class NodeHardware:

@@ -278,8 +278,7 @@ class AgentMachine:
             case events.ForkServerEnded(how):
                 self._lost_fork_servers += 1
                 number = self._lost_fork_servers
-                self._progress.add_notice(ForkServerLost(self._node, self._life, number, how))
-                return self._report_progress()
+                return self._notify(ForkServerLost(self._node, self._life, number, how))
             case events.NotForked(member):
                 self._devices[member.device].worker = None
                 return self._spawn(member.device)
@@ -356,8 +355,7 @@ class AgentMachine:
     def _start(self) -> list[Effect]:
         effects: list[Effect] = []
         if self._lost_fork_servers:
-            self._progress.add_notice(ForkServerReady(self._node))
-            effects += self._report_progress()
+            effects += self._notify(ForkServerReady(self._node))
         for id in [id for id, device in self._devices.items() if device.is_due]:
             effects += self._spawn(id)
         return effects

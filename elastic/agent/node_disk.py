@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from typing import Protocol, TypeVar
+from typing import TypeVar
 
 from everstep.elastic.checkpoint.node_directory import list_parts, remove_parts
 from everstep.elastic.checkpoint.parts import Part
@@ -24,26 +24,6 @@ LIST_SECONDS = 10.0
 Result = TypeVar("Result")
 
 _log = logging.getLogger(__name__)
-
-
-class Disk(Protocol):
-    """The disk of a node during one life of its agent."""
-
-    @property
-    def refused(self) -> int:
-        """How many clients were refused."""
-
-    async def serve(self, host: str) -> str:
-        """Let others read from it; returns the address, or "" if it has no checkpoints."""
-
-    async def list(self) -> tuple[Part, ...]:
-        """What it has; what it had when it last said so, if it does not say in time."""
-
-    async def remove(self, order: RemoveOld) -> None:
-        """Remove what an order names, as far as the disk allows it."""
-
-    async def close(self) -> None:
-        """Let nobody read any more."""
 
 
 class NodeDisk:

@@ -58,29 +58,14 @@ Answer = Content | Refused
 _ANSWERS: msgspec.msgpack.Decoder[Answer] = msgspec.msgpack.Decoder(Answer)
 
 
-class FileServer:
+class FileServer(MessageServer[Read]):
     """Serves the files below `directory`, which may be slow or hang: `threads` read them. Clients
     need the `token`."""
 
     def __init__(self, directory: str, threads: Executor, token: str) -> None:
         self._directory = Path(directory)
         self._threads = threads
-        self._server: MessageServer[Read] = MessageServer(
-            token, Read, MOST_REQUEST_BYTES, self._serve
-        )
-
-    @property
-    def refused(self) -> int:
-        """How many clients were refused."""
-        return self._server.refused
-
-    async def start(self, host: str) -> str:
-        """Listen on a free port of `host`; returns host:port."""
-        return await self._server.start(host)
-
-    async def close(self) -> None:
-        """Stop listening, and end every connection."""
-        await self._server.close()
+        super().__init__(token, Read, MOST_REQUEST_BYTES, self._serve)
 
     async def _serve(self, request: Read, _reader: asyncio.StreamReader) -> Answer:
         loop = asyncio.get_running_loop()

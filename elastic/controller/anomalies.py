@@ -17,6 +17,15 @@ from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId, FaultKind
 from everstep.health.words import duration
 
+_WHAT = {
+    AnomalyKind.NAN: "loss or gradient was nan",
+    AnomalyKind.INF: "loss or gradient was inf",
+    AnomalyKind.SPIKE: "the loss was too large",
+    AnomalyKind.GRAD_NORM: "the gradient norm was too large",
+    AnomalyKind.GRAD_SUM: "the replicas had different sums of the gradients",
+    AnomalyKind.WEIGHTS: "the replicas' state was not the same",
+}
+
 
 class Anomalies:
     """The anomalies of a job, and the transient errors of each device."""
@@ -71,18 +80,7 @@ class Anomalies:
 
 def describe(anomaly: Anomaly) -> str:
     """What was wrong, as the beginning of a sentence."""
-    match anomaly.kind:
-        case AnomalyKind.NAN | AnomalyKind.INF:
-            what = f"loss or gradient was {anomaly.kind}"
-        case AnomalyKind.SPIKE:
-            what = "the loss was too large"
-        case AnomalyKind.GRAD_NORM:
-            what = "the gradient norm was too large"
-        case AnomalyKind.GRAD_SUM:
-            what = "the replicas had different sums of the gradients"
-        case AnomalyKind.WEIGHTS:
-            what = "the replicas' state was not the same"
-    return f"in step {anomaly.step} {what}"
+    return f"in step {anomaly.step} {_WHAT[anomaly.kind]}"
 
 
 def anomaly_entry(anomaly: Anomaly) -> JournalEntry:

@@ -121,11 +121,6 @@ class Controller:
         """The newest plan."""
         return self._job.plan
 
-    @property
-    def committed(self) -> Mapping[Member, int]:
-        """The last step that each placed worker is known to have committed."""
-        return self._job.commits.steps
-
     def begin(self, journaled: Collection[journal_entries.EntryId], now: float) -> list[Effect]:
         """Go on from what is stored, before the first event.
 

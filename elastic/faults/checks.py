@@ -123,9 +123,7 @@ def _outside_shape(
                 ("stage", target.stage, parallel.pipeline),
                 ("slot", target.slot, parallel.tensor),
             )
-        case NodeTarget():
-            bounds = (("node", target.node, cluster.nodes),)
-        case ComponentTarget():
+        case NodeTarget() | ComponentTarget():
             bounds = (("node", target.node or 0, cluster.nodes),)
         case SampleTarget():
             bounds = (("samples", max(target.samples), samples),)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from everstep.elastic.checkpoint.folder import join, new_file, read_file, read_manifest
 from everstep.elastic.checkpoint.manifest import (
     MANIFEST,
-    RegionRecord,
     ShareIndex,
     StateKind,
     decode,
@@ -24,7 +23,7 @@ def find(folder: str, fault: Fault) -> tuple[str, int] | None:
         names = {MANIFEST, *(file.name for file in manifest.files)}
         return (name, len(read_file(join(folder, name))) // 2) if name in names else None
     for share in manifest.shares():
-        for region in _regions(folder, share):
+        for region in decode(read_file(join(folder, index_file(share))), ShareIndex).regions:
             if region.tensor == tensor:
                 return share, region.begin + region.length // 2
     return None
@@ -43,7 +42,3 @@ def damage(folder: str, fault: Fault) -> None:
         content[at] ^= 1
     with new_file(join(folder, name)) as file:
         file.write(content)
-
-
-def _regions(folder: str, share: str) -> tuple[RegionRecord, ...]:
-    return decode(read_file(join(folder, index_file(share))), ShareIndex).regions

@@ -552,12 +552,14 @@ def _arguments_of(fault: Fault) -> tuple[str, ...]:
             return "state", "bit"
         case kind, SampleTarget() if kind in WRONG_NUMBERS:
             return tuple(name for name in row.arguments if name != "persistent")
+        case _ if fault.strikes_writer and row.check not in (_check_bytes, _check_wrong_numbers):
+            return ("during",)
         case (FaultInjection.SIGSTOP, ComponentTarget()) | (
             FaultInjection.SIGKILL,
             ComponentTarget(Component.STORE),
-        ) if not fault.strikes_writer:
+        ):
             return ("seconds",)
-        case _ if row.is_timed and (fault.phase is FaultPhase.CHECKPOINT or fault.strikes_writer):
+        case _ if row.is_timed and fault.phase is FaultPhase.CHECKPOINT:
             return *row.arguments, "during"
         case _, SlotTarget() if row.is_timed and fault.phase not in RECOVERY_PHASES:
             return *row.arguments, "run"

@@ -165,7 +165,7 @@ class ComponentStrikes:
         else:
             self._etcd.send(signal.SIGSTOP)
         # No other fault could be announced meanwhile.
-        await asyncio.sleep(_down_seconds(fault))
+        await asyncio.sleep(fault.argument("seconds") or DOWN_SECONDS)
         if kills:
             await self._etcd.start()
         else:
@@ -183,7 +183,7 @@ class ComponentStrikes:
             process.send(signal.SIGKILL)
             return
         process.send(signal.SIGSTOP)
-        at = self._clock.now() + _down_seconds(fault)
+        at = self._clock.now() + (fault.argument("seconds") or DOWN_SECONDS)
         self._healings.append(_Healing(lambda: process.send(signal.SIGCONT), at=at))
 
     def _cut_off(self, fault: Fault, node: int) -> None:
@@ -194,8 +194,3 @@ class ComponentStrikes:
         at_step = math.inf if fault.heal_at_step is None else fault.heal_at_step
         at = math.inf if seconds is None else self._clock.now() + seconds
         self._healings.append(_Healing(lambda: network.join(node), at_step, at))
-
-
-def _down_seconds(fault: Fault) -> float:
-    seconds = fault.argument("seconds")
-    return DOWN_SECONDS if seconds is None else seconds

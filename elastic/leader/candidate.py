@@ -18,7 +18,7 @@ from everstep.elastic.controller.events import Finish, PodTrouble
 from everstep.elastic.controller.takeover import JobSnapshot, read_snapshot
 from everstep.elastic.leader.agent_connections import until_connection_refused
 from everstep.elastic.leader.background_writes import BackgroundWrites
-from everstep.elastic.leader.checkpoint_location import Location
+from everstep.elastic.leader.checkpoint_location import FolderLocation
 from everstep.elastic.leader.election import Leadership, elected
 from everstep.elastic.leader.term import AwaitRefusal, Term, is_foreign
 from everstep.elastic.protocol.keys import decode, job_prefix, position_key
@@ -54,7 +54,7 @@ class Candidate:
         clock: JobClock,
         *,
         agent_refuses: AwaitRefusal = until_connection_refused,
-        checkpoints: Location | None = None,
+        checkpoints: FolderLocation | None = None,
         faults: Collection[int] = (),
     ) -> None:
         self._store = store

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine
 from dataclasses import replace
-from typing import Protocol, TypeVar
+from typing import TypeVar
 
 from everstep.elastic.checkpoint.folder import (
     damage_to_manifest,
@@ -38,18 +38,11 @@ END_SECONDS = 10.0
 """How long the location may take to remove the rest when the job is over."""
 
 
-class Location(Protocol):
-    """The folders of checkpoints under one location. It may raise any exception, or hang."""
-
-    async def read(self) -> CheckpointsFound:
-        """Which checkpoints there are."""
-
-    async def remove(self, checkpoint: CheckpointId) -> None:
-        """Remove a folder, whatever is in it."""
-
-
 class FolderLocation:
-    """The location with that path or URL. A call that hangs ends with the process."""
+    """The location with that path or URL. A call that hangs ends with the process.
+
+    It may raise any exception, or hang.
+    """
 
     def __init__(self, location: str) -> None:
         self._location = location
@@ -78,7 +71,7 @@ class FolderLocation:
 class LocationKeeper:
     """Keeps one location for a term. `deliver` takes events for the controller."""
 
-    def __init__(self, location: Location, deliver: Callable[[Event], None]) -> None:
+    def __init__(self, location: FolderLocation, deliver: Callable[[Event], None]) -> None:
         self._location = location
         self._deliver = deliver
         self._order: CleanCheckpoints | None = None

@@ -28,7 +28,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterable
-from typing import Any, TypeGuard, TypeVar
+from typing import Any, TypeGuard
 
 from everstep.elastic.controller.controller import Controller
 from everstep.elastic.controller.events import (
@@ -47,7 +47,7 @@ from everstep.elastic.controller.events import (
 )
 from everstep.elastic.controller.journal_entries import fault_refused_entry
 from everstep.elastic.leader.background_writes import BackgroundWrites
-from everstep.elastic.leader.checkpoint_location import Location, LocationKeeper
+from everstep.elastic.leader.checkpoint_location import FolderLocation, LocationKeeper
 from everstep.elastic.leader.election import Leadership
 from everstep.elastic.protocol.keys import (
     agent_key,
@@ -85,7 +85,6 @@ POSITION_SECONDS = 1.0
 
 AwaitRefusal = Callable[[str], Coroutine[Any, Any, None]]
 """Returns once the agent at an address (host:port) is gone; see `agent_connections`."""
-T = TypeVar("T")
 
 
 class Term:
@@ -110,7 +109,7 @@ class Term:
         written_to: int,
         agent_refuses: AwaitRefusal,
         clock: JobClock,
-        checkpoints: Location | None,
+        checkpoints: FolderLocation | None,
         faults: Collection[int],
     ) -> None:
         self.known = begins_at
@@ -294,11 +293,10 @@ class Term:
 
     def _hold_connection(self, record: AgentRecord) -> None:
         """Connect to this life of an agent, in place of an earlier one."""
-        life, earlier = self._connections.get(record.node, (0, None))
+        life, _ = self._connections.get(record.node, (0, None))
         if record.life <= life:
             return
-        if earlier is not None:
-            earlier.cancel()
+        self._release_connection(record.node)
         held = asyncio.create_task(self._await_refusal(record))
         self._connections[record.node] = (record.life, held)
 

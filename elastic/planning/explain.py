@@ -71,8 +71,8 @@ def explain_change(
     away = [p for p in sorted(new) if new[p].device != homes.get(p) or p in swapped]
     resized = sorted({ref.replica for ref in (*lost, *gained)} & rows.keys())
     parts = [
-        *few(f"{_slot_name(ref)} is vacant" for ref in lost if ref.replica not in dropped),
-        *few(f"{_slot_name(ref)} returned" for ref in gained if ref in home),
+        *few(f"{slot_name(ref)} is vacant" for ref in lost if ref.replica not in dropped),
+        *few(f"{slot_name(ref)} returned" for ref in gained if ref in home),
         *few(_arrival(place, new[place].device, came_from.get(new[place])) for place in away),
         *few(f"replica {r} goes to TP{len(rows[r]) // stages}" for r in resized),
         *few(f"replica {replica} is dropped" for replica in dropped),
@@ -96,5 +96,6 @@ def few(parts: Iterable[str]) -> Iterator[str]:
         yield f"{len(more)} more like this"
 
 
-def _slot_name(ref: SlotRef) -> str:
+def slot_name(ref: SlotRef) -> str:
+    """A slot of a replica."""
     return f"replica {ref.replica} slot {ref.slot}"

@@ -254,10 +254,8 @@ def _transfers(sizes: Sequence[AtomSizes], plan: Plan) -> tuple[Transfer, ...]:
 def _alike(before: Plan, after: Plan) -> tuple[ReplicasAlike, ...]:
     """Replicas grouped by layout, ordered by the first of each group."""
     members: defaultdict[tuple[tuple[int, ...], ShardMap | None], list[int]] = defaultdict(list)
-    samples: dict[int, int] = {}
     layouts = {replica.replica: replica for replica in after.layout.replicas}
-    for replica, share in zip(after.layout.replicas, after.batch_split, strict=True):
-        samples[replica.replica] = share
+    samples = dict(zip(layouts, after.batch_split, strict=True))
     for replica in before.layout.replicas:
         kept = layouts.get(replica.replica)
         key = (kept.active, kept.shards) if kept else ((), None)

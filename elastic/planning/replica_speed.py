@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import NamedTuple
 
 from everstep.elastic.protocol.messages import StepDone
 from everstep.elastic.protocol.plan import Plan
@@ -30,13 +29,6 @@ class ReplicaSpeed:
     layout: ReplicaLayout
 
 
-class _Share(NamedTuple):
-    """A replica in a plan: its layout, and how many samples it takes."""
-
-    layout: ReplicaLayout
-    samples: int
-
-
 class ReplicaSpeeds:
     """Collects reports; `by_replica` has the present figure of each replica that has one.
 
@@ -46,7 +38,7 @@ class ReplicaSpeeds:
     def __init__(self, plans: Mapping[int, Plan]) -> None:
         self._plans = plans
         self._seconds: dict[int, dict[tuple[int, int], dict[Member, float]]] = {}
-        self._shares: tuple[int, Mapping[int, _Share]] = (0, {})
+        self._shares: tuple[int, Mapping[int, tuple[ReplicaLayout, int]]] = (0, {})
         self.by_replica: dict[int, ReplicaSpeed] = {}
 
     def add_measurement(self, report: StepDone) -> None:
@@ -57,21 +49,22 @@ class ReplicaSpeeds:
         share = self._shares_of(plan).get(report.replica)
         if share is None:
             return
+        layout, samples = share
         steps = self._seconds.setdefault(report.replica, {})
         attempt = (report.generation, report.step)
         seconds = steps.setdefault(attempt, {})
         seconds[report.member] = report.compute_seconds
-        if len(seconds) < share.layout.degree * plan.stages:
+        if len(seconds) < layout.degree * plan.stages:
             return
         # Reports that an earlier step still lacks will hardly come: a rank of it is gone.
         self._seconds[report.replica] = {key: steps[key] for key in steps if key > attempt}
-        self._average(report.replica, max(seconds.values()) / share.samples, share.layout)
+        self._average(report.replica, max(seconds.values()) / samples, layout)
 
-    def _shares_of(self, plan: Plan) -> Mapping[int, _Share]:
+    def _shares_of(self, plan: Plan) -> Mapping[int, tuple[ReplicaLayout, int]]:
         """By replica; cached, as reports come by the thousand, and mostly of one generation."""
         if self._shares[0] != plan.generation:
             pairs = zip(plan.layout.replicas, plan.batch_split, strict=True)
-            self._shares = plan.generation, {r.replica: _Share(r, n) for r, n in pairs}
+            self._shares = plan.generation, {r.replica: (r, n) for r, n in pairs}
         return self._shares[1]
 
     def _average(self, replica: int, newest: float, layout: ReplicaLayout) -> None:

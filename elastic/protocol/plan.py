@@ -164,11 +164,6 @@ class Decision(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         """Whether the job goes back to a checkpoint, or to its start, and takes steps again."""
         return self.action is Action.RESTORE
 
-    @property
-    def reshard(self) -> tuple[ReshardPlan, ...]:
-        """The moves of each pipeline stage."""
-        return tuple(self.moves[index] for index in self.moves_of_stages)
-
     def decision_fields(self) -> dict[str, Any]:
         """The fields of the decision, by name."""
         return {name: getattr(self, name) for name in Decision.__struct_fields__}

@@ -16,7 +16,7 @@ class RendezvousStore(dist.Store):
     """A torch store for building process groups.
 
     A wait for a key ends with DistNetworkError when the timeout passes, the server goes away, or
-    another thread calls `sever`. `token` is that of the job, and empty where `serve` serves.
+    another thread calls `sever`. `token` is that of the job, and empty without an agent.
     """
 
     def __init__(self, address: str, timeout_seconds: float, token: str = "") -> None:

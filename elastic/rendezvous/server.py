@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from multiprocessing.connection import Connection
 
 import msgspec
 
@@ -58,28 +57,13 @@ class Value(msgspec.Struct, frozen=True, tag=True):
 Request = Put | Add | Await | Has
 
 
-class RendezvousServer:
+class RendezvousServer(MessageServer[Request]):
     """The store of one agent, served by its event loop to processes that have the `token`."""
 
     def __init__(self, token: str) -> None:
         self._values: dict[str, bytes] = {}
         self._written: defaultdict[str, asyncio.Event] = defaultdict(asyncio.Event)
-        self._server: MessageServer[Request] = MessageServer(
-            token, Request, MOST_BYTES, self._serve
-        )
-
-    @property
-    def refused(self) -> int:
-        """How many clients were refused."""
-        return self._server.refused
-
-    async def start(self, host: str) -> str:
-        """Listen on a free port of `host`; returns host:port."""
-        return await self._server.start(host)
-
-    async def close(self) -> None:
-        """Stop listening, and end every connection."""
-        await self._server.close()
+        super().__init__(token, Request, MOST_BYTES, self._serve)
 
     async def _serve(self, request: Request, reader: asyncio.StreamReader) -> Value:
         if isinstance(request, Await):
@@ -119,20 +103,3 @@ class RendezvousServer:
         self._values[key] = value
         if (waiting := self._written.pop(key, None)) is not None:
             waiting.set()
-
-
-def serve(connection: Connection, host: str) -> None:
-    """Serve a store, for ranks without an agent, until the other end of `connection` closes.
-
-    The main function of a process of its own; first sends host:port. The token is empty.
-    """
-    asyncio.run(_serve_until_closed(connection, host))
-
-
-async def _serve_until_closed(connection: Connection, host: str) -> None:
-    server = RendezvousServer("")
-    connection.send_bytes((await server.start(host)).encode())
-    closed = asyncio.Event()
-    asyncio.get_running_loop().add_reader(connection.fileno(), closed.set)
-    await closed.wait()
-    await server.close()

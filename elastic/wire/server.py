@@ -30,10 +30,6 @@ Request = TypeVar("Request")
 _log = logging.getLogger(__name__)
 
 
-class Refused(ValueError):
-    """A message that is not answered; the text says what it was."""
-
-
 class MessageServer(Generic[Request]):
     """Answers requests of the type `kind`, up to `most_bytes` long, with what `answer` returns, to
     clients that have the `token`.
@@ -52,14 +48,14 @@ class MessageServer(Generic[Request]):
         self.refused = 0
         self._decoder: msgspec.msgpack.Decoder[Request] = msgspec.msgpack.Decoder(kind)
         self._most_bytes = most_bytes
-        self._answer = answer
+        self._respond = answer
         self._token = token.encode()
         self._connections: dict[asyncio.Task[None], asyncio.StreamWriter] = {}
         self._server: asyncio.Server | None = None
 
     async def start(self, host: str) -> str:
         """Listen on a free port of `host`; returns host:port."""
-        self._server = await asyncio.start_server(self._serve, host, 0)
+        self._server = await asyncio.start_server(self._serve_client, host, 0)
         port = self._server.sockets[0].getsockname()[1]
         return f"{host}:{port}"
 
@@ -73,7 +69,9 @@ class MessageServer(Generic[Request]):
             task.cancel()
         await asyncio.gather(*self._connections, return_exceptions=True)
 
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _serve_client(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
         task = asyncio.current_task()
         assert task is not None
         self._connections[task] = writer
@@ -94,10 +92,10 @@ class MessageServer(Generic[Request]):
     async def _converse(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         token = await _receive(reader, MOST_TOKEN_BYTES)
         if not secrets.compare_digest(token, self._token):
-            raise Refused("it does not begin with the token of this job")
+            raise ValueError("it does not begin with the token of this job")
         while True:
             request = self._decoder.decode(await _receive(reader, self._most_bytes))
-            answer = await self._answer(request, reader)
+            answer = await self._respond(request, reader)
             writer.write(frame(msgspec.msgpack.encode(answer)))
             await writer.drain()
 
@@ -110,5 +108,5 @@ def frame(message: bytes) -> bytes:
 async def _receive(reader: asyncio.StreamReader, most_bytes: int) -> bytes:
     (size,) = HEADER.unpack(await reader.readexactly(HEADER.size))
     if size > most_bytes:
-        raise Refused(f"it has {size:,} bytes, and may have {most_bytes:,}")
+        raise ValueError(f"it has {size:,} bytes, and may have {most_bytes:,}")
     return await reader.readexactly(size)

@@ -37,29 +37,14 @@ RECEIPT_TAG = 1 << 19
 
 
 @dataclass(frozen=True, slots=True)
-class _Arrival:
-    """Works of a message that is received."""
-
-    peer: int
-    mark: Any
-    message: Any
-
-
-@dataclass(frozen=True, slots=True)
-class _Departure:
-    """Works of a message that is sent."""
-
-    receipt: Any
-    message: Any
-    mark: Any
-
-
-@dataclass(frozen=True, slots=True)
 class _Batch:
-    """Works of messages that were posted together; `grouped` where they are one group call."""
+    """Works of messages that were posted together; `grouped` where they are one group call.
 
-    arrivals: list[_Arrival] = field(default_factory=list)
-    departures: list[_Departure] = field(default_factory=list)
+    Each of the `arrivals` is a peer, its mark and its message. `departures` are awaited in order.
+    """
+
+    arrivals: list[tuple[int, Any, Any]] = field(default_factory=list)
+    departures: list[Any] = field(default_factory=list)
     grouped: list[Any] = field(default_factory=list)
 
 
@@ -89,13 +74,13 @@ class ConfirmedExchange:
         for message in receives:
             arriving = self._receive(message)
             mark = self._receive(Message(message.peer, self._byte), MARK_TAG)
-            batch.arrivals.append(_Arrival(message.peer, mark, arriving))
+            batch.arrivals.append((message.peer, mark, arriving))
         for message in sends:
             # Posted first, so that the receiver knows of it when it has the message.
             receipt = self._receive(Message(message.peer, self._byte), RECEIPT_TAG)
             leaving = self._send(message)
             mark = self._send(Message(message.peer, self._byte), MARK_TAG)
-            batch.departures.append(_Departure(receipt, leaving, mark))
+            batch.departures.extend((receipt, leaving, mark))
 
     def finish(self) -> None:
         """Wait for the oldest batch: all its messages are then received, at both ends.
@@ -103,14 +88,12 @@ class ConfirmedExchange:
         Raises RuntimeError when a peer's connection breaks or the timeout passes.
         """
         batch = self._batches[0]
-        for arrival in batch.arrivals:
-            arrival.mark.wait(self._timeout)
-            arrival.message.wait(self._timeout)
-            self._receipts.append(self._send(Message(arrival.peer, self._byte), RECEIPT_TAG))
-        for departure in batch.departures:
-            departure.receipt.wait(self._timeout)
-            departure.message.wait(self._timeout)
-            departure.mark.wait(self._timeout)
+        for peer, mark, message in batch.arrivals:
+            mark.wait(self._timeout)
+            message.wait(self._timeout)
+            self._receipts.append(self._send(Message(peer, self._byte), RECEIPT_TAG))
+        for work in batch.departures:
+            work.wait(self._timeout)
         for work in batch.grouped:
             work.wait()
         self._batches.popleft()

@@ -101,15 +101,7 @@ class AtomCounts:
 
     def of(self, axis: Axis) -> int:
         """Number of atoms on `axis`."""
-        match axis:
-            case Axis.KV_GROUP:
-                return self.kv_groups
-            case Axis.MLP_COLUMN:
-                return self.mlp_columns
-            case Axis.VOCAB_ROW:
-                return self.vocab_rows
-            case Axis.EXPERT:
-                return self.experts
+        return int(getattr(self, f"{axis}s"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,17 +119,7 @@ class AtomSizes:
 
     def of(self, axis: Axis | None) -> int:
         """Elements of one atom of `axis`; of all replicated tensors for None."""
-        match axis:
-            case None:
-                return self.replicated
-            case Axis.KV_GROUP:
-                return self.kv_group
-            case Axis.MLP_COLUMN:
-                return self.mlp_column
-            case Axis.VOCAB_ROW:
-                return self.vocab_row
-            case Axis.EXPERT:
-                return self.expert
+        return int(getattr(self, axis or "replicated"))
 
 
 def total_sizes(sizes: Iterable[AtomSizes]) -> AtomSizes:

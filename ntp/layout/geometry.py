@@ -252,42 +252,6 @@ def full_layout(counts: AtomCounts, tp_base: int, replicas: int) -> ParallelLayo
     )
 
 
-def vacate(layout: ParallelLayout, slot: SlotRef) -> ParallelLayout:
-    """The layout after `slot` lost its device: its atoms go to its replica's other slots.
-
-    Raises ValueError if it is not active, or is its replica's last active slot.
-    """
-    active = layout.replica(slot.replica).active
-    if slot.slot not in active:
-        raise ValueError(f"{slot} is not active; replica {slot.replica} has slots {active}")
-    if len(active) == 1:
-        raise ValueError(f"{slot} is the last slot of its replica; drop the replica instead")
-    return _with_replica_active(layout, slot.replica, tuple(s for s in active if s != slot.slot))
-
-
-def heal(layout: ParallelLayout, slot: SlotRef) -> ParallelLayout:
-    """The layout after `slot` got a device again: it takes its home back.
-
-    Raises ValueError if it is active already, or no slot of this layout.
-    """
-    active = layout.replica(slot.replica).active
-    if slot.slot in active:
-        raise ValueError(f"{slot} is active already; only a vacant slot can heal")
-    return _with_replica_active(layout, slot.replica, tuple(sorted((*active, slot.slot))))
-
-
-def _with_replica_active(
-    layout: ParallelLayout, number: int, active: tuple[int, ...]
-) -> ParallelLayout:
-    return replace(
-        layout,
-        replicas=tuple(
-            with_active(replica, active) if replica.replica == number else replica
-            for replica in layout.replicas
-        ),
-    )
-
-
 def with_active(replica: ReplicaLayout, active: tuple[int, ...]) -> ReplicaLayout:
     """The replica with exactly the slots `active` (ascending), balanced, moving least.
 

@@ -12,7 +12,8 @@ Now and then a worker that has no place any more holds what others need: a *dono
 those of the world, and it is only in the meeting, a group of all that take part in the change of
 layout; without donors that is the world itself.
 
-A rank of the world is a position in `places`; within a stage it is a position in `layout.slots()`.
+Ranks of the world go by replica, then stage, then slot; within a stage a rank is a position in
+`layout.slots()`.
 """
 
 from __future__ import annotations
@@ -78,16 +79,6 @@ class Coordinate(NamedTuple):
     def __str__(self) -> str:
         stage = f" stage {self.stage}" if self.stage else ""
         return f"replica {self.replica}{stage} slot {self.slot}"
-
-
-def places(layout: ParallelLayout, stages: int) -> tuple[Coordinate, ...]:
-    """All places that a worker fills, by rank of the world. All stages have the same layout."""
-    return tuple(
-        Coordinate(replica.replica, stage, slot)
-        for replica in layout.replicas
-        for stage in range(stages)
-        for slot in replica.active
-    )
 
 
 def groups_of(

@@ -109,16 +109,12 @@ def bind_parameters(
             assert tuple(parameter.shape) == local, (spec.name, parameter.shape, local)
             parameter.data = shards.tensor(parameters, placement).view(local)
             gradient = shards.tensor(gradients, placement).view(local)
-            if gradients.dtype == parameters.dtype:
+            wider = None if gradients.dtype == parameters.dtype else gradient
+            if wider is None:
                 parameter.grad = gradient
-                if accumulated is not None:
-                    parameter.register_post_accumulate_grad_hook(
-                        _ReportGradient(accumulated, spec.name)
-                    )
-            else:
-                parameter.register_post_accumulate_grad_hook(
-                    _AccumulateInto(gradient, accumulated, spec.name)
-                )
+            parameter.register_post_accumulate_grad_hook(
+                partial(_after_backward, wider, accumulated, spec.name)
+            )
             bound.add(placement.offset)
         assert not named, f"parameters without a tensor spec: {sorted(named)}"
         # Not before: parameters without values would take their memory on the device too.
@@ -127,33 +123,16 @@ def bind_parameters(
     assert not missing, f"tensors without a parameter: {missing}"
 
 
-class _ReportGradient:
-    """Hook that reports that a gradient was added to a parameter's accumulator."""
-
-    def __init__(self, accumulated: Callable[[str], None], name: str) -> None:
-        self._accumulated = accumulated
-        self._name = name
-
-    def __call__(self, parameter: Tensor) -> None:
-        self._accumulated(self._name)
-
-
-class _AccumulateInto:
-    """Hook that adds a fresh low-precision gradient to its wider accumulator and drops it."""
-
-    def __init__(
-        self, gradient: Tensor, accumulated: Callable[[str], None] | None, name: str
-    ) -> None:
-        self._gradient = gradient
-        self._accumulated = accumulated
-        self._name = name
-
-    def __call__(self, parameter: Tensor) -> None:
+def _after_backward(
+    wider: Tensor | None, accumulated: Callable[[str], None] | None, name: str, parameter: Tensor
+) -> None:
+    """Add a parameter's gradient to a buffer of `wider` precision, if it has one, and report it."""
+    if wider is not None:
         assert parameter.grad is not None
-        self._gradient += parameter.grad
+        wider += parameter.grad
         parameter.grad = None
-        if self._accumulated is not None:
-            self._accumulated(self._name)
+    if accumulated is not None:
+        accumulated(name)
 
 
 def _recompute(model: nn.Module, what: str | None) -> None:

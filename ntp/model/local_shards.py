@@ -46,8 +46,8 @@ class LocalShards:
     """The map from atoms to places in one slot's flat buffers.
 
     Attributes: ``total`` elements in a buffer; ``sharded`` elements at its beginning that are
-    tensor parallel, the rest being replicated; ``partial`` elements that follow those are
-    replicated with gradients that are partial sums. `part` is that of the state which the map is
+    tensor parallel, the rest being replicated; of these, the ones whose gradients are
+    partial sums come first. `part` is that of the state which the map is
     of; None: all of it.
     """
 
@@ -70,7 +70,6 @@ class LocalShards:
             offset += prod(shape)
         self.total = offset
         self.sharded = sum(prod(p.shape) for p in self.placements if p.spec.axis is not None)
-        self.partial = sum(prod(p.shape) for p in self.placements if p.spec.partial_gradient)
 
     def atoms(self, spec: TensorSpec) -> tuple[Range, ...]:
         """The atoms of a tensor that are here, in local order; () for a replicated one."""
@@ -85,12 +84,6 @@ class LocalShards:
     def home(self) -> tuple[AtomRange, ...]:
         """The home atoms of this slot, one range an axis."""
         return tuple((axis.axis, axis.home[self.slot]) for axis in self._shards.axes)
-
-    def owned(self) -> tuple[AtomRange, ...]:
-        """Every range this slot owns, in local order within each axis."""
-        return tuple(
-            (axis.axis, atoms) for axis in self._shards.axes for atoms in axis.owned[self.slot]
-        )
 
     def tensor(self, flat: torch.Tensor, placement: Placement) -> torch.Tensor:
         """View of one tensor in `flat`, in its split local shape."""

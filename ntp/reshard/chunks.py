@@ -61,11 +61,6 @@ class TransferLimits:
         if self.timeout_seconds <= 0:
             raise ValueError(f"{self}: timeout_seconds must be above 0")
 
-    @property
-    def staging_bytes(self) -> int:
-        """The most memory that a rank needs beside the state it has and the state it gets."""
-        return self.chunk_bytes * self.in_flight
-
 
 @dataclass(frozen=True, slots=True)
 class Piece(Generic[T]):

@@ -9,8 +9,6 @@ decides who serves a need.
 A move stands for its atoms in *every* tensor of the axis (parameters and optimizer state alike),
 and always lies inside one owned range at both ends, so it is one slice of each local tensor. A
 move with axis None stands for all tensors that every slot holds whole.
-
-`inverse` swaps the ends of a plan; only tests call it.
 """
 
 from __future__ import annotations
@@ -18,7 +16,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from hashlib import sha256
 from itertools import pairwise
 
 from everstep.ntp.layout.atoms import AtomSizes, Axis
@@ -64,30 +61,13 @@ class ReshardPlan:
         if any(first >= second for first, second in pairwise(keys)):
             raise ValueError("the moves of a reshard plan must be sorted and distinct")
 
-    @property
-    def digest(self) -> str:
-        """SHA-256 (hex) over a canonical text of the moves; equal plans have equal digests."""
-        return sha256("".join(_line(move) for move in self.moves).encode()).hexdigest()
-
     def elements(self, sizes: AtomSizes) -> int:
         """Total elements moved, of one copy of the model's parameters."""
         return sum(_elements(move.axis, move.atoms, sizes) for move in self.moves)
 
 
-def _line(move: Move) -> str:
-    what = f"{move.axis} {move.atoms.start} {move.atoms.stop}" if move.atoms else "replicated"
-    source, target = move.source, move.target
-    return f"{what} {source.replica}.{source.slot}>{target.replica}.{target.slot}\n"
-
-
 def _elements(axis: Axis | None, atoms: Range | None, sizes: AtomSizes) -> int:
     return sizes.of(axis) * (len(atoms) if atoms else 1)
-
-
-def inverse(plan: ReshardPlan) -> ReshardPlan:
-    """The plan with the two ends of every move swapped."""
-    swapped = (Move(move.axis, move.atoms, move.target, move.source) for move in plan.moves)
-    return ReshardPlan(tuple(sorted(swapped, key=move_order)))
 
 
 def owned_by(layout: ParallelLayout, axis: Axis, slot: SlotRef) -> tuple[Range, ...]:
@@ -112,25 +92,10 @@ def kept_ranges(
     )
 
 
-def plan_reshard(
-    source: ParallelLayout,
-    target: ParallelLayout,
-    holders: frozenset[SlotRef],
-    sizes: AtomSizes,
-) -> ReshardPlan:
-    """The moves that turn the living state of `source` into `target`.
-
-    `holders` are the slots of `source` whose process is alive and has its state; a target slot that
-    is not among them starts from nothing. `sizes` weighs the axes in the balance of elements sent.
-    Raises NoHolder if state is lost, ValueError if the layouts or holders do not belong together.
-    """
-    return ReshardPlanner(source, target, sizes).plan(by_replica(source, holders))
-
-
 class ReshardPlanner:
     """Plans one change of layout for several sets of holders: those of each pipeline stage.
 
-    `source`, `target` and `sizes` are those of `plan_reshard`. Most replicas have the same holders
+    `sizes` weighs the axes in the balance of elements sent. Most replicas have the same holders
     in all stages, so what they need, and what their own slots send of it, is computed once.
     """
 
@@ -140,8 +105,12 @@ class ReshardPlanner:
         self._known: dict[tuple[int, frozenset[int]], tuple[list[Share], list[Need]]] = {}
 
     def plan(self, living: Living) -> ReshardPlan:
-        """`plan_reshard`, with the holders by replica: every one of the source is named, also
-        without any."""
+        """The moves that turn the living state of the source into the target.
+
+        `living` has, for every replica of the source, the slots whose process is alive and has its
+        state; any other slot of the target starts from nothing. Raises NoHolder if state is lost,
+        ValueError if the layouts or holders do not belong together.
+        """
         _check_living(self._source, self._target, living)
         if not any(living.values()):
             raise NoHolder(None, None)
@@ -171,14 +140,6 @@ class ReshardPlanner:
         before = self._replicas.get(replica.replica)
         needs = list(_needs(self._source, before, replica, alive))
         return own_shares(needs, before, alive, self._sizes) if before and alive else ([], needs)
-
-
-def by_replica(source: ParallelLayout, holders: Iterable[SlotRef]) -> Living:
-    """The slots in `holders` of each replica of `source`."""
-    slots: dict[int, set[int]] = {replica.replica: set() for replica in source.replicas}
-    for number, slot in holders:
-        slots.setdefault(number, set()).add(slot)
-    return {number: frozenset(alive) for number, alive in slots.items()}
 
 
 def _check_living(source: ParallelLayout, target: ParallelLayout, living: Living) -> None:

@@ -94,7 +94,8 @@ def reshard(
         streams[Route(ranks[peer], me)] = cut(_pieces(target, moves), limits)
     received = 0
     timeout = timedelta(seconds=limits.timeout_seconds)
-    transfers = _Transfers(ConfirmedExchange(group, RESHARD_TAG, timeout), me, target[1][0].device)
+    exchange = ConfirmedExchange(group, RESHARD_TAG, timeout)
+    transfers = _Transfers(exchange, me, target[1][0].device)
     try:
         for step in windows(in_turn(streams, group.size()), limits.in_flight):
             match step:
@@ -102,7 +103,7 @@ def reshard(
                     transfers.post(window)
                 case Wait():
                     received += transfers.wait()
-        transfers.settle()
+        exchange.settle()
     finally:
         transfers.abandon()
     if source is not None:
@@ -186,14 +187,6 @@ class _ChunkTransfer:
                 offset += block.numel()
 
 
-@dataclass(frozen=True, slots=True)
-class _Window:
-    """Transfers that were posted together."""
-
-    sent: list[_ChunkTransfer]
-    received: list[_ChunkTransfer]
-
-
 class _Transfers:
     """The windows of one rank that are on their way, oldest first, and its staging buffers."""
 
@@ -201,38 +194,35 @@ class _Transfers:
         self._exchange = exchange
         self._rank = rank
         self._device = device
-        self._windows: deque[_Window] = deque()
+        # Of each window, what is sent and what is received.
+        self._windows: deque[tuple[list[_ChunkTransfer], list[_ChunkTransfer]]] = deque()
         self._staging: list[torch.Tensor] = []
 
     def post(self, window: Iterable[tuple[Route, StateChunk[torch.Tensor]]]) -> None:
         """Start a window."""
-        posted = _Window([], [])
+        sent, received = [], []
         sends, receives = [], []
         for route, chunk in window:
             transfer = self._transfer(chunk)
             if route.sender == self._rank:
                 transfer.pack()
-                posted.sent.append(transfer)
+                sent.append(transfer)
                 sends.append(Message(route.receiver, transfer.carrier))
             else:
-                posted.received.append(transfer)
+                received.append(transfer)
                 receives.append(Message(route.sender, transfer.carrier))
         self._exchange.post(sends, receives)
-        self._windows.append(posted)
+        self._windows.append((sent, received))
 
     def wait(self) -> int:
         """Finish the oldest window; returns the bytes it received."""
         self._exchange.finish()
-        window = self._windows.popleft()
-        for transfer in window.received:
+        sent, received = self._windows.popleft()
+        for transfer in received:
             transfer.unpack()
-        transfers = (*window.sent, *window.received)
+        transfers = (*sent, *received)
         self._staging += [each.staging for each in transfers if each.staging is not None]
-        return sum(transfer.carrier.nbytes for transfer in window.received)
-
-    def settle(self) -> None:
-        """After the last window: return when the other ends know that it is finished."""
-        self._exchange.settle()
+        return sum(transfer.carrier.nbytes for transfer in received)
 
     def abandon(self) -> None:
         """Let everything go; what is still on its way ends."""

@@ -34,7 +34,7 @@ Living = Mapping[int, frozenset[int]]
 """By replica, ascending: the slots whose process is alive and has its state."""
 
 
-_ATOM = {
+ATOM_NAMES = {
     Axis.KV_GROUP: "KV group",
     Axis.MLP_COLUMN: "MLP column",
     Axis.VOCAB_ROW: "vocabulary row",
@@ -47,7 +47,11 @@ def atoms_name(axis: Axis | None, atoms: Range | None) -> str:
     if axis is None or atoms is None:
         return "the replicated tensors"
     last = atoms.stop - 1
-    return f"{_ATOM[axis]}s {atoms.start}-{last}" if atoms.start < last else f"{_ATOM[axis]} {last}"
+    return (
+        f"{ATOM_NAMES[axis]}s {atoms.start}-{last}"
+        if atoms.start < last
+        else f"{ATOM_NAMES[axis]} {last}"
+    )
 
 
 class NoHolder(ValueError):

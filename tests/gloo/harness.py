@@ -28,13 +28,14 @@ from typing import Any, Self
 import torch
 import torch.distributed as dist
 
+from benchmarks.layouts import places
+from benchmarks.rendezvous import serve
 from everstep.elastic.agent.spawn import Child, ForkServer
-from everstep.elastic.rendezvous.server import serve
 from everstep.ntp.comm.communicator import GroupSettings
 from everstep.ntp.comm.process_groups import ProcessGroups
 from everstep.ntp.comm.stable_group import WaitObserver
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
-from everstep.ntp.layout.groups import Coordinate, groups_of, places
+from everstep.ntp.layout.groups import Coordinate, groups_of
 from everstep.ntp.layout.sync_plan import plan_sync
 
 HOST = "127.0.0.1"

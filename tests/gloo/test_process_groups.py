@@ -18,6 +18,7 @@ import torch.distributed as dist
 from dense import SHAPE, layout_of
 from harness import SETTINGS, TIMEOUT_SECONDS, Cluster, Rank
 
+from benchmarks.layouts import places
 from everstep.elastic.rendezvous.client import RendezvousStore
 from everstep.ntp.comm import gloo
 from everstep.ntp.comm.communicator import GroupSevered
@@ -26,7 +27,7 @@ from everstep.ntp.comm.process_groups import ProcessGroups, is_connection_error
 from everstep.ntp.comm.stable_group import StableGroup
 from everstep.ntp.comm.star import STAR_TAG
 from everstep.ntp.layout.geometry import SlotRef
-from everstep.ntp.layout.groups import GroupAxis, GroupSpec, groups_of, places
+from everstep.ntp.layout.groups import GroupAxis, GroupSpec, groups_of
 from everstep.ntp.layout.sync_plan import plan_sync
 
 SMALL = 7

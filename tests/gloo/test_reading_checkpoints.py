@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from saved import numbered, save
 from test_training_equivalence import configuration
 
+from benchmarks.layouts import vacate
 from everstep.elastic.checkpoint.folder import Checkpoint, read_manifest
 from everstep.elastic.checkpoint.manifest import MANIFEST, StateKind, encode
 from everstep.elastic.checkpoint.parts import Source
@@ -28,7 +29,7 @@ from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.worker.trainable import CheckpointUnusable
 from everstep.ntp.comm.process_groups import is_connection_error
-from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout, vacate
+from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.model_shape import atom_counts, tensor_specs
 from everstep.trainer.config.job_shape import cluster_devices, job_shape
@@ -115,7 +116,7 @@ def test_a_nonuniform_job_reads_what_another_layout_saved(
     checkpoint = saved_by(tmp_path, config, 2, 3, SlotRef(1, 0))
     plan = restoring_plan(config, checkpoint, Coordinate(0, 0, 1))
     assert [replica.degree for replica in plan.layout.replicas] == [2, 3]
-    assert bool(plan.reshard[0].moves) == (read == "once")
+    assert bool(plan.moves_of(None, 0).moves) == (read == "once")
     assert min(cluster.run(check_rank, len(plan.placement), config, plan)) > 0
 
 

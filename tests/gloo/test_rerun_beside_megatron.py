@@ -18,7 +18,7 @@ import torch
 
 from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis
-from everstep.trainer.rerun.machine import Next, RerunDiagnostic, RerunMachine, RerunState
+from everstep.trainer.rerun.machine import Next, RerunMachine, RerunState
 from everstep.trainer.rerun.results import ShareResult, StepResult
 
 FINE, WRONG, LARGE, LARGER = 2.0, math.nan, 90.0, 95.0
@@ -35,9 +35,9 @@ EXITS = {
     Diagnosis.CORRECT: 17,  # as rerun.on_correct_result has it
 }
 DIAGNOSTICS = {
-    Diagnosis.TRANSIENT: RerunDiagnostic.TRANSIENT_ERROR,
-    Diagnosis.PERSISTENT: RerunDiagnostic.PERSISTENT_ERROR,
-    Diagnosis.CORRECT: RerunDiagnostic.CORRECT_RESULT,
+    Diagnosis.TRANSIENT: "transient_error",
+    Diagnosis.PERSISTENT: "persistent_error",
+    Diagnosis.CORRECT: "correct_result",
 }
 
 
@@ -144,7 +144,7 @@ def test_both_go_through_the_same_states_to_the_same_diagnosis(
     expected, found = theirs(script, device), ours(script)
     if is_wrong(script[0]) and is_wrong(script[1]) and str(script[0]) != str(script[1]):
         # Another wrong result: theirs gives up, and ours looks at that one like at any other.
-        assert expected.diagnostic == RerunDiagnostic.TRANSIENT_ERROR
+        assert expected.diagnostic == "transient_error"
         assert found.states == expected.states == [RerunState.INITIAL_RUN, "rerunning_in_place"]
         assert found.diagnostic is None
         return

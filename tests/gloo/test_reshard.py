@@ -16,13 +16,14 @@ from harness import Cluster, Mismatch, Rank
 from planted import plant
 from torch import Tensor
 
+from benchmarks.layouts import heal, plan_reshard, vacate
 from everstep.ntp.layout.atoms import atom_elements_by_axis
-from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout, heal, vacate
+from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout
 from everstep.ntp.layout.model_shape import atom_counts, tensor_specs
 from everstep.ntp.model.local_shards import LocalShards
 from everstep.ntp.reshard.chunks import TransferLimits
 from everstep.ntp.reshard.layout_change import LayoutChange, change_in_place
-from everstep.ntp.reshard.plan import ReshardPlan, plan_reshard
+from everstep.ntp.reshard.plan import ReshardPlan
 from everstep.ntp.reshard.run import DEFAULT_LIMITS, FlatState, reshard
 from everstep.trainer.step.shard_state import ShardState
 from everstep.trainer.step.weights_digest import WeightsDigest

@@ -18,12 +18,13 @@ from test_reshard import FULL, LOST, SIZES, SPECS, TINY, change_of
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from benchmarks.layouts import plan_reshard, vacate
 from everstep.ntp.comm.confirmed_exchange import MARK_TAG, ConfirmedExchange
 from everstep.ntp.comm.process_groups import is_connection_error
-from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, vacate, with_active
+from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, with_active
 from everstep.ntp.model.local_shards import LocalShards
 from everstep.ntp.reshard.chunks import TransferLimits
-from everstep.ntp.reshard.plan import ReshardPlan, plan_reshard
+from everstep.ntp.reshard.plan import ReshardPlan
 from everstep.ntp.reshard.run import DEFAULT_LIMITS, reshard
 from everstep.ntp.reshard.senders import NoHolder
 
@@ -180,7 +181,10 @@ def test_any_pair_of_layouts(cluster: Cluster, seed: int) -> None:
         # Bytes on the wire are those that had to move, in float32, float64 and bfloat16.
         assert sum(outcome.received for outcome in outcomes) == case.plan.elements(SIZES) * 14
         peak = max(outcome.peak_bytes for outcome in outcomes)
-        assert peak <= case.limits.staging_bytes + CONFIRMATION_BYTES, (seed, number)
+        assert peak <= case.limits.chunk_bytes * case.limits.in_flight + CONFIRMATION_BYTES, (
+            seed,
+            number,
+        )
 
 
 def switch(source: ParallelLayout, target: ParallelLayout, limits: TransferLimits) -> Case:

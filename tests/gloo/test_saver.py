@@ -17,13 +17,14 @@ from builders import DEMO
 from harness import Cluster, Rank
 from saved import numbered, slots
 
+from benchmarks.layouts import vacate
 from everstep.elastic.checkpoint.folder import list_checkpoints
 from everstep.elastic.checkpoint.manifest import CheckpointId, StateKind, Tier, share_file
 from everstep.elastic.checkpoint.verify import verify
 from everstep.elastic.protocol.messages import SaveFailed, SaveReport, Seal, Sealed, ShareWritten
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
-from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout, vacate
+from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.model_shape import ModelShape, atom_counts, tensor_specs
 from everstep.trainer.checkpoint.region_file import held_regions, read_regions, state_regions

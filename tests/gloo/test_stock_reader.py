@@ -11,8 +11,9 @@ from pathlib import Path
 from builders import model_shape
 from saved import numbered, save
 
+from benchmarks.layouts import vacate
 from everstep.elastic.checkpoint.manifest import StateKind
-from everstep.ntp.layout.geometry import SlotRef, full_layout, vacate
+from everstep.ntp.layout.geometry import SlotRef, full_layout
 from everstep.ntp.layout.model_shape import atom_counts, tensor_specs
 
 READER = """

@@ -18,9 +18,10 @@ from harness import Cluster, Mismatch, Rank
 from planted import plant
 from torch import Tensor
 
+from benchmarks.layouts import places
 from everstep.ntp.layout.atoms import TensorSpec
 from everstep.ntp.layout.geometry import ReplicaLayout, SlotRef
-from everstep.ntp.layout.groups import Coordinate, places
+from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.model_shape import EMBEDDING, ModelShape, tensor_specs
 from everstep.ntp.layout.stages import stage_chunks, stage_specs
 from everstep.ntp.model.layers import bind_parameters, build_chunk

@@ -17,7 +17,7 @@ from everstep.elastic.controller.events import (
     LocationFailed,
 )
 from everstep.elastic.leader import checkpoint_location
-from everstep.elastic.leader.checkpoint_location import FolderLocation, Location, LocationKeeper
+from everstep.elastic.leader.checkpoint_location import FolderLocation, LocationKeeper
 from everstep.ntp.layout.atoms import AtomCounts
 from everstep.ntp.layout.geometry import full_layout
 
@@ -51,7 +51,7 @@ def write(location: Path, checkpoint: CheckpointId, *, complete: bool) -> None:
 class Beside:
     """A keeper that runs, and the events that it delivers."""
 
-    def __init__(self, location: Location) -> None:
+    def __init__(self, location: Any) -> None:
         self.events: asyncio.Queue[Event] = asyncio.Queue()
         self.keeper = LocationKeeper(location, self.events.put_nowait)
 
@@ -59,7 +59,7 @@ class Beside:
         return await asyncio.wait_for(self.events.get(), TIMEOUT_SECONDS)
 
 
-def run(location: Location, story: Any) -> None:
+def run(location: Any, story: Any) -> None:
     """Play the coroutine function `story` with a keeper of `location`."""
 
     async def main() -> None:

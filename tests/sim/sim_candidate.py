@@ -173,7 +173,7 @@ class _Observed(Controller):
         assert term is not None
         self._host.known = term.known
         if max(self.plans, default=0) == max(oracle.plans, default=0):
-            oracle.counts(self._process, self.committed)
+            oracle.counts(self._process, self._job.commits.steps)
         for effect in effects:
             match effect:
                 case Send(Adopt() | PlanChange()):

@@ -32,7 +32,7 @@ SETTLED_SECONDS = (1.2, 5.2)
 
 
 class SimHardware:
-    """`elastic.agent.hardware.Hardware`, for each life of the agent of `host`."""
+    """In place of `NodeHardware`, for each life of the agent of `host`."""
 
     def __init__(self, host: SimAgent, deliver: Callable[[Event], None]) -> None:
         self._host = host

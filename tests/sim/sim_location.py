@@ -106,7 +106,7 @@ class SimLocation:
 
 
 class SimKeeper:
-    """The location as a leader reaches it: `elastic.leader.checkpoint_location.Location`.
+    """The location as a leader reaches it, in place of `FolderLocation`.
 
     `removes` is called with each folder before it is gone.
     """

@@ -25,7 +25,7 @@ SHARE_BYTES = 25
 
 
 class SimNodeDisk:
-    """The disk of a node; also `elastic.agent.node_disk.Disk`, for each life of its agent."""
+    """The disk of a node; also in place of `NodeDisk`, for each life of its agent."""
 
     def __init__(self, host: SimAgent) -> None:
         self.folders: dict[CheckpointId, Folder] = {}

@@ -9,10 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from hypothesis import strategies as st
 
+from benchmarks.layouts import heal, vacate
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.faults.schema import Fault, FaultInjection, SlotTarget
 from everstep.elastic.planning.job_shape import JobShape
@@ -31,11 +32,12 @@ from everstep.ntp.layout.geometry import (
     ReplicaLayout,
     SlotRef,
     full_layout,
-    heal,
-    vacate,
     with_active,
 )
 from everstep.ntp.layout.model_shape import ModelShape, atom_counts
+
+if TYPE_CHECKING:
+    from everstep.ntp.model.local_shards import AtomRange, LocalShards
 
 CONFIGS = Path(__file__).parents[2] / "configs"
 DEMO = CONFIGS / "demo.yaml"
@@ -294,3 +296,10 @@ def owners(replica: ReplicaLayout, axis: Axis) -> list[int]:
             dense[atom] = slot
     assert -1 not in dense
     return dense
+
+
+def owned_atoms(local: LocalShards) -> tuple[AtomRange, ...]:
+    """Every range this slot owns, in local order within each axis."""
+    return tuple(
+        (axis.axis, atoms) for axis in local._shards.axes for atoms in axis.owned[local.slot]
+    )

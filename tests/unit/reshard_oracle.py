@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections import defaultdict
 
+from benchmarks.layouts import by_replica
 from everstep.ntp.layout.atoms import Axis
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
 from everstep.ntp.layout.ranges import Range, common, merged
-from everstep.ntp.reshard.plan import ReshardPlan, _check_living, _stays, by_replica
+from everstep.ntp.reshard.plan import ReshardPlan, _check_living, _stays
 
 
 def check_reshard(

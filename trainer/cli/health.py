@@ -81,9 +81,9 @@ def check(
     code = exit_code(found)
     if as_json:
         typer.echo(json.dumps({"exit_code": code, "findings": [asdict(each) for each in found]}))
-        raise typer.Exit(code)
-    table = Table("check", "device", "outcome", "detail")
-    for each in found:
-        table.add_row(each.check, each.device, each.outcome, each.detail)
-    console().print(table)
+    else:
+        table = Table("check", "device", "outcome", "detail")
+        for each in found:
+            table.add_row(each.check, each.device, each.outcome, each.detail)
+        console().print(table)
     raise typer.Exit(code)

@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from textwrap import wrap
 
 from everstep.elastic.planning.forecast import ElementBytes, Forecast, ReplicasAlike, stage_moves
-from everstep.ntp.layout.geometry import AxisShards, ShardMap, SlotRef
-from everstep.ntp.layout.ranges import Range, intersect
+from everstep.ntp.layout.geometry import ShardMap, SlotRef
+from everstep.ntp.layout.ranges import cut
 from everstep.trainer.cli.plan_words import (
     alike_title,
     amount,
@@ -172,7 +172,7 @@ def _bars(sheet: _Sheet, slot: int, floor: float, shards: ShardMap) -> Iterator[
     for position, axis in enumerate(shards.axes):
         x = sheet.middle(slot) + (position - len(shards.axes) / 2) * pitch + pitch * 0.08
         y = floor
-        for home, atoms in _by_home(axis, slot):
+        for home, atoms in (each for piece in axis.owned[slot] for each in cut(axis.home, piece)):
             height = len(atoms) * shards.tp_base / axis.atoms * sheet.scale
             y -= height
             fill = f'fill="{home_colour(home)}" rx="1.5"'
@@ -184,14 +184,6 @@ def _vacant(sheet: _Sheet, slot: int, floor: float) -> Iterator[str]:
     x, y = sheet.middle(slot) - sheet.bars / 2, floor - sheet.scale
     yield f"<title>slot {slot}: vacant</title>"
     yield rect(x, y, sheet.bars, sheet.scale, 'class="empty" rx="3"')
-
-
-def _by_home(axis: AxisShards, slot: int) -> Iterator[tuple[int, Range]]:
-    """What a slot owns, in storage order, cut where another slot's home begins."""
-    for piece in axis.owned[slot]:
-        for home, atoms in enumerate(axis.home):
-            if common := intersect(piece, atoms):
-                yield home, common
 
 
 def _tallest(alike: ReplicasAlike) -> float:
@@ -230,9 +222,8 @@ def _arrows(forecast: Forecast) -> dict[_Arrow, int]:
             to_ends = cards[move.target.replica], move.target.slot
             if move.axis is None or move.atoms is None:
                 continue  # It belongs to no home; the amounts beside the slots count it.
-            for home, atoms in enumerate(homes[move.axis]):
-                if common := intersect(atoms, move.atoms):
-                    arrows[_Arrow(*ends, *to_ends, home)] += sizes.of(move.axis) * len(common)
+            for home, atoms in cut(homes[move.axis], move.atoms):
+                arrows[_Arrow(*ends, *to_ends, home)] += sizes.of(move.axis) * len(atoms)
     return dict(arrows)
 
 

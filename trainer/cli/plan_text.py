@@ -16,6 +16,7 @@ from rich.table import Table
 from rich.text import Text
 
 from everstep.elastic.planning.batch_split import slot_work
+from everstep.elastic.planning.explain import slot_name
 from everstep.elastic.planning.forecast import ElementBytes, Forecast, ReplicasAlike, imbalance
 from everstep.ntp.layout.atoms import AtomSizes
 from everstep.ntp.layout.geometry import ShardMap, SlotRef
@@ -26,7 +27,6 @@ from everstep.trainer.cli.plan_words import (
     counted,
     failure_title,
     owned_ranges,
-    slot_name,
 )
 
 TABLES_SHOWN = 6

@@ -5,25 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 
+from everstep.elastic.planning.explain import slot_name
 from everstep.elastic.planning.forecast import Forecast, ReplicasAlike
 from everstep.ntp.layout.atoms import Axis
-from everstep.ntp.layout.geometry import SlotRef
 from everstep.ntp.layout.ranges import Range
+from everstep.ntp.reshard.senders import ATOM_NAMES
 
 UNITS = ("B", "kB", "MB", "GB", "TB", "PB")
 
 
 def axis_name(axis: Axis) -> str:
     """An axis by its atoms."""
-    match axis:
-        case Axis.KV_GROUP:
-            return "KV groups"
-        case Axis.MLP_COLUMN:
-            return "MLP columns"
-        case Axis.VOCAB_ROW:
-            return "vocabulary rows"
-        case Axis.EXPERT:
-            return "experts"
+    return f"{ATOM_NAMES[axis]}s"
 
 
 def amount(count: int) -> str:
@@ -34,11 +27,6 @@ def amount(count: int) -> str:
             break
         value, unit = value / 1000, larger
     return f"{count} B" if unit == UNITS[0] else f"{value:#.3g}".rstrip(".") + f" {unit}"
-
-
-def slot_name(ref: SlotRef) -> str:
-    """A slot of a replica."""
-    return f"replica {ref.replica} slot {ref.slot}"
 
 
 def owned_ranges(pieces: Iterable[Range]) -> str:

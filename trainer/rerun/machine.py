@@ -59,14 +59,6 @@ class RerunState(StrEnum):
     RERUNNING_AGAIN_FROM_CHECKPOINT = "rerunning_again_from_checkpoint"
 
 
-class RerunDiagnostic(StrEnum):
-    """megatron-core's words for what `elastic.protocol.anomalies.Diagnosis` says."""
-
-    CORRECT_RESULT = "correct_result"
-    TRANSIENT_ERROR = "transient_error"
-    PERSISTENT_ERROR = "persistent_error"
-
-
 class RerunValidationStatus(StrEnum):
     """What a run said of a result that is not believed, as megatron-core's tracker file has it."""
 
@@ -140,7 +132,6 @@ class RerunMachine:
         rounding: float = 0.0,
         doubt: Doubt | None = None,
     ) -> None:
-        self.state = RerunState.NOT_RUNNING_YET
         self.mode = RerunMode(settings.mode)
         self.difference: float | None = None
         self._settings = settings
@@ -154,6 +145,7 @@ class RerunMachine:
         self._forget()
 
     def _forget(self) -> None:
+        self.state = RerunState.NOT_RUNNING_YET
         self._kind: AnomalyKind | None = None
         self._result: StepResult | None = None
         self._reruns = self._in_a_row = 0
@@ -230,7 +222,6 @@ class RerunMachine:
         self, result: StepResult, anomaly: AnomalyKind | None, in_a_row: int, is_whole: bool
     ) -> Ruling:
         if self._is_settled:
-            self.state = RerunState.NOT_RUNNING_YET
             self._forget()
             return Ruling(Next.COMMIT if result.is_applicable else Next.SKIP)
         if self.mode is RerunMode.DISABLED:
@@ -251,7 +242,6 @@ class RerunMachine:
         difference = result.difference(self._result)
         if self.mode is RerunMode.REPORT_DETERMINISM_STATS:
             self.difference = difference
-            self.state = RerunState.NOT_RUNNING_YET
             self._forget()
             return Ruling(Next.COMMIT if result.is_applicable else Next.SKIP)
         if difference <= self._settings.tolerance:
@@ -335,6 +325,5 @@ class RerunMachine:
     ) -> Ruling:
         assert self._kind is not None
         finding = Finding(self._kind, diagnosis, remedy, replica, reason)
-        self.state = RerunState.NOT_RUNNING_YET
         self._forget()
         return Ruling(following, status, finding)

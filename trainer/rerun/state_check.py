@@ -35,9 +35,6 @@ MULTIPLIERS = (1, 0x9E3779B97F4A7C15, 0xBF58476D1CE4E5B9)
 """Of the kinds of state: the same change in two of them must not cancel out."""
 COPIED = 0x94D049BB133111EB
 """The same for replicated tensors."""
-CLAIM = 2 * LIMBS + 1
-"""Numbers of a rank in the vote: the weighted digests of its state and of its summed gradients, and
-whether its state changed at rest."""
 
 
 class HeldState(NamedTuple):

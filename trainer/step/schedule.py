@@ -50,29 +50,20 @@ class Schedule:
 
     def _height(self, number: int) -> float:
         """Where between minimum, 0, and peak, 1, the rate is."""
-        progress = (number - self.warmup_steps) / (self.total_steps - self.warmup_steps)
-        match self.style:
-            case "linear":
-                return 1.0 - progress
-            case "cosine":
-                return _cosine(progress)
-        begin = self.total_steps - self.end_steps
+        style = self.style if self.style in ("linear", "cosine") else self.end_style
+        begin = self.warmup_steps if style == self.style else self.total_steps - self.end_steps
         if number <= begin:
             return 1.0
-        progress = (number - begin) / self.end_steps
-        match self.end_style:
+        progress = (number - begin) / (self.total_steps - begin)
+        match style:
             case "linear":
                 return 1.0 - progress
             case "cosine":
-                return _cosine(progress)
+                return 0.5 * (1.0 + math.cos(math.pi * progress))
             case "exponential":
                 return 2.0 * math.pow(0.5, progress) - 1.0
             case "minus_sqrt":
                 return 1.0 - math.sqrt(progress)
-
-
-def _cosine(progress: float) -> float:
-    return 0.5 * (1.0 + math.cos(math.pi * progress))
 
 
 def schedule_of(train: TrainConfig) -> Schedule:

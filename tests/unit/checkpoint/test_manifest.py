@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 from saved import manifest
 
+from benchmarks.layouts import vacate
 from everstep.elastic.checkpoint.manifest import (
     FORMAT,
     CheckpointId,
@@ -30,7 +31,7 @@ from everstep.elastic.checkpoint.manifest import (
     surplus,
     uncovered,
 )
-from everstep.ntp.layout.geometry import SlotRef, full_layout, vacate
+from everstep.ntp.layout.geometry import SlotRef, full_layout
 from everstep.ntp.layout.model_shape import atom_counts
 
 SHAPE = model_shape()

@@ -14,6 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from saved import numbered, save, slots
 
+from benchmarks.layouts import vacate
 from everstep.elastic.checkpoint.folder import Checkpoint, join
 from everstep.elastic.checkpoint.manifest import (
     DamagedCheckpoint,
@@ -21,7 +22,7 @@ from everstep.elastic.checkpoint.manifest import (
     StateKind,
     index_file,
 )
-from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout, vacate
+from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout
 from everstep.ntp.layout.model_shape import ModelShape, atom_counts
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.checkpoint import region_file

@@ -11,7 +11,6 @@ from stage import Stage, running
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.controller import generations
-from everstep.elastic.controller.controller import OVER, ProtocolError
 from everstep.elastic.controller.events import (
     AgentGone,
     Event,
@@ -23,7 +22,7 @@ from everstep.elastic.controller.events import (
     Send,
     Tick,
 )
-from everstep.elastic.controller.phases import Phase
+from everstep.elastic.controller.phases import OVER, Phase, ProtocolError
 from everstep.elastic.protocol.keys import agent_key, key_of
 from everstep.elastic.protocol.messages import (
     AgentRecord,

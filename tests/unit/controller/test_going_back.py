@@ -55,12 +55,12 @@ def test_all_that_counts_steps_goes_back() -> None:
     assert plan.fields["lost_steps"] == 3
     assert stage.controller._job.step_in_flight() == 5
     stage.phases()
-    assert set(stage.controller.committed.values()) == {4}
+    assert set(stage.controller._job.commits.steps.values()) == {4}
     # Late, of the history that was given up.
     stage.handle(NodeProgress(0, (step_done(1, stage.placed[0], 7, 0.0),)))
-    assert set(stage.controller.committed.values()) == {4}
+    assert set(stage.controller._job.commits.steps.values()) == {4}
     stage.steps(5)
-    assert set(stage.controller.committed.values()) == {5}
+    assert set(stage.controller._job.commits.steps.values()) == {5}
 
 
 def test_updates_skipped_before_do_not_count_after() -> None:
@@ -113,7 +113,7 @@ def test_a_new_leader_in_the_middle_counts_as_its_predecessor_did() -> None:
     stage.phases()
     stage.steps(5)
     stage.succeed()
-    assert set(stage.controller.committed.values()) == {5}
+    assert set(stage.controller._job.commits.steps.values()) == {5}
     assert stage.controller._job.step_in_flight() == 6
 
 

@@ -30,7 +30,9 @@ def test_a_controller_does_what_the_transcript_says(path: Path) -> None:
 
 def known_steps(stage: Stage) -> dict[Member, int]:
     """What the controller knows to be committed."""
-    return {member: step for member, step in stage.controller.committed.items() if step >= 0}
+    return {
+        member: step for member, step in stage.controller._job.commits.steps.items() if step >= 0
+    }
 
 
 @pytest.mark.parametrize("path", TRANSCRIPTS, ids=lambda path: path.stem)

@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from benchmarks.layouts import vacate
 from everstep.ntp.layout.atoms import AtomCounts
 from everstep.ntp.layout.compat import (
     NonuniformTPConfig,
@@ -22,7 +23,7 @@ from everstep.ntp.layout.compat import (
     layout_from_config,
     layout_from_faults,
 )
-from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout, vacate
+from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout
 
 PROPERTY = settings(derandomize=True, deadline=None, max_examples=100)
 COUNTS = AtomCounts(kv_groups=16, mlp_columns=171, vocab_rows=257)

@@ -9,6 +9,7 @@ from builders import axes, histories, owners
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from benchmarks.layouts import heal, vacate
 from everstep.ntp.layout.atoms import AtomCounts, Axis
 from everstep.ntp.layout.geometry import (
     AxisShards,
@@ -16,8 +17,6 @@ from everstep.ntp.layout.geometry import (
     ReplicaLayout,
     SlotRef,
     full_layout,
-    heal,
-    vacate,
     with_active,
 )
 from everstep.ntp.layout.ranges import Range, merged

@@ -4,9 +4,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from benchmarks.layouts import places
 from everstep.ntp.layout.atoms import AtomCounts
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout, with_active
-from everstep.ntp.layout.groups import Coordinate, GroupAxis, GroupSpec, groups_of, places
+from everstep.ntp.layout.groups import Coordinate, GroupAxis, GroupSpec, groups_of
 from everstep.ntp.layout.sync_plan import plan_sync
 
 

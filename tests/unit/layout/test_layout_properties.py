@@ -14,11 +14,12 @@ from hypothesis import strategies as st
 from reshard_oracle import check_reshard
 from sync_oracle import check_sync
 
+from benchmarks.layouts import heal, inverse, plan_reshard
 from everstep.ntp.layout.atoms import AtomCounts, AtomSizes, Axis
-from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout, heal, with_active
+from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout, with_active
 from everstep.ntp.layout.ranges import Range
 from everstep.ntp.layout.sync_plan import plan_sync
-from everstep.ntp.reshard.plan import ReshardPlan, inverse, kept_ranges, plan_reshard
+from everstep.ntp.reshard.plan import ReshardPlan, kept_ranges
 from everstep.ntp.reshard.senders import NoHolder
 
 PROPERTY = settings(derandomize=True, print_blob=True, deadline=None, max_examples=50)

@@ -9,10 +9,11 @@ from builders import full_layouts, some_of
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from benchmarks.layouts import vacate
+from benchmarks.traffic import megatron_bytes, ring_bytes, sync_bytes, uniform_ring_bytes
 from everstep.ntp.layout.atoms import AtomCounts, AtomSizes
-from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout, vacate, with_active
+from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout, with_active
 from everstep.ntp.layout.sync_plan import HomeSync, SyncPlan, plan_sync
-from everstep.ntp.sync.traffic import megatron_bytes, ring_bytes, sync_bytes, uniform_ring_bytes
 
 PROPERTY = settings(derandomize=True, deadline=None, max_examples=60)
 COLUMNS = AtomSizes(kv_group=0, mlp_column=1000, vocab_row=0, replicated=0)

@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from builders import replica_layout
+from builders import owned_atoms, replica_layout
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -42,7 +42,7 @@ def shards_and_ranges(draw: st.DrawFn) -> tuple[LocalShards, list[AtomRange]]:
     """A slot and disjoint ranges that it owns, in any order."""
     local = draw(shards())
     chosen: list[AtomRange] = [REPLICATED] if draw(st.booleans()) else []
-    for axis, owned in local.owned():
+    for axis, owned in owned_atoms(local):
         assert owned is not None
         start = draw(st.integers(owned.start, owned.stop - 1))
         stop = draw(st.integers(start + 1, owned.stop))
@@ -67,7 +67,7 @@ def expected(local: LocalShards, ranges: list[AtomRange]) -> list[float]:
             if axis is not None and atoms is not None:
                 ids = [
                     atom
-                    for kind, piece in local.owned()
+                    for kind, piece in owned_atoms(local)
                     if kind is axis and piece is not None
                     for atom in range(piece.start, piece.stop)
                 ]
@@ -78,7 +78,9 @@ def expected(local: LocalShards, ranges: list[AtomRange]) -> list[float]:
 
 
 def _held(local: LocalShards, axis: Axis | None) -> int:
-    return sum(len(piece) for kind, piece in local.owned() if kind is axis and piece is not None)
+    return sum(
+        len(piece) for kind, piece in owned_atoms(local) if kind is axis and piece is not None
+    )
 
 
 def seen(local: LocalShards, ranges: list[AtomRange]) -> list[float]:
@@ -122,7 +124,7 @@ def test_runs_are_contiguous(case: tuple[LocalShards, list[AtomRange]]) -> None:
 @PROPERTY
 @given(shards())
 def test_a_slot_that_adopted_nothing_has_its_home_in_one_run(local: LocalShards) -> None:
-    if local.home() == local.owned():
+    if local.home() == owned_atoms(local):
         flat = numbered(local)
         homes = dict(local.home())
         tensors = [p for p in local.placements if p.spec.axis is not None]
@@ -134,9 +136,9 @@ def test_a_slot_that_adopted_nothing_has_its_home_in_one_run(local: LocalShards)
 @PROPERTY
 @given(shards())
 def test_everything_owned_and_replicated_is_the_whole_buffer(local: LocalShards) -> None:
-    everything = seen(local, [*local.owned(), REPLICATED])
+    everything = seen(local, [*owned_atoms(local), REPLICATED])
     assert sorted(everything) == numbered(local).tolist()
-    assert local.elements(local.owned()) == local.sharded
+    assert local.elements(owned_atoms(local)) == local.sharded
 
 
 def test_atoms_of_another_slot_are_refused() -> None:

@@ -10,6 +10,7 @@ from builders import job_shape
 from hypothesis import given
 from hypothesis import strategies as st
 
+from benchmarks.layouts import vacate
 from everstep.elastic.planning.batch_split import (
     replica_work,
     replica_works,
@@ -19,7 +20,7 @@ from everstep.elastic.planning.batch_split import (
 from everstep.elastic.planning.job_shape import SplitBatchBy
 from everstep.elastic.planning.replica_speed import ReplicaSpeed
 from everstep.ntp.layout.atoms import AtomCounts, AtomSizes
-from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout, vacate
+from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout
 
 COUNTS = AtomCounts(kv_groups=8, mlp_columns=12, vocab_rows=16)
 SIZES = (AtomSizes(kv_group=100, mlp_column=10, vocab_row=1, replicated=7),)

@@ -14,6 +14,7 @@ from msgspec import structs
 from everstep.elastic.controller.journal_entries import plan_entries
 from everstep.elastic.planning import planner
 from everstep.elastic.planning.batch_split import replica_works, split_batch
+from everstep.elastic.planning.forecast import stage_moves
 from everstep.elastic.planning.job_shape import JobShape, SplitBatchBy, home_devices
 from everstep.elastic.planning.placement import AvailableWorkers, Placement
 from everstep.elastic.planning.plan_choice import Choice
@@ -94,7 +95,7 @@ def test_the_first_plan_initialises_everybody() -> None:
     plan = first_plan()
     assert plan.state_source is StateSource.INITIALIZE and plan.source_layout is None
     assert plan.layout == full_layout(SHAPE.counts, 2, 2)
-    assert (plan.resume_step, plan.reshard[0].moves, plan.kept_replicas) == (0, (), ())
+    assert (plan.resume_step, plan.moves_of(None, 0).moves, plan.kept_replicas) == (0, (), ())
     assert "TP2+TP2" in plan.reason
 
 
@@ -103,8 +104,8 @@ def test_a_lost_slot_is_taken_over_by_its_replica_and_the_other_keeps_its_group(
     assert isinstance(plan, Plan)
     assert plan.action is Action.REDUCE_TP and plan.degrees() == ((1,), (2,))
     assert plan.kept_replicas == (1,)
-    assert {move.target.replica for move in plan.reshard[0].moves} == {0}
-    assert {(m.source.replica, m.source.slot) for m in plan.reshard[0].moves} == {(1, 1)}
+    assert {move.target.replica for move in plan.moves_of(None, 0).moves} == {0}
+    assert {(m.source.replica, m.source.slot) for m in plan.moves_of(None, 0).moves} == {(1, 1)}
     assert (plan.resume_step, plan.redone, plan.apply_vote) == (3, True, None)
     assert "replica 0 slot 1 is vacant, replica 0 goes to TP1; step 3 is redone" in plan.reason
 
@@ -157,7 +158,7 @@ def test_a_returned_slot_takes_its_home_back_and_only_that_moves() -> None:
     plan = plan_generation(SHAPE, situation(alive, answers, first_plan(), reduced))
     assert isinstance(plan, Plan)
     assert plan.action is Action.GROW_TP and plan.layout == full_layout(SHAPE.counts, 2, 2)
-    assert {(m.target.replica, m.target.slot) for m in plan.reshard[0].moves} == {(0, 1)}
+    assert {(m.target.replica, m.target.slot) for m in plan.moves_of(None, 0).moves} == {(0, 1)}
     assert "replica 0 slot 1 returned, replica 0 goes to TP2" in plan.reason
 
 
@@ -166,8 +167,8 @@ def test_a_worker_replaced_in_place_gets_all_its_state_anew() -> None:
     plan = next_plan(alive, committed(3))
     assert isinstance(plan, Plan)
     assert plan.action is Action.CONTINUE and "1 workers replaced in place" in plan.reason
-    assert {(m.target.replica, m.target.slot) for m in plan.reshard[0].moves} == {(0, 1)}
-    assert any(move.axis is None for move in plan.reshard[0].moves)
+    assert {(m.target.replica, m.target.slot) for m in plan.moves_of(None, 0).moves} == {(0, 1)}
+    assert any(move.axis is None for move in plan.moves_of(None, 0).moves)
     assert plan.kept_replicas == (1,)
 
 
@@ -175,7 +176,7 @@ def test_a_replica_without_devices_is_dropped_and_its_batch_goes_to_the_others()
     plan = next_plan(without((1, 0), (1, 1)), committed(3))
     assert isinstance(plan, Plan)
     assert plan.action is Action.DROP_REPLICA and plan.batch_split == (8,)
-    assert plan.reshard[0].moves == () and "replica 1 is dropped" in plan.reason
+    assert plan.moves_of(None, 0).moves == () and "replica 1 is dropped" in plan.reason
 
 
 @pytest.mark.parametrize(
@@ -212,12 +213,12 @@ def test_a_layout_that_one_survivor_passed_to_is_where_all_go_on_from() -> None:
     plan = plan_generation(SHAPE, situation(alive, answers, first, second))
     assert isinstance(plan, Plan)
     assert plan.source_generation == 2 and plan.source_layout == second.layout
-    assert plan.reshard[0].moves == ()
+    assert plan.moves_of(None, 0).moves == ()
     # None passed: all go back to the old layout, and the moves are made again.
     answers = {m: answer(second, m, committed(3), layout=1, pending=2) for m in alive.values()}
     plan = plan_generation(SHAPE, situation(alive, answers, first, second))
     assert isinstance(plan, Plan)
-    assert plan.source_generation == 1 and plan.reshard == second.reshard
+    assert plan.source_generation == 1 and stage_moves(plan) == stage_moves(second)
 
 
 LEAVING = frozenset(DeviceId(0, index) for index in range(SHAPE.tensor))
@@ -283,7 +284,7 @@ def test_who_let_go_of_its_state_in_its_old_place_gets_all_of_it_anew_again(
     )
     assert isinstance(fourth, Plan)
     assert (fourth.source_generation, fourth.newcomers) == (1, (stays,))
-    assert fourth.reshard == third.reshard
+    assert stage_moves(fourth) == stage_moves(third)
 
 
 @pytest.mark.parametrize("came", [0, 1, 2], ids=["none", "one", "two"])
@@ -312,7 +313,7 @@ def test_a_change_to_what_only_some_received_goes_on_however_many_have_settled(c
     fourth = plan_generation(SHAPE, situation(alive, answers, first, second, third))
     assert isinstance(fourth, Plan)
     assert (fourth.source_generation, fourth.newcomers) == (2, (behind,))
-    assert (fourth.resume_step, fourth.reshard) == (4, third.reshard)
+    assert (fourth.resume_step, stage_moves(fourth)) == (4, stage_moves(third))
 
 
 def test_a_contradiction_is_no_plan_rather_than_a_crash() -> None:

@@ -9,6 +9,7 @@ from builders import answer, job_shape
 from clusters import Cluster, start
 
 from everstep.elastic.checkpoint.manifest import INITIAL, CheckpointId
+from everstep.elastic.planning.forecast import stage_moves
 from everstep.elastic.planning.planner import plan_generation
 from everstep.elastic.planning.situation import Answers
 from everstep.elastic.protocol.plan import Action, Plan, StateSource
@@ -37,7 +38,7 @@ def restored(cluster: Cluster) -> Plan:
 
 def test_the_first_replica_reads_and_the_others_get_all_of_theirs_from_it() -> None:
     plan = restored(forgotten(replicas=3))
-    (moves,) = plan.reshard
+    (moves,) = stage_moves(plan)
     first, *others = plan.layout.replicas
     assert others and {move.source.replica for move in moves.moves} == {first.replica}
     for replica in others:
@@ -51,7 +52,7 @@ def test_the_first_replica_reads_and_the_others_get_all_of_theirs_from_it() -> N
 
 
 def test_nothing_moves_where_every_replica_reads() -> None:
-    assert restored(forgotten(each_replica_reads=True)).reshard[0].moves == ()
+    assert restored(forgotten(each_replica_reads=True)).moves_of(None, 0).moves == ()
 
 
 def test_a_quarantined_worker_that_holds_the_state_is_better_than_a_checkpoint() -> None:
@@ -84,7 +85,9 @@ def test_a_job_that_is_started_again_goes_on_from_its_checkpoint() -> None:
 def test_the_start_is_the_last_resort() -> None:
     plan = restored(forgotten().with_settings(checkpoint=INITIAL))
     assert (plan.resume_step, plan.state_source) == (0, StateSource.INITIALIZE)
-    assert plan.checkpoint is None and plan.source_layout is None and not plan.reshard[0].moves
+    assert (
+        plan.checkpoint is None and plan.source_layout is None and not plan.moves_of(None, 0).moves
+    )
     assert "the job begins again with step 0" in plan.reason
 
 

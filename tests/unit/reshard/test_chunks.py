@@ -285,4 +285,3 @@ def test_limits_are_positive() -> None:
             TransferLimits(**wrong)
     with pytest.raises(ValueError, match="above 0"):
         TransferLimits(timeout_seconds=0.0)
-    assert TransferLimits(chunk_bytes=10, in_flight=3).staging_bytes == 30

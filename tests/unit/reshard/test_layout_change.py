@@ -13,12 +13,12 @@ from hypothesis import strategies as st
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from benchmarks.layouts import plan_reshard
 from everstep.ntp.layout.atoms import atom_elements_by_axis
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout, with_active
 from everstep.ntp.layout.model_shape import atom_counts, tensor_specs
 from everstep.ntp.model.local_shards import LocalShards
 from everstep.ntp.reshard.layout_change import LayoutChange, change_in_place
-from everstep.ntp.reshard.plan import plan_reshard
 from everstep.trainer.step.shard_state import ShardState
 
 SHAPE = model_shape(heads=16, kv_groups=8, ffn=47, vocab=61, bias=True, norm_bias=True)

@@ -12,24 +12,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from reshard_oracle import check_reshard
 
+from benchmarks.layouts import heal, inverse, plan_reshard, vacate
 from everstep.ntp.layout.atoms import AtomCounts, AtomSizes, Axis
-from everstep.ntp.layout.geometry import (
-    ParallelLayout,
-    SlotRef,
-    full_layout,
-    heal,
-    vacate,
-    with_active,
-)
+from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout, with_active
 from everstep.ntp.layout.ranges import Range
-from everstep.ntp.reshard.plan import (
-    Move,
-    ReshardPlan,
-    inverse,
-    kept_ranges,
-    move_order,
-    plan_reshard,
-)
+from everstep.ntp.reshard.plan import Move, ReshardPlan, kept_ranges, move_order
 from everstep.ntp.reshard.senders import NoHolder, even_shares
 
 PROPERTY = settings(derandomize=True, deadline=None, max_examples=100)
@@ -114,7 +101,6 @@ def test_every_slot_ends_with_its_atoms_once(data: st.DataObject) -> None:
     assert inverse(plan).elements(SIZES) == plan.elements(SIZES)
     decoded = msgspec.json.decode(msgspec.json.encode(plan), type=ReshardPlan)
     assert decoded == plan
-    assert decoded.digest == plan.digest
 
 
 @pytest.mark.parametrize("replicas", [2, 3, 5, 20])
@@ -321,17 +307,6 @@ def test_an_axis_without_elements_still_changes_hands() -> None:
     check_reshard(plan_reshard(source, target, holders, nothing), source, target, holders)
     back = plan_reshard(target, source, holders, nothing)
     check_reshard(back, target, source, holders)
-
-
-def test_digests_tell_plans_apart() -> None:
-    source = full_layout(AtomCounts(4, 16, 20), 4, 3)
-    plans = [
-        plan_reshard(source, vacate(source, slot), frozenset(source.slots()) - {slot}, SIZES)
-        for slot in source.slots()
-    ]
-    plans += [inverse(plan) for plan in plans]
-    assert len({plan.digest for plan in plans}) == len(plans)
-    assert all(len(plan.digest) == 64 for plan in plans)
 
 
 def planted_case() -> tuple[ReshardPlan, ParallelLayout, ParallelLayout, frozenset[SlotRef]]:

@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from builders import replica_layout
+from builders import owned_atoms, replica_layout
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
@@ -100,7 +100,7 @@ def test_both_ends_form_the_same_messages(data: st.DataObject) -> None:
     sender, sent = end((0, 1, 3), holder)
     receiver, received = end((0, 1, 2, 3), 2)
     ranges = {}
-    for axis, owned in sender.owned():
+    for axis, owned in owned_atoms(sender):
         assert axis is not None and owned is not None
         if home[axis].contains(owned):
             start = data.draw(st.integers(owned.start, owned.stop - 1))

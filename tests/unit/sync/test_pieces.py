@@ -11,13 +11,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from sync_oracle import check_exchanges, check_sync
 
+from benchmarks.layouts import vacate
 from everstep.ntp.layout.atoms import AtomCounts, Axis
 from everstep.ntp.layout.geometry import (
     ParallelLayout,
     ReplicaLayout,
     SlotRef,
     full_layout,
-    vacate,
     with_active,
 )
 from everstep.ntp.layout.ranges import Range

@@ -49,11 +49,10 @@ PUBLISHED: Final = {
 class Tokenizer(Protocol):
     """Text to token ids and back.
 
-    `name` is how it was asked for. `vocabulary`: ids are below this. `end_of_document` may be put
+    `vocabulary`: ids are below this. `end_of_document` may be put
     behind a document; None: there is no such id. `named` has the ids of tokens with a name.
     """
 
-    name: str
     vocabulary: int
     end_of_document: int | None
     named: Mapping[str, int]
@@ -87,7 +86,7 @@ def _open(name: str) -> Tokenizer:
     if kind not in ("tiktoken", "hf") or not path:
         raise DataError(f"tokenizer {name!r}: write byte, tiktoken:FILE or hf:tokenizer.json")
     try:
-        return (Ranks if kind == "tiktoken" else HuggingFace)(name, located(path))
+        return (Ranks if kind == "tiktoken" else HuggingFace)(located(path))
     except ImportError as error:
         raise DataError(f"tokenizer {name!r}: {error}; pip install 'everstep[data]'") from None
     except Exception as error:
@@ -106,7 +105,6 @@ def digest_of(name: str) -> str:
 class Bytes:
     """Each byte of UTF-8 is a token."""
 
-    name = "byte"
     vocabulary = 257
     end_of_document: int | None = 256
     named: Mapping[str, int] = {}
@@ -124,13 +122,12 @@ class Ranks:
     """Pairs of bytes joined in the order of a file with ranks, as tiktoken has them. The end of a
     document has the id that was published with them, or else a new one behind the last rank."""
 
-    def __init__(self, name: str, path: Path) -> None:
+    def __init__(self, path: Path) -> None:
         import tiktoken
 
         content = path.read_bytes().removeprefix(codecs.BOM_UTF8)
         lines = (line.split() for line in content.splitlines() if line)
         ranks = {base64.b64decode(token, validate=True): int(rank) for token, rank in lines}
-        self.name = name
         last = max(ranks.values())
         end, words = PUBLISHED.get(len(ranks), (last, WORDS))
         if end in ranks.values():
@@ -157,10 +154,9 @@ class Ranks:
 class HuggingFace:
     """A tokenizer.json of Hugging Face."""
 
-    def __init__(self, name: str, path: Path) -> None:
+    def __init__(self, path: Path) -> None:
         import tokenizers
 
-        self.name = name
         # What it was last used with would cut documents, pad them, or draw their tokens.
         saved = json.loads(path.read_bytes()) | {"truncation": None, "padding": None}
         if "dropout" in saved["model"]:
