@@ -22,7 +22,10 @@ from everstep.elastic.controller.membership import Membership
 from everstep.elastic.controller.saves import Saves
 from everstep.elastic.protocol.messages import (
     CheckpointRefused,
-    SaveReport,
+    SaveFailed,
+    SaveSkipped,
+    Sealed,
+    ShareWritten,
 )
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
@@ -76,7 +79,9 @@ class Tiers(dict[Tier, Saves]):
         for saves in self.values():
             saves.follow(plans, placed)
 
-    def record(self, report: SaveReport, now: float) -> list[Effect]:
+    def record(
+        self, report: ShareWritten | Sealed | SaveFailed | SaveSkipped, now: float
+    ) -> list[Effect]:
         """Pass a worker's report to its tier, which may have had to wait for the other one."""
         beside = any(saves.is_under_way for tier, saves in self.items() if tier != report.tier)
         return self[report.tier].record(report, now, beside_others=beside)

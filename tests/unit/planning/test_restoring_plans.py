@@ -40,10 +40,10 @@ def test_the_first_replica_reads_and_the_others_get_all_of_theirs_from_it() -> N
     plan = restored(forgotten(replicas=3))
     (moves,) = stage_moves(plan)
     first, *others = plan.layout.replicas
-    assert others and {move.source.replica for move in moves.moves} == {first.replica}
+    assert others and {move.source.replica for move in moves} == {first.replica}
     for replica in others:
         for slot in replica.active:
-            gained = [m for m in moves.moves if m.target == SlotRef(replica.replica, slot)]
+            gained = [m for m in moves if m.target == SlotRef(replica.replica, slot)]
             assert sum(move.axis is None for move in gained) == 1
             for axis in Axis:
                 atoms = [move.atoms for move in gained if move.axis is axis and move.atoms]
