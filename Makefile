@@ -14,6 +14,7 @@ SUDO := $(if $(filter 0,$(shell id -u)),,sudo)
 
 # PyPI's torch brings CUDA, 2.7 GB to download; that of PyTorch's own index for CPUs has 0.2 GB. The
 # first goes to a machine with an NVIDIA driver, and an environment keeps the kind that it has.
+# torch alone comes from there: a second index for all packages could shadow one of PyPI's.
 DRIVER := $(firstword \
 	$(wildcard /dev/nvidiactl /proc/driver/nvidia/version /usr/lib/wsl/lib/libcuda.so.1))
 INSTALLED := $(word 2,$(subst -, ,$(notdir $(wildcard $(VENV)/.everstep-*-*))))

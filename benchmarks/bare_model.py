@@ -22,11 +22,11 @@ from everstep.ntp.layout.stages import Chunk
 from everstep.ntp.model.layers import bind_parameters, build_chunk
 from everstep.ntp.model.windows import square_norm
 from everstep.trainer.config.run import RunConfig, model_shape
+from everstep.trainer.config.schedule import schedule_of
 from everstep.trainer.data.samples import open_samples
 from everstep.trainer.step.initial_weights import initialize
 from everstep.trainer.step.layout_switch import model_numerics
 from everstep.trainer.step.optim import Adam, adam_settings
-from everstep.trainer.step.schedule import schedule_of
 from everstep.trainer.step.shard_state import ShardState
 
 CPU = torch.device("cpu")

@@ -8,6 +8,9 @@ that module explains, and leads its own process group, so that a signal reaches 
 A fork server may be killed, by the system's out-of-memory killer for example. Workers do not notice
 that. `Spawner` makes another one at once, and tells all agents of this process: until the new one
 has done its imports, which takes this process no time, nothing is forked.
+
+With multiprocessing's fork server, exit codes and children would be lost with the server. torch
+elastic's contexts end all processes of a node when one fails, and start each from scratch.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 A file appears under its name when it is whole and on the disk, and the manifest is written last. So
 a folder with a valid manifest is a checkpoint, whatever was interrupted when, and every other one
 is a leftover. Locations other than ``file`` and ``memory`` are as durable as their own writes.
+
+To rename a finished folder is not atomic on object storage, and a file ``latest`` may name what is
+not complete yet, or is gone.
 """
 
 from __future__ import annotations

@@ -8,6 +8,9 @@ The cost is the time for which a save stops training, and that by which the step
 take longer than others. The rate of failures is that of this job, to which `DEVICE_SECONDS` without
 one are added: so there is an estimate before the first failure, and one failure early in the run
 does not outweigh all that is known of such machines.
+
+All failures count, though memory survives most: that errs towards saving too often, at a cost that
+is measured.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ and how many recoveries in a row failed.
 
 The former leader may have been lost between a write to the store and the entry in the journal. So
 `take_over` repeats the entries of what is stored; `journal_entries.entry_id` identifies them.
+
+A standby does not follow events: it would see them in another order than the leader, and its state
+could differ in ways that no test covers. Deadlines begin anew with each leader.
 """
 
 from __future__ import annotations

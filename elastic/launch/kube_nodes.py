@@ -11,6 +11,10 @@ unreachable for long enough.
 
 While nodes lack an agent, Kubernetes is asked now and then what their pods wait for or were killed
 for, and the journal gets that.
+
+Nodes are not cordoned or annotated: that is for programs that see all jobs, and two that cordon
+need a common limit. To drain the agent instead would end its pod, which starts again on the same
+node.
 """
 
 from __future__ import annotations

@@ -12,6 +12,9 @@ holds, as a matrix product takes the same operations for each of them. That leav
 depend on the layout (norms) and communication; but it sees where slots cannot be even (three slots
 of eight KV groups), which the degree alone does not. Measured speeds
 (`elastic.planning.replica_speed`) replace the work where the job splits by speed.
+
+Shares are whole samples: whole microbatches could leave a replica at degree 3 of 4 with half or all
+of a full share.
 """
 
 from __future__ import annotations

@@ -14,6 +14,10 @@ owns a part changes freely among its holders, as that moves nothing.
 
 A slot may be vacant in one replica: then the others of that replica hold what the parts have of its
 atoms, as they do with parameters.
+
+A reduced replica keeps its parts, which would otherwise move in the middle of a recovery, and back
+again. Gradients are still summed on all replicas: norms, digests and salvage rest on that, and
+unlike degrees have no common ranges to scatter.
 """
 
 from __future__ import annotations

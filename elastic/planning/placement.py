@@ -15,6 +15,10 @@ then one that holds nothing, whose process need not keep two states.
 
 The search for degrees places the workers of a large job again and again, and hundreds of incomplete
 replicas may stay as they are. So a replica's workers are looked at one by one only if it changes.
+
+As an active place keeps its worker, no slot is sent by one process and received by another in one
+plan; to move a reduced group to a spare node as a whole takes two generations. Whole replicas give
+nothing: their groups go on untouched, and others recover from them.
 """
 
 from __future__ import annotations

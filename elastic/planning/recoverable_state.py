@@ -9,6 +9,10 @@ layout (`other_states`). Where no survivor holds some part of the state in any l
 
 A plan that does so begins another history: steps are taken again, and what workers still hold of
 the time before it, because they never adopted it, does not count any more.
+
+Another layout will do if it resumes with the same step, as a change of layout does not change the
+state. Workers do not judge by themselves whether theirs counts: a late message can leave one with
+the right generation and a state that nobody counts on.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 Pure. Most keys hold a message (`elastic.protocol.messages`), and its type and fields give the key:
 `key_of`, `encode`, `decode`. The others have a function each, and hold plain numbers or names.
+
+Keys are replaced, and carry their generation inside, so that ten thousand reports need not be
+deleted after each failure. Failures stay: they keep a late record of a dead worker from being
+believed.
 """
 
 from __future__ import annotations

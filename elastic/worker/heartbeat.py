@@ -9,6 +9,10 @@ processes share. So those of a host are sent together: their agent wakes once fo
 the time that they cost the training threads is spent at the same moment, not by one after the other
 while the rest wait in a collective (as Petrini et al. 2003, "The Case of the Missing Supercomputer
 Performance", found for the daemons of compute nodes).
+
+Reports that nobody waits for go out with them, as most of what an agent costs is to be woken. The
+first and the last rank report each step at once: a step that one alone had committed when it died
+is redone, and its line would be written already.
 """
 
 from __future__ import annotations

@@ -8,6 +8,9 @@ recovery action, which the driver keeps until then.
 
 Three things are told apart: the driver has lost a device, it does not list a device any more, and
 it is gone itself. The package nvidia-ml-py is imported here only; its classes are untyped.
+
+DCGM would need a service on every node. nvidia-resiliency-ext's check reads the recovery action
+alone, says "well" without a driver, and names a node, not a device.
 """
 
 from __future__ import annotations

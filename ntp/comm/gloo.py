@@ -10,6 +10,9 @@ Its rules, as measured with torch 2.13:
 - An operation that is partly through when its connection breaks is forgotten
   (`ntp.comm.marked_exchange`).
 - Its all-reduce is a ring, which is slow for small tensors: they take `ntp.comm.star`.
+
+Gloo's own collectives have no marks: large all-reduces, and those of sequence parallelism. A rank
+that is forgotten in one is killed if it does not stop in time.
 """
 
 from __future__ import annotations

@@ -14,6 +14,9 @@ the larger of the two layouts does, but for the staging buffers of `TransferLimi
 present state there are first the gained atoms, and then one buffer in the place of the gradients.
 
 A process that held nothing of its next state receives that as a whole, in its final place.
+
+To keep adopted atoms in buffers of their own would save the copy, and cost twice as many views in
+each step of a reduced replica. A worker that goes to another place holds two states meanwhile.
 """
 
 from __future__ import annotations

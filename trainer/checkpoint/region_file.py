@@ -5,6 +5,8 @@ without a zip file around it. So torch's own reader can use it. A region is at m
 long (but holds at least one atom), and is read whole, checked, and only then used. This bounds the
 memory that writing and reading take, and what is read in vain where a slot needs a part of a region
 only.
+
+The zip file's CRC32 would double the processor time of writing; reading does not depend on it.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 With ``.metadata`` in its folder, ``torch.distributed.checkpoint.load`` reads a checkpoint without
 any code of this project. The classes that describe where regions lie are private to torch; tested
 with torch 2.13. This code only writes that file: it is a pickle, and is never read here.
+
+torch's own saving is not used: it begins with collectives, in which a lost rank holds up all
+others. safetensors has one entry for a name in a file, and a slot may have two regions of a tensor.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ fork from a process with threads. The worker's training thread never waits for a
 
 A writer is in the worker's process group, so a signal to the group reaches both, and the kernel
 kills it when its worker ends. It has none of the worker's other connections.
+
+A thread in its place would compete with training for Python's lock, and one that hangs in a broken
+file system may keep its process from ending.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from everstep.trainer.config.run import RunConfig, model_shape
-from everstep.trainer.step.schedule import Schedule
+from everstep.trainer.config.schedule import Schedule
 
 Value = str | int | float | bool | None
 

@@ -21,11 +21,11 @@ from everstep.ntp.layout.parts import Part
 from everstep.trainer.checkpoint.saved_job import SlotState
 from everstep.trainer.checkpoint.saver import Saver
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.config.schedule import schedule_of
 from everstep.trainer.data.sampling import format_digest
 from everstep.trainer.step.held_parts import weights_digests
 from everstep.trainer.step.layout_switch import LayoutSwitch
 from everstep.trainer.step.loss_scale import LossScale
-from everstep.trainer.step.schedule import schedule_of
 from everstep.trainer.step.vote import Vote
 
 MOST_UNSEALED = 16

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from everstep.trainer.config.run import DecayStyle, EndStyle
-from everstep.trainer.step.schedule import Schedule
+from everstep.trainer.config.schedule import Schedule
 
 USUAL = Schedule(peak=1e-3, minimum=1e-4, warmup_steps=10, total_steps=60)
 
