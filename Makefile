@@ -26,7 +26,7 @@ CPU_INDEX := https://download.pytorch.org/whl/cpu
 STAMP := $(VENV)/.everstep-$(TORCH)-$(firstword $(shell cat pyproject.toml constraints.txt | cksum))
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo conda-demo gpu-check gpu-wheels test planted kube-setup kube-test s3-test observe-tools image check bench chaos clean
+.PHONY: help setup demo conda-setup conda-demo gpu-check gpu-wheels test planted kube-setup kube-test s3-test observe-tools image check bench chaos clean
 
 help: ## Show this help
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sort \
@@ -64,6 +64,8 @@ $(CONDA_STAMP):
 		python=3.13 pytorch-cpu=$(CONDA_TORCH) pip
 	$(CONDA)/bin/python -m pip install megatron-core==$(CONDA_MEGATRON)
 	touch $@
+
+conda-setup: $(CONDA_STAMP)
 
 conda-demo: $(CONDA_STAMP) ## Install the last commit with conda-forge's Python, and run the demo
 	$(CONDA)/bin/python -m pip uninstall --yes everstep
@@ -139,7 +141,8 @@ STRICT := anomalies corruption kills recoveries restores saves sequences spares
 
 chaos: $(STAMP) planted s3-test ## Kill workers in every phase, cut nodes off, mix twenty faults in a job (an hour)
 	EVERSTEP_SIM_SEEDS=2000 $(BIN)/python -m pytest -q -n auto tests/sim
-	$(BIN)/python -m pytest -q -n 2 --dist loadfile -m chaos tests/store tests/gloo tests/chaos
+	$(BIN)/python -m pytest -q -n 2 --dist loadfile -m chaos \
+		tests/unit/burn_in tests/store tests/gloo tests/chaos
 	EVERSTEP_STRICT=1 $(BIN)/python -m pytest -q -n 2 --dist loadfile -m 'chaos or not chaos' \
 		$(addprefix tests/chaos/test_,$(addsuffix .py,$(STRICT))) tests/gloo/test_sharded_optimizer.py
 

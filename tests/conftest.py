@@ -1,10 +1,13 @@
 """Signals as a terminal would have them, and a report that ends with the planted bugs it caught."""
 
+import os
 import signal
 
 import pytest
 from hypothesis import HealthCheck, settings
 
+# Threads of torch that spin while they wait for each other take the cores of other tests.
+os.environ.setdefault("OMP_NUM_THREADS", "1")
 # How long a case takes says how busy the machine is.
 settings.register_profile(
     "untimed", settings(), deadline=None, suppress_health_check=[HealthCheck.too_slow]

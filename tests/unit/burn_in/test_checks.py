@@ -23,7 +23,9 @@ def test_a_device_that_is_right_passes(dtype: torch.dtype) -> None:
     assert {each.outcome for each in check_device(CPU, (dtype,), FEW)} == {Outcome.WELL}
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize(
+    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.chaos) for seed in range(2, 20))]
+)
 def test_the_long_check_finds_one_wrong_product_in_a_thousand(seed: int) -> None:
     chance = random.Random(seed)
 

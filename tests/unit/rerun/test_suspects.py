@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -17,7 +17,7 @@ from everstep.ntp.comm.partial_sums import PartialSums
 from everstep.trainer.rerun.results import StepResult
 from everstep.trainer.rerun.runtime import Reruns
 
-NO_GROUPS: Any = None
+NO_GROUPS = SimpleNamespace(world=SimpleNamespace(queues=False))
 """What was seen is in the plan, so that ranks need not ask each other."""
 
 
