@@ -39,7 +39,7 @@ class Progress(msgspec.Struct, frozen=True):
 
 
 class RecentSteps:
-    """The last `WINDOW` lines of steps, and the last two with validation."""
+    """The last `WINDOW` lines of steps, and as many with validation."""
 
     def __init__(self) -> None:
         self._lines: deque[Entry] = deque(maxlen=WINDOW)
@@ -48,14 +48,15 @@ class RecentSteps:
     def add(self, lines: Sequence[Entry]) -> None:
         """Take a line, or a batch of them (`RunReader.batches`). Steps may be taken again."""
         first = lines[0]
-        self._validated = [each for each in self._validated if each["step"] < first["step"]]
+        while self._validated and self._validated[-1]["step"] >= first["step"]:
+            self._validated.pop()
         if first.get("valid_loss") is not None or first.get("valid_seconds"):
-            self._validated = [*self._validated[-1:], first]
+            self._validated = [*self._validated[1 - WINDOW :], first]
         self._lines.extend(lines)
 
     def progress(self, steps: int | None) -> Progress | None:
         """The figures of a job of so many steps; None before its first. Any thread may ask."""
-        lines, validated = list(self._lines), self._validated or [{}]
+        lines, validated = list(self._lines), self._validated[-2:] or [{}]
         if not lines:
             return None
         last, valid = lines[-1], validated[-1]

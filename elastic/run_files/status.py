@@ -77,6 +77,8 @@ def job_status(figures: JobFigures, now: float, steps: int | None = None) -> Job
     seconds = figures.ledger.seconds(now)
     placed = set(figures.members.values())
     progress = figures.recent.progress(steps)
+    if progress is not None and condition in ENDED:
+        progress = msgspec.structs.replace(progress, seconds_left=None)
     slowest = f"replica {progress and progress.slowest_replica} "
     nodes = (
         who.partition("/")[0]

@@ -530,6 +530,8 @@ def _refusing(*kinds: type[Exception]) -> Iterator[None]:
     """Refuse the command with the message of such an error."""
     try:
         yield
+    except typer.Exit:
+        raise
     except kinds as error:
         refuse(str(error))
 

@@ -42,7 +42,7 @@ def delays_of(found: Progress | None, nodes: Sequence[str] = ()) -> dict[str, st
         where = f" ({', '.join(nodes)})" if nodes else ""
         delays["slowest"] = (
             f"replica {found.slowest_replica}{where} in {found.slowest_share:.0%} of recent steps, "
-            f"by {found.slowest_ratio - 1:.0%}"
+            f"{found.slowest_ratio:.2f} x as long"
         )
     if found is not None and round(found.data_share or 0.0, 2):
         delays["waits for data"] = f"{found.data_share:.0%} of the time"

@@ -27,7 +27,10 @@ from everstep.trainer.cli.status import open_run, status_now
 from everstep.trainer.config.file import ConfigError, load
 from everstep.trainer.config.job_shape import cluster_devices, element_bytes, job_shape
 
-NO_WORK = '<p class="dim">Time in which no work was done, by what it was spent on.</p>'
+NO_WORK = (
+    '<p class="dim">Time in which no work was done, by what it was spent on. The time to '
+    "recover also has the work on the next step.</p>"
+)
 MOST_ROWS = 500
 """Failures and recoveries in the tables: the last ones."""
 MOST_DRAWINGS = 20
@@ -69,8 +72,8 @@ svg .active { fill: var(--good); } svg .steady { fill: var(--good); opacity: 0.4
 svg .empty { fill: var(--bad); }
 """
 STATES = {
-    State.PRODUCTIVE: "steps, at their usual pace",
-    State.DEGRADED: "steps, longer as devices were missing",
+    State.PRODUCTIVE: "goodput: steps, at their usual pace",
+    State.DEGRADED: "goodput: steps, longer as devices were missing",
     State.SLOW: "steps, longer with all devices",
     State.REDO: "work that was lost",
     State.DETECT: "until a failure was noticed",

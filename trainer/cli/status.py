@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from rich.live import Live
 from rich.table import Table
 
+from everstep.elastic.planning.explain import few
 from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.job_figures import ENDED, Condition, JobFigures
 from everstep.elastic.run_files.run_dir import JOURNAL
@@ -140,9 +141,9 @@ def _rows(status: JobStatus, now: float) -> Iterator[tuple[str, str]]:
         shown = "+".join("/".join(map(str, stages)) for stages in status.degrees)
         yield "active slots", f"{shown} by replica"
     if status.vacant:
-        yield "vacant", ", ".join(status.vacant)
+        yield "vacant", ", ".join(few(status.vacant))
     if status.spares:
-        yield "spare", ", ".join(status.spares)
+        yield "spare", ", ".join(few(status.spares))
     for trouble in status.pods:
         yield "pod", trouble
     for each in status.quarantined:

@@ -175,12 +175,14 @@ def _instead(place: tuple[str | int, ...]) -> str:
         return f"did you mean {ours}?"
     # A right name in the wrong section is closer than any spelling, and a sibling than others.
     for each in (*names, *_OURS):
-        if each.rpartition(".")[2] == leaf:
+        # What ends another program's name, such as interval, is ours only in the right section.
+        fits = each not in _OURS or "." not in each or _OURS[each].startswith(section)
+        if fits and each.rpartition(".")[2] == leaf:
             return f"did you mean {_OURS.get(each, each)}?"
     beside = [each for each in names if each.rpartition(".")[0] == section]
     if not section:
         beside += RunConfig.model_fields
-    for choices in (beside, names):
+    for choices in (beside, names) if beside else ():
         leaves = {each.rpartition(".")[2]: each for each in choices}
         if (meant := closest(leaf, leaves)) is not None:
             return f"did you mean {leaves[meant]}?"

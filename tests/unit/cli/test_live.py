@@ -118,4 +118,4 @@ def test_eighty_columns_have_speed_time_left_validation_failure_and_the_slowest(
     assert "step 9/59   loss 2.0000   tokens/s 2,000   time left 25 s" in text
     assert "validation loss 2.5000 (step 0)" in text
     assert "last failure  x failed: hot (step 3)" in text
-    assert "slowest  replica 1 in 100% of recent steps, by 50%" in text
+    assert "slowest  replica 1 in 100% of recent steps, 1.50 x as long" in text
