@@ -150,8 +150,7 @@ def test_prometheus_sees_one_job_whatever_is_lost(tmp_path: Path, endpoint: str)
         assert grown == counted and summary["failures"]
         assert prometheus.number("sum(resets(everstep:failures_total[10m]))", after) == 0
         seconds = prometheus.number("sum(last_over_time(everstep:state_seconds_total[1m]))", after)
-        plans = [entry["at"] for entry in journal if entry["event"] == "plan"]
-        assert seconds == pytest.approx(journal[-1]["at"] - plans[0], rel=0.01)
+        assert seconds == pytest.approx(journal[-1]["at"] - journal[0]["at"], rel=0.01)
 
         asked = [*(expression for _, expression in recording_rules("")), *expressions()]
         empty = [each for each in asked if not prometheus.query(filled(each), last_commit)]
