@@ -168,6 +168,9 @@ def test_sigterm_to_all_saves_first_and_no_step_is_lost(
     )
     with launch(arguments) as started:
         started.wait_for_lines(tmp_path / "run" / "steps.jsonl", 5)
+        worker = started.worker(0, 0)
+        assert worker in started.descendants()
+        assert "#1 rank 0 replica 0 slot 0" in Path(f"/proc/{worker}/cmdline").read_text()
         # Not even a new name of its directory splits the run.
         (tmp_path / "run").rename(tmp_path / "renamed")
         for pid in (started.process.pid, *started.descendants(), started.process.pid):

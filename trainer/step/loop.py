@@ -7,6 +7,7 @@ vote, or something breaks; then it waits for the next plan. It never restarts an
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from multiprocessing.connection import Connection
@@ -120,6 +121,8 @@ def run_worker(connection: Connection, spec: WorkerSpec) -> None:
         )
     defect = find_defect(spec, config, DTYPES[config.train.dtype], device)
     worker.start(accelerator_name(device), defect)
+    # Else the title erases /proc/PID/environ, by which others tell whose process this is.
+    os.environ.setdefault("SPT_NOENV", "1")
     while True:
         setproctitle(f"everstep {config.job} {spec.member} waiting")
         try:
