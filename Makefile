@@ -29,7 +29,7 @@ STAMP := $(VENV)/.everstep-$(TORCH)-$(firstword $(shell cat pyproject.toml const
 .PHONY: help setup demo conda-setup conda-demo gpu-check gpu-wheels test planted kube-setup kube-test s3-test observe-tools image check bench chaos clean
 
 help: ## Show this help
-	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sort \
+	@grep -E '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sort \
 		| awk -F ':.*## ' '{printf "  make %-13s %s\n", $$1, $$2}'
 
 setup: $(STAMP) ## Make .venv with everything that the other targets need
