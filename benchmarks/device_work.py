@@ -39,7 +39,7 @@ def main() -> None:
     state = _state("meta")
     table = Table("", "everstep", "plain", "which is", title=f"{state.shards.total:,} parameters")
     progress("counting")
-    norm, digest = partial(windows.square_norm, [state.gradients]), partial(_digest, state)
+    norm, digest = partial(windows.square_norm, [state.gradients]), partial(digest_weights, state)
     with patch.object(windows, "LAUNCHED", state.shards.total):
         plain = _counted(norm)
     table.add_row("norm", _counted(norm), plain, "all at once")
@@ -78,7 +78,8 @@ def _counted(work: Callable[[], object]) -> str:
     return f"{counted.peak_bytes / 1e6:,.0f} MB, {counted.launches:,} launches"
 
 
-def _digest(state: ShardState) -> None:
+def digest_weights(state: ShardState) -> None:
+    """Compute the digest of each tensor, without reading it on the host."""
     for each in state.shards.placements:
         values = state.shards.tensor(state.master, each)
         region_digest(values, region_keys(each.spec, state.shards.atoms(each.spec), values))

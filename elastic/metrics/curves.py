@@ -46,7 +46,8 @@ class CurveLog(threading.Thread):
         self._reader = RunReader(run_dir)
         self._is_over = threading.Event()
         # What an earlier process wrote is in its file.
-        self._skipped = sum(1 for _ in self._reader.batches())
+        for _ in self._reader.batches():
+            pass
 
     def run(self) -> None:
         """Write what is new, every few seconds."""

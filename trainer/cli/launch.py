@@ -62,6 +62,7 @@ from everstep.trainer.cli.resume import (
     Unreadable,
     hindrances,
     look,
+    look_at_newest,
     look_beside_job,
     padded_as_before,
 )
@@ -335,8 +336,7 @@ def run_controller(
         # The launcher has looked at what is there, and written what the run begins with. It
         # writes the curves too.
         run = _checked(start, missing(start))
-        newest = config.checkpoint.model_copy(update={"from_step": None})
-        found = look_beside_job(config.model_copy(update={"checkpoint": newest}), run_dir)
+        found = look_at_newest(config, run_dir)
         run = dataclasses.replace(
             run,
             shape=found.shaped(run.shape),

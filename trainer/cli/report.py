@@ -203,7 +203,7 @@ def _time(status: JobStatus) -> str:
                 "</td></tr>"
             )
             before += share
-    return f'<div class="wide"><table>{"".join(rows)}</table></div>' if rows else ""
+    return _wide(f"<table>{''.join(rows)}</table>") if rows else ""
 
 
 def _kinds(failures: Sequence[dict[str, Any]], status: JobStatus) -> str:

@@ -163,6 +163,13 @@ def look_beside_job(config: RunConfig, run_dir: Path) -> Resumable:
             f"checkpoint.from_step: {config.checkpoint.from_step}, but only `everstep run` goes "
             "back to a step; leave it out, and name the newer checkpoints in checkpoint.ignore"
         )
+    return look_at_newest(config, run_dir)
+
+
+def look_at_newest(config: RunConfig, run_dir: Path) -> Resumable:
+    """As `look_beside_job`, whatever checkpoint.from_step says."""
+    checkpoint = config.checkpoint.model_copy(update={"from_step": None})
+    config = config.model_copy(update={"checkpoint": checkpoint})
     earlier: EarlierRun | None = None
     found: tuple[Checkpoint, ...] = ()
     with suppress(OSError):

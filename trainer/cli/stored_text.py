@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from everstep.trainer.cli.resume import look_beside_job
+from everstep.trainer.cli.resume import look_at_newest
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.data.corpus import is_plain
 from everstep.trainer.data.samples import open_samples, open_validation
@@ -17,8 +17,7 @@ def as_trained(config: RunConfig, run_dir: Path) -> RunConfig:
     paths = filter(None, (data.path, data.valid if config.train.valid_every else None))
     if data.kind == "megatron" or data.verbatim or all(map(is_plain, paths)):
         return config
-    newest = config.checkpoint.model_copy(update={"from_step": None})
-    found = look_beside_job(config.model_copy(update={"checkpoint": newest}), run_dir)
+    found = look_at_newest(config, run_dir)
     stored = [each.manifest.settings.get("data") for each in found.checkpoints[:1]]
     if found.earlier is not None:
         stored.append(found.earlier.settings.get("data"))

@@ -5,26 +5,20 @@ import torch
 from builders import model_shape, replica_layout
 
 from benchmarks.counting import Counted
+from benchmarks.device_work import digest_weights
 from benchmarks.gpu_check.watched import covered
 from everstep.ntp.layout.model_shape import tensor_specs
 from everstep.ntp.model.attention import CausalAttention
 from everstep.ntp.model.windows import CACHED, square_norm
-from everstep.trainer.checkpoint.region_digest import region_digest, region_keys
 from everstep.trainer.step.initial_weights import initialize
 from everstep.trainer.step.shard_state import ShardState
-
-
-def digest(state):
-    for each in state.shards.placements:
-        values = state.shards.tensor(state.master, each)
-        region_digest(values, region_keys(each.spec, state.shards.atoms(each.spec), values))
 
 
 @pytest.mark.parametrize(
     ("work", "megabytes", "launches"),
     [
         (lambda state: square_norm([state.gradients]), 140, 150),
-        (digest, 140, 300),
+        (digest_weights, 140, 300),
         (lambda state: initialize(state, 1, 0.02, 1), 420, 1500),
     ],
 )
