@@ -17,13 +17,16 @@ import torch
 import torch.distributed as dist
 
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout
-from everstep.ntp.layout.model_shape import atom_counts, tensor_specs
-from everstep.ntp.layout.stages import Chunk
-from everstep.ntp.model.layers import bind_parameters, build_chunk
+from everstep.ntp.model.binding import bind_parameters
+from everstep.ntp.model.layers import build_chunk
+from everstep.ntp.model.slot import Slot
 from everstep.ntp.model.windows import square_norm
-from everstep.trainer.config.run import RunConfig, model_shape
+from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.schedule import schedule_of
 from everstep.trainer.data.samples import open_samples
+from everstep.trainer.model.described import described
+from everstep.trainer.model.provider import definition_of
+from everstep.trainer.model.request import request_of
 from everstep.trainer.step.initial_weights import initialize
 from everstep.trainer.step.layout_switch import model_numerics
 from everstep.trainer.step.optim import Adam, adam_settings
@@ -34,7 +37,7 @@ CPU = torch.device("cpu")
 
 def layout_of(config: RunConfig) -> ParallelLayout:
     """The job at full strength."""
-    counts = atom_counts(model_shape(config))
+    counts = described(config).counts
     return full_layout(counts, config.parallel.tensor, config.parallel.replicas)
 
 
@@ -49,29 +52,20 @@ class BareModel:
         accumulated: Callable[[str], None] | None = None,
         device: torch.device = CPU,
     ) -> None:
-        shape, train = model_shape(config), config.train
+        shape, train = described(config), config.train
         layout = layout_of(config).replica(slot.replica)
         numerics = model_numerics(config)
         self._train = train
         self._group = tensor_group
-        self.state = ShardState(tensor_specs(shape), layout, slot.slot, numerics.dtype, device)
+        self.state = ShardState(shape.tensors, layout, slot.slot, numerics.dtype, device)
         initialize(self.state, train.seed, config.model.init_method_std, shape.layers)
-        self._model = build_chunk(
-            shape,
-            numerics,
-            Chunk(0, shape.layers, has_embedding=True, has_output=True),
-            layout.shards,
-            slot.slot,
-            layout.degree,
-            tensor_group,
-            device,
-        )
+        own = Slot.of(layout.shards, slot.slot, tensor_group)
+        self._model = build_chunk(definition_of(request_of(config)), numerics, own)
         bind_parameters(
             [self._model],
             self.state.shards,
             self.state.parameters,
             self.state.gradients,
-            numerics.implementation,
             accumulated,
         )
         self._adam = Adam(self.state, adam_settings(train))

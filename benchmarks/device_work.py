@@ -20,12 +20,13 @@ from rich.table import Table
 
 from benchmarks.common import progress, run_main
 from benchmarks.counting import Counted
+from benchmarks.shapes import ModelShape, atom_counts, tensor_specs
 from everstep.ntp.layout import micro_batches
 from everstep.ntp.layout.geometry import full_layout
-from everstep.ntp.layout.model_shape import ModelShape, atom_counts, tensor_specs
 from everstep.ntp.model import windows
 from everstep.ntp.model.attention import CausalAttention
 from everstep.trainer.checkpoint.region_digest import region_digest, region_keys
+from everstep.trainer.model.provider import definition_of
 from everstep.trainer.step.initial_weights import initialize
 from everstep.trainer.step.shard_state import ShardState
 
@@ -87,7 +88,7 @@ def digest_weights(state: ShardState) -> None:
 
 def _attend() -> None:
     given = (torch.ones(4096, 1, heads, 128, requires_grad=True) for heads in (3, 1, 1))
-    CausalAttention()(*given, None).sum().backward()
+    CausalAttention(definition_of(SHAPE.request).config, 1)(*given, None).sum().backward()
 
 
 if __name__ == "__main__":

@@ -23,9 +23,9 @@ from benchmarks.common import run_main, scratch_folder
 from benchmarks.overhead import SHAPE
 from benchmarks.pairs import WITH, WITHOUT, cost_table
 from benchmarks.samples import verdict
+from benchmarks.shapes import ModelShape, atom_counts, tensor_specs
 from everstep.elastic.planning.optimizer_parts import assign_parts
 from everstep.ntp.layout.geometry import full_layout
-from everstep.ntp.layout.model_shape import ModelShape, atom_counts, tensor_specs
 from everstep.ntp.layout.parts import Part
 from everstep.ntp.model.local_shards import LocalShards
 

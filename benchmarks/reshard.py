@@ -46,6 +46,7 @@ from rich.table import Table
 from benchmarks.common import BenchmarkError, run_main, scratch_folder
 from benchmarks.layouts import plan_reshard, vacate
 from benchmarks.ranks import LOOPBACK, STORE_TIMEOUT_SECONDS, give, run_ranks, say
+from benchmarks.shapes import ModelShape, atom_counts, tensor_specs
 from everstep.elastic.rendezvous.client import RendezvousStore
 from everstep.ntp.comm.communicator import GroupSettings
 from everstep.ntp.comm.exchange import Message, post
@@ -54,7 +55,6 @@ from everstep.ntp.comm.stable_group import StableGroup
 from everstep.ntp.layout.atoms import Axis, TensorSpec, atom_elements_by_axis
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout, with_active
 from everstep.ntp.layout.groups import GroupAxis, GroupSpec
-from everstep.ntp.layout.model_shape import ModelShape, atom_counts, tensor_specs
 from everstep.ntp.model.local_shards import LocalShards
 from everstep.ntp.reshard.chunks import MIB, TransferLimits
 from everstep.ntp.reshard.layout_change import LayoutChange, change_in_place

@@ -37,9 +37,8 @@ from benchmarks.common import (
 from benchmarks.overhead import SHAPE
 from everstep.elastic.run_files.lines import read_summary
 from everstep.ntp.layout.geometry import full_layout
-from everstep.ntp.layout.model_shape import atom_counts, tensor_specs
 from everstep.trainer.config.file import load
-from everstep.trainer.config.run import model_shape
+from everstep.trainer.model.described import described
 from everstep.trainer.rerun.state_digest import state_digest
 from everstep.trainer.step.shard_state import ShardState
 
@@ -83,9 +82,9 @@ def main() -> None:
 def _digests() -> Table:
     """A digest of parameters and moments beside a copy of them, on one core."""
     torch.set_num_threads(1)
-    shape = model_shape(load(DEMO_CONFIG, ("model.hidden_size=512", "model.ffn_hidden_size=1376")))
-    layout = full_layout(atom_counts(shape), 1, 1).replicas[0]
-    specs = tensor_specs(shape)
+    shape = described(load(DEMO_CONFIG, ("model.hidden_size=512", "model.ffn_hidden_size=1376")))
+    layout = full_layout(shape.counts, 1, 1).replicas[0]
+    specs = shape.tensors
     state = ShardState(specs, layout, 0, torch.float32, torch.device("cpu"))
     copies = [torch.empty_like(each) for each in state.persistent]
 

@@ -24,12 +24,12 @@ from benchmarks.ways_to_save import EVERSTEP, OTHERS, Everstep, Way
 from everstep.elastic.checkpoint.folder import Checkpoint, read_manifest
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.ntp.layout.geometry import full_layout
-from everstep.ntp.layout.model_shape import atom_counts, tensor_specs
 from everstep.trainer.checkpoint.region_file import held_regions, read_regions, state_regions
 from everstep.trainer.checkpoint.saved_job import SlotState
 from everstep.trainer.checkpoint.staging import new_memory
 from everstep.trainer.checkpoint.writer import Writer
-from everstep.trainer.config.run import RunConfig, model_shape
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.model.described import described
 from everstep.trainer.step.shard_state import ShardState
 
 STEP_SECONDS = 0.25
@@ -74,11 +74,11 @@ def save_thrice(
     store = dist.FileStore(str(location / "store"), size)
     dist.init_process_group("gloo", store=store, rank=rank, world_size=size)
 
-    shape, parallel = model_shape(config), config.parallel
-    layout = full_layout(atom_counts(shape), parallel.tensor, parallel.replicas)
+    shape, parallel = described(config), config.parallel
+    layout = full_layout(shape.counts, parallel.tensor, parallel.replicas)
     slot = layout.slots()[rank]
     state = ShardState(
-        tensor_specs(shape),
+        shape.tensors,
         layout.replica(slot.replica),
         slot.slot,
         torch.float32,

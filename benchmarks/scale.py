@@ -30,6 +30,7 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks.common import progress, run_main
+from benchmarks.shapes import atom_counts, tensor_specs
 from benchmarks.uneven import SHAPE
 from everstep.elastic.agent.progress import WorkerReport, fresh_status, updated_status
 from everstep.elastic.config.health import HealthConfig
@@ -59,7 +60,6 @@ from everstep.elastic.run_files.steps import StepAssembler
 from everstep.health.classify import ProcessExited, classify
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import atom_elements_by_axis
-from everstep.ntp.layout.model_shape import atom_counts, tensor_specs
 
 DEVICES_PER_NODE = 8
 STAGES = 4

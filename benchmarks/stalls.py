@@ -20,9 +20,8 @@ from benchmarks.saves import PAUSES, Saved, save_thrice
 from benchmarks.ways_to_save import EVERSTEP, WAYS
 from everstep.elastic.agent.spawn import ForkServer
 from everstep.ntp.layout.geometry import full_layout
-from everstep.ntp.layout.model_shape import atom_counts, tensor_specs
 from everstep.trainer.config.file import load
-from everstep.trainer.config.run import model_shape
+from everstep.trainer.model.described import described
 from everstep.trainer.step.shard_state import ShardState
 
 LIMIT_SECONDS = 120.0
@@ -80,9 +79,9 @@ class Job:
     @property
     def state_bytes(self) -> int:
         """Bytes of the state: master parameters and two moments."""
-        shape = model_shape(load(DEMO_CONFIG, self.settings))
-        whole = full_layout(atom_counts(shape), 1, 1).replicas[0]
-        state = ShardState(tensor_specs(shape), whole, 0, torch.float32, torch.device("meta"))
+        shape = described(load(DEMO_CONFIG, self.settings))
+        whole = full_layout(shape.counts, 1, 1).replicas[0]
+        state = ShardState(shape.tensors, whole, 0, torch.float32, torch.device("meta"))
         return sum(flat.nbytes for flat in state.persistent)
 
     def payload(self, location: Path) -> str:

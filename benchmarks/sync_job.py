@@ -22,12 +22,12 @@ from everstep.ntp.comm.communicator import GroupSettings
 from everstep.ntp.comm.process_groups import ProcessGroups
 from everstep.ntp.layout.geometry import SlotRef, full_layout
 from everstep.ntp.layout.groups import groups_of
-from everstep.ntp.layout.model_shape import atom_counts, tensor_specs
 from everstep.ntp.layout.sync_plan import plan_sync
 from everstep.ntp.model.local_shards import LocalShards
 from everstep.ntp.sync.bucket_sync import SyncGroups
 from everstep.ntp.sync.grad_sync import GradientSync
-from everstep.trainer.config.run import RunConfig, model_shape
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.model.described import described
 
 KIB = 1024
 ONE_BUCKET = 1 << 40
@@ -91,8 +91,8 @@ class _Job:
 
     def __init__(self, rank: int, address: str, shape: JobShape) -> None:
         config, replicas, tensor, lost = shape
-        self._model = model_shape(config)
-        layout = full_layout(atom_counts(self._model), tensor, replicas)
+        self._model = described(config)
+        layout = full_layout(self._model.counts, tensor, replicas)
         for slot in lost:
             layout = vacate(layout, SlotRef(replicas - 1, slot))
 
@@ -107,13 +107,13 @@ class _Job:
             RendezvousStore(address, STORE_TIMEOUT_SECONDS),
             frozenset(),
         )
-        self._specs = tensor_specs(self._model)
+        self._specs = self._model.tensors
         replica = layout.replica(self._slot.replica)
         self._shards = LocalShards(self._specs, replica.shards, self._slot.slot)
         self._gradients = torch.zeros(self._shards.total, dtype=torch.float64)
         self._matrices = self._as_matrices()
         self._tokens = config.train.micro_batch_size * config.train.seq_length
-        self._activations = torch.zeros(self._tokens, self._model.hidden, dtype=torch.float64)
+        self._activations = torch.zeros(self._tokens, self._specs[0].shape[-1], dtype=torch.float64)
         self._syncs = {
             name: GradientSync(
                 self._plan,
@@ -174,7 +174,9 @@ class _Job:
         for placement in self._shards.placements:
             spec = placement.spec
             if spec.axis is not None:
-                shape = spec.parameter_shape(placement.shape[spec.atom_dim])
+                hidden = self._specs[0].shape[-1]
+                is_back = spec.name.endswith(("linear_proj.weight", "linear_fc2.weight"))
+                shape = (hidden, -1) if is_back else (-1, hidden)
                 gradient = self._shards.tensor(self._gradients, placement)
                 matrices[spec.name] = gradient.view(shape)
         return matrices

@@ -26,11 +26,11 @@ from rich.table import Table
 
 from benchmarks.common import progress, run_main
 from benchmarks.layouts import plan_reshard
+from benchmarks.shapes import ModelShape, atom_counts, tensor_specs
 from benchmarks.traffic import megatron_bytes, sync_bytes, uniform_ring_bytes
 from everstep.ntp.layout.atoms import AtomSizes, atom_elements_by_axis
 from everstep.ntp.layout.geometry import ParallelLayout, full_layout, with_active
 from everstep.ntp.layout.groups import groups_of
-from everstep.ntp.layout.model_shape import ModelShape, atom_counts, tensor_specs
 from everstep.ntp.layout.sync_plan import plan_sync
 
 # A Llama-like model whose heads divide by 8 and 32, in bfloat16 with float32 gradients.

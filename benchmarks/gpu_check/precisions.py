@@ -19,11 +19,14 @@ from everstep.ntp.comm.communicator import GroupSettings
 from everstep.ntp.comm.process_groups import ProcessGroups
 from everstep.ntp.layout.geometry import ReplicaLayout, full_layout, with_active
 from everstep.ntp.layout.groups import GroupAxis, GroupSpec
-from everstep.ntp.layout.model_shape import atom_counts, tensor_specs
-from everstep.ntp.layout.stages import Chunk
-from everstep.ntp.model.layers import bind_parameters, build_chunk
+from everstep.ntp.model.binding import bind_parameters
+from everstep.ntp.model.layers import build_chunk
+from everstep.ntp.model.slot import Slot
 from everstep.trainer.config.file import load
-from everstep.trainer.config.run import RunConfig, model_shape
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.model.described import described
+from everstep.trainer.model.provider import definition_of
+from everstep.trainer.model.request import request_of
 from everstep.trainer.step.device import take_device
 from everstep.trainer.step.initial_weights import initialize
 from everstep.trainer.step.layout_switch import model_numerics
@@ -66,7 +69,7 @@ def _rank(connection: Connection, rank: int, size: int, address: str, fp8: bool)
     groups.adopt(
         specs, [*map(str, ACTIVE)], rank, 1, RendezvousStore(address, seconds), frozenset()
     )
-    counts = atom_counts(model_shape(config))
+    counts = described(config).counts
     one, four = (full_layout(counts, degree, 1).replicas[0] for degree in (1, 4))
     reduced = with_active(four, ACTIVE)
     wanted, whole = _computed(config, one, 0, groups.tensor, device)
@@ -84,16 +87,14 @@ def _computed(
     config: RunConfig, layout: ReplicaLayout, slot: int, group: Any, device: torch.device
 ) -> tuple[float, ShardState]:
     """The mean loss of a fixed microbatch, and a new state with its gradients."""
-    shape, numerics = model_shape(config), model_numerics(config)
-    state = ShardState(tensor_specs(shape), layout, slot, numerics.dtype, device)
+    shape, numerics = described(config), model_numerics(config)
+    state = ShardState(shape.tensors, layout, slot, numerics.dtype, device)
     initialize(state, config.train.seed, config.model.init_method_std, shape.layers)
-    chunk = Chunk(0, shape.layers, has_embedding=True, has_output=True)
-    model = build_chunk(shape, numerics, chunk, layout.shards, slot, layout.degree, group, device)
-    bind_parameters(
-        [model], state.shards, state.parameters, state.gradients, numerics.implementation
-    )
+    own = Slot.of(layout.shards, slot, group)
+    model = build_chunk(definition_of(request_of(config)), numerics, own)
+    bind_parameters([model], state.shards, state.parameters, state.gradients)
     size, generator = (2, 2, config.train.seq_length), torch.Generator().manual_seed(0)
-    inputs, labels = torch.randint(shape.vocab, size, generator=generator).to(device)
+    inputs, labels = torch.randint(config.vocabulary, size, generator=generator).to(device)
     with nullcontext() if config.model.transformer_impl == "local" else _in_fp8():
         losses = model(inputs, None, None, labels=labels)
     losses.sum().backward()

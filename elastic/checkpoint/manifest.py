@@ -25,14 +25,16 @@ from xxhash import xxh3_64_hexdigest
 
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import Axis
+from everstep.ntp.layout.description import Description
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
-from everstep.ntp.layout.model_shape import ModelShape
 from everstep.ntp.layout.ranges import Range
 from everstep.ntp.layout.stages import copied_names, stage_chunks, stage_specs
 
-FORMAT = 2
-"""Version of the format that this code writes, and the newest that it reads. In the first one the
-weights digest was another function of the weights."""
+FORMAT = 3
+"""The newest version of the format that this code reads: axes may have any name, and tensors may be
+blocks or buffers. In the first one the weights digest was another function of the weights."""
+PLAIN_FORMAT = 2
+"""What is written where it suffices, as earlier versions read it."""
 
 MANIFEST = "manifest.json"
 TORCH_METADATA = ".metadata"
@@ -200,7 +202,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     have only what this node wrote (`elastic.checkpoint.parts`).
     """
 
-    format: int = FORMAT
+    format: int = PLAIN_FORMAT
     job: str
     step: int
     generation: int
@@ -243,15 +245,15 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def saved_tensors(
-    shape: ModelShape, stages: int, chunks: int, sequence_parallel: bool
+    model: Description, stages: int, chunks: int, sequence_parallel: bool
 ) -> tuple[TensorRecord, ...]:
     """The parameters of a model, each with the stage that saves it: for a tied one, the first."""
     return tuple(
         TensorRecord(spec.name, spec.shape, spec.axis, spec.atom_dim, stage)
         for stage in range(stages)
-        for parts in (stage_chunks(shape.layers, stages, stage, chunks),)
-        for spec in stage_specs(shape, parts, sequence_parallel)
-        if spec.name not in copied_names(shape, parts)
+        for parts in (stage_chunks(model.layers, stages, stage, chunks),)
+        for spec in stage_specs(model, parts, sequence_parallel)
+        if spec.name not in copied_names(model, parts)
     )
 
 
@@ -322,7 +324,7 @@ def decode(data: bytes, kind: type[Record]) -> Record:
         record: Record = _DECODERS[kind].decode(content)
     except msgspec.ValidationError as error:
         raise DamagedCheckpoint(f"it is no {kind.__name__}: {error}") from None
-    if isinstance(record, Manifest) and record.format < FORMAT:
+    if isinstance(record, Manifest) and record.format < PLAIN_FORMAT:
         return replace(record, weights_digest=None)
     return record
 

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from everstep.elastic.run_files.lines import OpenFile, open_file, replace_file
 
-INPUTS = ("config.yaml", "faults.yaml")
+INPUTS = ("config.yaml", "faults.yaml", "model.json")
 """What the processes of a run begin with, and a process that is started again reads."""
 JOURNAL, STEPS = "journal.jsonl", "steps.jsonl"
 SUMMARY, CHECKPOINTS = "summary.json", "checkpoints"

@@ -1,16 +1,14 @@
-"""Model shape -> atoms: what a tensor-parallel slot may own, and how big it is.
+"""Atoms: what a tensor-parallel slot may own, and how big it is.
 
-Tensor parallelism cuts every sharded tensor along one of four axes, and on each axis there is a
-smallest unit that may change hands, the *atom*:
+Tensor parallelism cuts every sharded tensor along one *axis*, and on each axis there is a smallest
+unit that may change hands, the *atom*. Which axes a model has is measured (`ntp.model.measure`).
+The usual ones:
 
-- ``KV_GROUP``: a KV head with the query heads that read it, and the matching columns of the output
+- ``kv_group``: a KV head with the query heads that read it, and the matching columns of the output
   projection. Cutting inside it would separate query heads from the keys they attend to.
-- ``MLP_COLUMN``: column j of the MLP: gate j and up j (or only up j), and column j of down.
-- ``VOCAB_ROW``: one token id, in the embedding and in the output layer.
-- ``EXPERT``: one expert of the mixture-of-experts layers, whole: its gate, up and down.
-
-A model has the axes on which it has atoms: a dense one has no EXPERT, and one whose every MLP is a
-mixture of experts no MLP_COLUMN.
+- ``mlp_column``: column j of the MLP: gate j and up j (or only up j), and column j of down.
+- ``vocab_row``: one token id, in the embedding and in the output layer.
+- ``expert``: one expert of the mixture-of-experts layers, whole: its gate, up and down.
 
 An atom is the same unit in all tensors of its axis in all layers, so one ownership map per axis
 describes a whole model. A ``TensorSpec`` ties that to storage: it gives the *global* tensor with
@@ -18,25 +16,44 @@ the atom dimension split out as a dimension of its own. A range of atoms is then
 that dimension in any tensor, also where a tensor interleaves its parts: the gate/up weight is
 ``(2, ffn, hidden)``, where a flat prefix of the stored ``(2 * ffn, hidden)`` parameter would take
 gates of one owner and ups of another. Merging neighbouring dimensions gives Megatron's parameter.
+Where the blocks of a parameter are of unlike width, each is a tensor, ``NAME#0``, ``NAME#1``, and
+they lie behind each other in every buffer.
 
 Tensors whose axis is ``None`` (norms, biases of row-parallel layers) are whole on every slot.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections import Counter
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from math import prod
 
+Axis = str
+"""A way in which tensor parallelism cuts a model, by the name of its atoms."""
 
-class Axis(StrEnum):
-    """The ways in which tensor parallelism cuts a model. Axes are listed in this order."""
+USUAL_AXES = KV_GROUP, MLP_COLUMN, VOCAB_ROW, EXPERT = (
+    "kv_group",
+    "mlp_column",
+    "vocab_row",
+    "expert",
+)
 
-    KV_GROUP = "kv_group"
-    MLP_COLUMN = "mlp_column"
-    VOCAB_ROW = "vocab_row"
-    EXPERT = "expert"
+
+def axis_order(axis: Axis) -> tuple[int, Axis]:
+    """Axes are listed by this key: the usual ones first, then others by name."""
+    return (*USUAL_AXES, axis).index(axis), axis
+
+
+class Update(StrEnum):
+    """What a step does to a tensor. The last two have, in the place of a gradient, how many tokens
+    each expert took (`ntp.model.router`)."""
+
+    GRADIENT = "gradient"
+    NONE = "none"
+    EXPERT_BIAS = "expert_bias"
+    EXPERT_SHARES = "expert_shares"
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,23 +61,22 @@ class TensorSpec:
     """One named tensor: its global shape with the atom dimension split out.
 
     ``shape[atom_dim]`` is the number of atoms; a replicated tensor has axis None and atom_dim -1.
-    ``leading_dims`` counts the dimensions that merge into the parameter's first dimension; those
-    after them, if any, merge into its second. ``partial_gradient``: the tensor is replicated, but a
-    slot's gradient covers only what its own atoms contribute (the norms of queries and keys see the
-    slot's heads), so the gradients of all slots must be summed.
+    ``partial_gradient``: the tensor is replicated, but a slot's gradient covers only what its own
+    atoms contribute (the norms of queries and keys see the slot's heads), so the gradients of all
+    slots must be summed. ``own_values``: it begins with the values that its module gives it.
     """
 
     name: str
     axis: Axis | None
     shape: tuple[int, ...]
     atom_dim: int
-    leading_dims: int = 1
     partial_gradient: bool = False
+    update: Update = Update.GRADIENT
+    own_values: bool = False
 
     def __post_init__(self) -> None:
         split = 0 <= self.atom_dim < len(self.shape)
         assert split if self.axis is not None else self.atom_dim == -1, self
-        assert 1 <= self.leading_dims <= len(self.shape), self
         assert self.axis is None or not self.partial_gradient, self
 
     def local_shape(self, atoms: int) -> tuple[int, ...]:
@@ -69,11 +85,15 @@ class TensorSpec:
             return self.shape
         return (*self.shape[: self.atom_dim], atoms, *self.shape[self.atom_dim + 1 :])
 
-    def parameter_shape(self, atoms: int) -> tuple[int, ...]:
-        """Shape of Megatron's nn.Parameter on a slot with `atoms` atoms: 2-D weight or 1-D."""
-        local = self.local_shape(atoms)
-        rows, columns = local[: self.leading_dims], local[self.leading_dims :]
-        return (prod(rows), prod(columns)) if columns else (prod(rows),)
+    @property
+    def parameter(self) -> str:
+        """Name of the parameter that it is, or is a block of."""
+        return self.name.partition("#")[0]
+
+    @property
+    def counts_tokens(self) -> bool:
+        """Whether it has counts in the place of a gradient."""
+        return self.update in (Update.EXPERT_BIAS, Update.EXPERT_SHARES)
 
     @property
     def atom_elements(self) -> int:
@@ -87,21 +107,27 @@ class TensorSpec:
 
 @dataclass(frozen=True, slots=True)
 class AtomCounts:
-    """How many atoms a model has on each axis; 0 on an axis that it does not have."""
+    """How many atoms a model has on the usual axes, 0 on one that it lacks, and on `others`."""
 
     kv_groups: int
     mlp_columns: int
     vocab_rows: int
     experts: int = 0
+    others: tuple[tuple[Axis, int], ...] = ()
+
+    @classmethod
+    def by_axis(cls, atoms: Mapping[Axis, int]) -> AtomCounts:
+        """The same from a number for each axis."""
+        return cls(**{f"{axis}s": atoms.get(axis, 0) for axis in USUAL_AXES}, others=_others(atoms))
 
     @property
     def axes(self) -> tuple[Axis, ...]:
         """The axes on which there are atoms."""
-        return tuple(axis for axis in Axis if self.of(axis))
+        return (*filter(self.of, USUAL_AXES), *dict(self.others))
 
     def of(self, axis: Axis) -> int:
         """Number of atoms on `axis`."""
-        return int(getattr(self, f"{axis}s"))
+        return getattr(self, f"{axis}s") if axis in USUAL_AXES else dict(self.others).get(axis, 0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,34 +142,37 @@ class AtomSizes:
     vocab_row: int
     replicated: int
     expert: int = 0
+    others: tuple[tuple[Axis, int], ...] = ()
+
+    @property
+    def axes(self) -> tuple[Axis, ...]:
+        """The axes that it has a size for."""
+        return (*USUAL_AXES, *dict(self.others))
 
     def of(self, axis: Axis | None) -> int:
         """Elements of one atom of `axis`; of all replicated tensors for None."""
-        return int(getattr(self, axis or "replicated"))
+        if axis is None:
+            return self.replicated
+        return getattr(self, axis) if axis in USUAL_AXES else dict(self.others).get(axis, 0)
 
 
 def total_sizes(sizes: Iterable[AtomSizes]) -> AtomSizes:
     """Sizes of the atoms over several parts of a model, such as its pipeline stages."""
-    parts = tuple(sizes)
-    return AtomSizes(
-        kv_group=sum(part.kv_group for part in parts),
-        mlp_column=sum(part.mlp_column for part in parts),
-        vocab_row=sum(part.vocab_row for part in parts),
-        replicated=sum(part.replicated for part in parts),
-        expert=sum(part.expert for part in parts),
-    )
+    return _summed((axis, part.of(axis)) for part in sizes for axis in (None, *part.axes))
 
 
 def atom_elements_by_axis(specs: tuple[TensorSpec, ...]) -> AtomSizes:
     """Total elements of one atom on each axis over all `specs`, and of the replicated tensors."""
+    return _summed((spec.axis, spec.atom_elements) for spec in specs)
 
-    def total(axis: Axis | None) -> int:
-        return sum(spec.atom_elements for spec in specs if spec.axis is axis)
 
-    return AtomSizes(
-        kv_group=total(Axis.KV_GROUP),
-        mlp_column=total(Axis.MLP_COLUMN),
-        vocab_row=total(Axis.VOCAB_ROW),
-        expert=total(Axis.EXPERT),
-        replicated=total(None),
-    )
+def _summed(sizes: Iterable[tuple[Axis | None, int]]) -> AtomSizes:
+    total: Counter[Axis] = Counter()
+    for axis, elements in sizes:
+        total[axis or ""] += elements
+    usual = {axis: total[axis] for axis in USUAL_AXES}
+    return AtomSizes(**usual, replicated=total.pop("", 0), others=_others(total))
+
+
+def _others(numbers: Mapping[Axis, int]) -> tuple[tuple[Axis, int], ...]:
+    return tuple(sorted(each for each in numbers.items() if each[0] not in USUAL_AXES))

@@ -11,11 +11,12 @@ local TP rank. To migrate, give your config to `layout_from_config`:
     config = NonuniformTPConfig(
         tp_base=8, tp_spares=2, num_reduced_tp_dp_ranks=1, non_active_ranks_per_dp={0: [2, 5]}
     )
-    layout = layout_from_config(config, atom_counts(shape), replicas=16)
+    counts = AtomCounts(kv_groups=8, mlp_columns=28672, vocab_rows=128256)
+    layout = layout_from_config(config, counts, replicas=16)
 
 or, to keep more devices, the faults that it was made from to `layout_from_faults`:
 
-    layout = layout_from_faults({0: [2, 5], 1: [1]}, atom_counts(shape), tp_base=8, replicas=16)
+    layout = layout_from_faults({0: [2, 5], 1: [1]}, counts, tp_base=8, replicas=16)
 
 Theory of operation. A config names slots and a layout the owner of each atom, so a config becomes a
 layout by vacating the slots it names. Layouts can express more, and there the two differ:

@@ -25,7 +25,7 @@ from itertools import chain, pairwise, product, starmap
 from operator import attrgetter
 from typing import NamedTuple
 
-from everstep.ntp.layout.atoms import AtomCounts, Axis
+from everstep.ntp.layout.atoms import USUAL_AXES, AtomCounts, Axis, axis_order
 from everstep.ntp.layout.ranges import Range, by_start, common, deal, merged, split_at, subtract
 
 
@@ -107,8 +107,10 @@ class ShardMap:
 
     def __post_init__(self) -> None:
         axes = [shards.axis for shards in self.axes]
-        if not axes or axes != [axis for axis in Axis if axis in axes]:
-            raise ValueError(f"axes {axes} must be one or more of {list(Axis)}, in this order")
+        if not axes or axes != sorted(set(axes), key=axis_order):
+            raise ValueError(
+                f"axes {axes} must be one or more: {USUAL_AXES} in this order, then others by name"
+            )
         for shards in self.axes:
             if len(shards.home) != self.tp_base:
                 raise ValueError(
@@ -123,14 +125,14 @@ class ShardMap:
     def axis(self, axis: Axis) -> AxisShards:
         """Ownership on one axis. Raises ValueError if the model does not have it."""
         for shards in self.axes:
-            if shards.axis is axis:
+            if shards.axis == axis:
                 return shards
         raise ValueError(f"the model has no {axis} atoms; it has {[s.axis for s in self.axes]}")
 
     def owned(self, axis: Axis, slot: int) -> tuple[Range, ...]:
         """Ranges of `slot` in storage order; () if it is vacant, or slot or axis is unknown."""
         for shards in self.axes:
-            if shards.axis is axis and 0 <= slot < self.tp_base:
+            if shards.axis == axis and 0 <= slot < self.tp_base:
                 return shards.owned[slot]
         return ()
 

@@ -6,29 +6,22 @@ dealt to the stages in turn: chunk c of stage s is run c * stages + s. The first
 embedding, the last one the final norm and the output layer. Where these share their weight, both
 hold it, and the copy in the last stage is a tensor of the same name.
 
-Pure. `Chunk.parameter_name` gives the name that a tensor has inside the module of its chunk.
+Pure.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from enum import StrEnum
+from dataclasses import dataclass, replace
 
-from everstep.ntp.layout.atoms import TensorSpec
-from everstep.ntp.layout.model_shape import EMBEDDING, OUTPUT, ModelShape, tensor_specs
-
-
-class TransformerImplementation(StrEnum):
-    """Whose layers compute: megatron-core's own, or Transformer Engine's (GPU only)."""
-
-    LOCAL = "local"
-    TRANSFORMER_ENGINE = "transformer_engine"
-
+from everstep.ntp.layout.atoms import TensorSpec, Update
+from everstep.ntp.layout.description import EMBEDDING, OUTPUT, Description
 
 # Transformer Engine fuses a norm with the linear layer behind it, which then owns its weights.
-_FUSED_NORMS = {
-    ".input_layernorm.": ".self_attention.linear_qkv.layer_norm_",
-    ".pre_mlp_layernorm.": ".mlp.linear_fc1.layer_norm_",
+FUSED_NORMS = {
+    ".self_attention.linear_qkv.layer_norm_": ".input_layernorm.",
+    ".mlp.linear_fc1.layer_norm_": ".pre_mlp_layernorm.",
+    ".linear_q_up_proj.layer_norm_": ".q_layernorm.",
+    ".linear_kv_up_proj.layer_norm_": ".kv_layernorm.",
 }
 
 
@@ -47,20 +40,17 @@ class Chunk:
             return self.has_embedding or (tied and self.has_output)
         layer = _layer_of(spec.name)
         if layer is None:
-            return self.has_output
+            return self.has_embedding if spec.name.startswith("embedding.") else self.has_output
         return self.first_layer <= layer < self.first_layer + self.layers
 
-    def parameter_name(self, spec: TensorSpec, implementation: TransformerImplementation) -> str:
-        """Name of the tensor's nn.Parameter in this chunk's GPTModel, whose layers count from 0."""
-        if spec.name == EMBEDDING and not self.has_embedding:
-            return OUTPUT
-        layer = _layer_of(spec.name)
-        if layer is None:
-            return spec.name
-        name = spec.name.replace(f".{layer}.", f".{layer - self.first_layer}.", 1)
-        if implementation is TransformerImplementation.TRANSFORMER_ENGINE:
-            for apart, fused in _FUSED_NORMS.items():
-                name = name.replace(apart, fused)
+    def global_name(self, name: str, tied: bool) -> str:
+        """What the whole model calls a parameter of this chunk, whose layers count from 0."""
+        if name.endswith(EMBEDDING) or (tied and name == OUTPUT):
+            return EMBEDDING
+        if (layer := _layer_of(name)) is not None:
+            name = name.replace(f".{layer}.", f".{layer + self.first_layer}.", 1)
+        for fused, apart in FUSED_NORMS.items():
+            name = name.replace(fused, apart)
         return name
 
 
@@ -84,21 +74,29 @@ def stage_chunks(layers: int, stages: int, stage: int, chunks: int) -> tuple[Chu
 
 
 def stage_specs(
-    shape: ModelShape, chunks: tuple[Chunk, ...], sequence_parallel: bool
+    model: Description, chunks: tuple[Chunk, ...], sequence_parallel: bool
 ) -> tuple[TensorSpec, ...]:
-    """The tensors of a stage, in the model's order; a tied weight once, even with both uses."""
+    """The tensors of a stage, in the model's order; a tied weight once, even with both uses.
+
+    With `sequence_parallel` a slot sees only its part of the sequence behind the embeddings, so its
+    gradients of all replicated tensors there are partial.
+    """
     return tuple(
-        spec
-        for spec in tensor_specs(shape, sequence_parallel)
-        if any(chunk.holds(spec, shape.tied) for chunk in chunks)
+        replace(spec, partial_gradient=True)
+        if sequence_parallel
+        and (spec.axis, spec.update) == (None, Update.GRADIENT)
+        and not spec.name.startswith("embedding.")
+        else spec
+        for spec in model.tensors
+        if any(chunk.holds(spec, model.shares_embedding) for chunk in chunks)
     )
 
 
-def copied_names(shape: ModelShape, chunks: tuple[Chunk, ...]) -> frozenset[str]:
+def copied_names(model: Description, chunks: tuple[Chunk, ...]) -> frozenset[str]:
     """Tensors of a stage that an earlier stage holds too: a tied weight behind the first stage."""
     first = any(chunk.has_embedding for chunk in chunks)
     last = any(chunk.has_output for chunk in chunks)
-    return frozenset({EMBEDDING}) if shape.tied and last and not first else frozenset()
+    return frozenset({EMBEDDING}) if model.shares_embedding and last and not first else frozenset()
 
 
 def _layer_of(name: str) -> int | None:

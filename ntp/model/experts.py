@@ -1,8 +1,8 @@
 """Mixture-of-experts layers whose experts are owned unevenly by the slots of a replica.
 
-Theory of operation. A router gives each token the `top_k` experts with the highest logits; its
-output is the sum of theirs, weighted by the softmax over these `top_k` logits (Megatron's default:
-`moe_router_pre_softmax` off; it leaves a lone expert's gate at 1, so `top_k` is at least 2).
+Theory of operation. A router (`ntp.model.router`) gives each token `top_k` experts; its output is
+the sum of theirs, weighted by their gates, and of that of the shared experts, which are cut by
+columns.
 Experts are atoms: a slot holds some of them whole, in the place of the MLP of megatron-core's
 TransformerLayer.
 
@@ -15,13 +15,9 @@ visits each slot. With many experts on a large group most slots do nothing for m
 a token only to the slots that have its experts (all-to-all) moves `top_k` / (degree - 1) of the
 bytes at most, so it is better for degrees above `top_k` + 1; that is not built.
 
-There is no capacity and no auxiliary loss, no token is dropped, and nothing is random: a token's
-output depends on this token alone, not on the rest of the batch or on who owns the experts. Slots
-wait for each other in every layer, so an uneven routing costs time; nothing here balances it.
-
-Logits are compared in float32 (float64 in a float64 model), and of equal ones the lower expert goes
-first, so that the choice is defined. Outputs and gradients are added expert by expert in storage
-order, and an expert has a token at most once: sums have one order, on GPUs too.
+Slots wait for each other in every layer, so an uneven routing costs time. Outputs and gradients are
+added expert by expert in storage order, and an expert has a token at most once: sums have one
+order, on GPUs too.
 
 How many tokens each expert takes is read on the host, so a layer waits for the device once in
 each microbatch.
@@ -32,96 +28,90 @@ them on no tokens, which keeps its graph whole and gives it gradients of zero.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any
 
 import torch
 import torch.nn.functional as functional
 from torch import Tensor, nn
 
-from everstep.ntp.comm.stable_group import StableGroup
-from everstep.ntp.layout.atoms import Axis
-from everstep.ntp.layout.geometry import ShardMap
-from everstep.ntp.layout.model_shape import ModelShape
+from everstep.ntp.layout.atoms import EXPERT
+from everstep.ntp.model.latent import WholeLinear
+from everstep.ntp.model.router import Router
+from everstep.ntp.model.slot import Slot
+from everstep.ntp.model.vocabulary import local_numbers
 
 
 class ExpertShard(nn.Module):
-    """A mixture-of-experts layer as one slot computes it.
+    """A mixture-of-experts layer as one slot computes it; `config` is the slot's.
 
-    `config` is megatron-core's TransformerConfig; `owned` has the global numbers of the slot's
-    experts in storage order; `group` one rank per active slot. Parameters, with local experts e,
-    columns f and hidden size h: ``router.weight`` [experts, h], whole on each slot;
-    ``experts.weight1`` [e * f, h] (gated: [e * 2 * f, h], an expert's gates before its ups);
-    ``experts.weight2`` [e * h, f].
+    Parameters, with local experts e, columns f and hidden size h: ``experts.weight1`` [e, f, h]
+    (gated: [e, 2, f, h], gates before ups) and ``experts.weight2`` [e, h, f]; where linear layers
+    have biases, ``experts.fc1_bias`` [e, (2,) f] and ``experts.fc2_bias`` [e, h].
     """
 
-    def __init__(
-        self, config: Any, shape: ModelShape, owned: Sequence[int], group: StableGroup
-    ) -> None:
+    def __init__(self, config: Any, slot: Slot) -> None:
         super().__init__()
-        self._config = config
-        self._group = group
-        self._top_k = shape.top_k
-        first_rows = shape.expert_ffn * (2 if shape.gated else 1)
-        self._weight1_shape = (len(owned), first_rows, shape.hidden)
-        self._weight2_shape = (len(owned), shape.hidden, shape.expert_ffn)
-
-        def weight(*size: int) -> nn.Parameter:
-            return nn.Parameter(torch.empty(size, dtype=config.params_dtype))
-
-        self.router = nn.ParameterDict({"weight": weight(shape.experts, shape.hidden)})
+        self._config, self._group = config, slot.group
+        owned, hidden, columns = slot.atoms(EXPERT), config.hidden_size, config.moe_ffn_hidden_size
+        first = (owned, 2, columns) if config.gated_linear_unit else (owned, columns)
+        shapes = {"weight1": (*first, hidden), "weight2": (owned, hidden, columns)}
+        if config.add_bias_linear:
+            shapes |= {"fc1_bias": first, "fc2_bias": (owned, hidden)}
+        self.router = Router(config, slot)
         self.experts = nn.ParameterDict(
-            {
-                "weight1": weight(len(owned) * first_rows, shape.hidden),
-                "weight2": weight(len(owned) * shape.hidden, shape.expert_ffn),
-            }
+            {name: torch.empty(shape, dtype=config.params_dtype) for name, shape in shapes.items()}
         )
-        # Local number of each expert, -1 where another slot owns it.
-        local = torch.full((shape.experts,), -1, dtype=torch.long)
-        local[list(owned)] = torch.arange(len(owned))
+        shared = (config.moe_shared_expert_intermediate_size or 0) // slot.group.size()
+        self.shared_experts = _SharedExperts(config, shared) if shared else None
+        local = local_numbers(slot.owned[EXPERT], config.num_moe_experts)
         self.register_buffer("_local", local, persistent=False)
 
     def forward(self, hidden: Tensor, **_unused: Any) -> tuple[Tensor, None]:
-        """Output of the layer, in the form of `hidden`, and None: it has no bias.
+        """Output of the layer, in the form of `hidden`, and None: biases are in it.
 
         hidden ``[sequence, batch, h]``; with sequence parallelism this slot's part of the sequence.
         """
         entered = self._enter(hidden)
-        output = self._own_experts(entered.flatten(0, 1))
-        return self._leave(output.view_as(entered)), None
+        output = self._own_experts(entered.flatten(0, 1), *self.router(entered)).view_as(entered)
+        if self.shared_experts is not None:
+            output = output + self.shared_experts(entered)
+        return self._leave(output), None
 
-    def _own_experts(self, tokens: Tensor) -> Tensor:
+    def _own_experts(self, tokens: Tensor, gates: Tensor, experts: Tensor) -> Tensor:
         """What the slot's experts add to the output of `tokens` [n, h]; same shape."""
-        gates, experts = route(tokens, self.router["weight"], self._top_k)
         local = self._local[experts].flatten()  # type: ignore[index]
         # (token, rank) pairs as numbers, ordered by expert, then token; those of others first.
         pairs = local.argsort(stable=True)
-        sizes = (local + 1).bincount(minlength=self._weight1_shape[0] + 1)
+        sizes = (local + 1).bincount(minlength=len(self.experts["weight1"]) + 1)
         # The device may be in a collective of the group before it gets there.
         elsewhere, *counts = self._group.read(sizes).tolist()
         pairs = pairs[elsewhere:]
-        rows = pairs // self._top_k
-        inputs = _TakeRows.apply(tokens, rows, counts)  # type: ignore[no-untyped-call]
+        rows, gates = pairs // experts.shape[-1], gates.flatten()[pairs].unsqueeze(-1)
+        values = _TakeRows.apply(tokens, rows, counts)  # type: ignore[no-untyped-call]
+        if is_gated_first := self._config.moe_apply_probs_on_input:
+            values = (values * gates).to(tokens.dtype)
+        values = _activate(self._config, self._linear(1, values, counts, sizes[1:]))
+        values = self._linear(2, values, counts, sizes[1:])
+        values = values if is_gated_first else (values * gates).to(tokens.dtype)
         output = torch.zeros_like(tokens)
-        for row, gate, each, weight1, weight2 in zip(
-            rows.split(counts),
-            gates.flatten()[pairs].split(counts),
-            inputs.split(counts),
-            self.experts["weight1"].view(self._weight1_shape),
-            self.experts["weight2"].view(self._weight2_shape),
-            strict=True,
-        ):
-            activated = self._activate(functional.linear(each, weight1))
-            weighted = functional.linear(activated, weight2) * gate.unsqueeze(-1)
-            output.index_add_(0, row, weighted.to(output.dtype))
+        for row, each in zip(rows.split(counts), values.split(counts), strict=True):
+            output.index_add_(0, row, each)
         return output
 
-    def _activate(self, columns: Tensor) -> Tensor:
-        activation = self._config.activation_func
-        if not self._config.gated_linear_unit:
-            return activation(columns)  # type: ignore[no-any-return]
-        gates, ups = columns.chunk(2, dim=-1)
-        return activation(gates) * ups  # type: ignore[no-any-return]
+    def _linear(self, number: int, values: Tensor, counts: list[int], sizes: Tensor) -> Tensor:
+        """Layer `number` of each expert on its run of `values`; `sizes` are the `counts` of the
+        runs, on the device."""
+        weights = self.experts[f"weight{number}"].flatten(1, -2)
+        # The kernel takes rows of whole multiples of 16 bytes, and at least one.
+        fits = len(values) and not any(size * weights.itemsize % 16 for size in weights.shape[1:])
+        if self._config.moe_grouped_gemm and fits:
+            ends = sizes.cumsum(0, dtype=torch.int32)
+            values = functional.grouped_mm(values, weights.mT, offs=ends)
+        else:
+            values = torch.cat(list(map(functional.linear, values.split(counts), weights)))
+        if (biases := self.experts.get(f"fc{number}_bias")) is not None:
+            values = torch.cat(list(map(torch.add, values.split(counts), biases.flatten(1))))
+        return values
 
     def _enter(self, hidden: Tensor) -> Tensor:
         """All tokens; backward sums the slots' gradients of them."""
@@ -146,16 +136,36 @@ class ExpertShard(nn.Module):
         return reduce_from_tensor_model_parallel_region(output, group=self._group)  # type: ignore[no-any-return]
 
 
-def route(tokens: Tensor, weight: Tensor, top_k: int) -> tuple[Tensor, Tensor]:
-    """Gates and global numbers of each token's experts, both [n, top_k], the highest gate first.
+class _SharedExperts(nn.Module):
+    """What so many `columns` of the MLP that takes all tokens add to their output."""
 
-    tokens [n, h]; weight [experts, h]. A token's gates sum to 1; their dtype is float32 or wider.
-    """
-    wide = torch.promote_types(tokens.dtype, torch.float32)
-    logits = functional.linear(tokens.to(wide), weight.to(wide))
-    # Not topk, which leaves open what comes first among equals.
-    highest, experts = logits.sort(dim=-1, descending=True, stable=True)
-    return highest[:, :top_k].softmax(dim=-1), experts[:, :top_k]
+    def __init__(self, config: Any, columns: int) -> None:
+        super().__init__()
+        self._config, hidden = config, config.hidden_size
+        blocks = [columns] * (2 if config.gated_linear_unit else 1)
+        has_gate = config.moe_shared_expert_gate
+        self.gate_weight = nn.Parameter(torch.empty(1, hidden)) if has_gate else None
+        self.linear_fc1 = WholeLinear(hidden, sum(blocks), config=config)
+        self.linear_fc1.weight.partition_sizes = blocks  # type: ignore[attr-defined]
+        self.linear_fc2 = WholeLinear(columns, hidden, config=config)
+
+    def forward(self, tokens: Tensor) -> Tensor:
+        output: Tensor = self.linear_fc2(_activate(self._config, self.linear_fc1(tokens)[0]))[0]
+        if self.gate_weight is None:
+            return output
+        return output * functional.linear(tokens, self.gate_weight).sigmoid()
+
+
+def _activate(config: Any, columns: Tensor) -> Tensor:
+    """As between the two layers of megatron-core's MLP."""
+    if not config.gated_linear_unit:
+        return config.activation_func(columns)  # type: ignore[no-any-return]
+    gates, ups = columns.chunk(2, dim=-1)
+    if (most := config.activation_func_clamp_value) is not None:
+        gates, ups = gates.clamp(max=most), ups.clamp(-most, most)
+    if config.glu_linear_offset:
+        ups = ups + config.glu_linear_offset
+    return config.activation_func(gates) * ups  # type: ignore[no-any-return]
 
 
 class _TakeRows(torch.autograd.Function):
@@ -176,24 +186,3 @@ class _TakeRows(torch.autograd.Function):
         for row, part in zip(rows.split(counts), grad_outputs[0].split(counts), strict=True):
             gradient.index_add_(0, row, part)
         return gradient, None, None
-
-
-def owned_experts(shards: ShardMap, slot: int) -> tuple[int, ...]:
-    """Global numbers of the experts of `slot` in storage order; () for a dense model."""
-    owned = shards.owned(Axis.EXPERT, slot)
-    return tuple(expert for atoms in owned for expert in range(atoms.start, atoms.stop))
-
-
-def expert_layer(shape: ModelShape, owned: Sequence[int], group: StableGroup) -> type:
-    """What a layer spec has in the place of the MLP: megatron-core calls it with its config.
-
-    From 0.18 on it also passes process groups, a name and what only its own experts use.
-    """
-
-    class SlotExperts:
-        """Builds the ExpertShard of this slot."""
-
-        def __new__(cls, config: Any, **_unused: Any) -> nn.Module:  # type: ignore[misc]
-            return ExpertShard(config, shape, owned, group)
-
-    return SlotExperts

@@ -1,181 +1,189 @@
-"""GPT models with uneven tensor-parallel shards, on unchanged megatron-core layers.
+"""Models with uneven tensor-parallel shards, on unchanged megatron-core layers.
 
-`build_chunk` builds what one slot computes of one pipeline stage (or of one of its virtual stages).
-`ntp.model.megatron_layers` explains how megatron-core builds uneven shards. Parts that must know
-not only how much the slot owns, but what, are replaced: the embedding and the cross-entropy by
-those of `ntp.model.vocabulary`, mixtures of experts by those of `ntp.model.experts`.
-
-Parameters are views into the flat buffers of `LocalShards`; gradients accumulate into a second flat
-buffer, in float32 where the parameters are bfloat16.
+`build_chunk` builds what one slot computes of one pipeline stage (or of one of its virtual stages):
+a GPTModel with only these layers, which have their numbers in the whole model.
+`ntp.model.definition` explains how megatron-core builds uneven shards. Parts that must know not
+only how much the slot owns, but what, are replaced: the embedding and the cross-entropy by those of
+`ntp.model.vocabulary`, others as `ntp.model.megatron_layers` says. `ntp.model.binding` gives the
+parameters their values.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from functools import partial
-from typing import Any, cast
+from functools import cache, partial
+from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
-from everstep.ntp.comm.stable_group import StableGroup
-from everstep.ntp.layout.atoms import Axis
-from everstep.ntp.layout.geometry import ShardMap
-from everstep.ntp.layout.model_shape import ModelShape
-from everstep.ntp.layout.stages import Chunk, TransformerImplementation
-from everstep.ntp.model.experts import expert_layer, owned_experts
-from everstep.ntp.model.local_shards import LocalShards
+from everstep.ntp.layout.atoms import VOCAB_ROW
+from everstep.ntp.layout.stages import Chunk
+from everstep.ntp.model.definition import GPT_OPTIONS, Definition, ModelNumerics, slot_config
+from everstep.ntp.model.further_tokens import FurtherTokens
+from everstep.ntp.model.latent import sum_shared_keys
 from everstep.ntp.model.megatron_cpu import prepare
-from everstep.ntp.model.megatron_layers import ModelNumerics, block_submodules, transformer_config
-from everstep.ntp.model.vocabulary import VocabularyCrossEntropy, VocabularyShard, local_rows
+from everstep.ntp.model.megatron_layers import Norm, builder, layer_specs
+from everstep.ntp.model.slot import Slot
+from everstep.ntp.model.vocabulary import VocabularyCrossEntropy, VocabularyShard, local_numbers
 
 
 def build_chunk(
-    shape: ModelShape,
-    numerics: ModelNumerics,
-    chunk: Chunk,
-    shards: ShardMap,
-    slot: int,
-    degree: int,
-    tensor_group: dist.ProcessGroup,
-    device: torch.device,
+    model: Definition, numerics: ModelNumerics, slot: Slot, chunk: Chunk | None = None
 ) -> nn.Module:
-    """Build the GPT shard of `slot` for `chunk`; it is to be bound to its values before use, which
-    also puts it on `device`.
+    """Build the shard of `slot` for `chunk`, or for the whole model; it is to be bound to its
+    values before use, which also puts it on their device.
 
-    `tensor_group` has one rank per active slot of the stage, in slot order. The model maps token
-    ids (or, behind the first stage, its input tensor) and labels, both ``[batch, sequence]``, to
-    per-token losses ``[batch, sequence]``, or to hidden states ``[sequence, batch, hidden]`` where
-    the chunk has no output layer. With sequence parallelism the sequence must divide by `degree`.
-    A mixture of experts needs a StableGroup.
+    It maps token ids (or, behind the first stage, its input tensor) and labels, both ``[batch,
+    sequence]``, to per-token losses ``[batch, sequence]``; without labels to the slot's logits; and
+    to hidden states ``[sequence, batch, hidden]`` where the chunk has no output layer. With
+    sequence parallelism the sequence must divide by the degree.
     """
     prepare()
-    local = {axis: shards.local_atoms(axis, slot) for axis in Axis}
-    experts = None
-    if owned := owned_experts(shards, slot):
-        experts = expert_layer(shape, owned, cast(StableGroup, tensor_group))
-    model = _gpt_model_class()(
-        config=transformer_config(shape, numerics, chunk.layers, local, degree),
-        transformer_layer_spec=block_submodules(shape, numerics, chunk.layers, experts),
-        vocab_size=local[Axis.VOCAB_ROW] * degree,
-        max_sequence_length=numerics.max_sequence_length,
+    from megatron.core.transformer.transformer_block import TransformerBlockSubmodules
+
+    config, groups = slot_config(model, numerics, slot), _group_collection(slot.group)
+    chunk = chunk or Chunk(0, config.num_layers, has_embedding=True, has_output=True)
+    specs, norm = layer_specs(model.spec, config, slot)
+    layer = partial(_layer, specs, config, groups, numerics.recompute)
+    numbers = range(chunk.first_layer, chunk.first_layer + chunk.layers)
+    built = _gpt_model_class()(
+        config,
+        TransformerBlockSubmodules([builder(partial(layer, each)) for each in numbers], norm),
         pre_process=chunk.has_embedding,
         post_process=chunk.has_output,
-        parallel_output=True,
-        share_embeddings_and_output_weights=shape.tied,
-        position_embedding_type="rope",
-        rotary_percent=numerics.rotary_percent,
-        rotary_base=numerics.rotary_base,
-        pg_collection=_group_collection(tensor_group),
+        pg_collection=groups,
+        **{name: getattr(config, name) for name in GPT_OPTIONS},
     )
-    rows = local_rows(shards, slot, shape.vocab).to(device)
-    model.tensor_group, model.local_rows, model.chunk = tensor_group, rows, chunk
+    built.slot, built.chunk, built.mtp = slot, chunk, None
+    rows = local_numbers(slot.owned[VOCAB_ROW], model.config.vocab_size, config.columns_per_atom)
+    built.register_buffer("local_rows", rows, persistent=False)
     if chunk.has_embedding:
-        weight = model.embedding.word_embeddings.weight
-        model.embedding.word_embeddings = VocabularyShard(
-            weight, rows, tensor_group, model.config.sequence_parallel
+        _own_rows(built.embedding, rows, slot)
+    if chunk.has_output and (depth := model.config.mtp_num_layers):
+        last = [layer(config.num_layers - 1) for _ in range(depth)]
+        built.mtp = FurtherTokens(config, last, _embedding_at_end(built))
+    if chunk.has_output and (cap := config.final_logit_softcapping):
+        built.output_layer.register_forward_hook(
+            lambda _, _inputs, output: ((output[0] / cap).tanh() * cap, None)
         )
-    _recompute(model, numerics.recompute)
-    return model  # type: ignore[no-any-return]
+    if config.rope_scaling_band:
+        rotary, factor = built.rotary_pos_emb, config.rope_scaling_factor
+        rotary.inv_freq = rotary._apply_scaling(rotary.inv_freq, factor, *config.rope_scaling_band)
+    if numerics.sums_shared_keys and not config.sequence_parallel:
+        sum_shared_keys(built, config.qk_pos_emb_head_dim, slot.group)
+    return built  # type: ignore[no-any-return]
 
 
-def bind_parameters(
-    chunks: Sequence[nn.Module],
-    shards: LocalShards,
-    parameters: Tensor,
-    gradients: Tensor,
-    implementation: TransformerImplementation = TransformerImplementation.LOCAL,
-    accumulated: Callable[[str], None] | None = None,
-) -> None:
-    """Make the parameters of a stage's chunks views of `parameters`, with `gradients` to match.
+def _layer(
+    specs: list[Any], whole: Any, groups: Any, recompute: str | None, number: int, **_unused: Any
+) -> nn.Module:
+    """Layer `number` of the whole model, from 0."""
+    from megatron.core.transformer.spec_utils import build_module
 
-    Both are flat, of ``shards.total`` elements. `parameters` has the model's dtype; `gradients` may
-    be wider (float32 under bfloat16). The caller zeroes `gradients` at the start of a step.
-    `accumulated` is called with a tensor's name each time a backward pass has added its gradient.
-    """
-    bound: set[int] = set()
-    for model in chunks:
-        named = dict(model.named_parameters())
-        for placement in shards.placements:
-            spec = placement.spec
-            name = model.chunk.parameter_name(spec, implementation)  # type: ignore[union-attr, operator]
-            parameter = named.pop(name, None)
-            if parameter is None:
-                continue
-            atoms = placement.shape[spec.atom_dim] if spec.axis else 0
-            local = spec.parameter_shape(atoms)
-            assert tuple(parameter.shape) == local, (spec.name, parameter.shape, local)
-            parameter.data = shards.tensor(parameters, placement).view(local)
-            gradient = shards.tensor(gradients, placement).view(local)
-            wider = None if gradients.dtype == parameters.dtype else gradient
-            if wider is None:
-                parameter.grad = gradient
-            parameter.register_post_accumulate_grad_hook(
-                partial(_after_backward, wider, accumulated, spec.name)
-            )
-            bound.add(placement.offset)
-        assert not named, f"parameters without a tensor spec: {sorted(named)}"
-        # Not before: parameters without values would take their memory on the device too.
-        model.to(parameters.device)
-    missing = [p.spec.name for p in shards.placements if p.offset not in bound]
-    assert not missing, f"tensors without a parameter: {missing}"
-
-
-def _after_backward(
-    wider: Tensor | None, accumulated: Callable[[str], None] | None, name: str, parameter: Tensor
-) -> None:
-    """Add a parameter's gradient to a buffer of `wider` precision, if it has one, and report it."""
-    if wider is not None:
-        assert parameter.grad is not None
-        wider += parameter.grad
-        parameter.grad = None
-    if accumulated is not None:
-        accumulated(name)
-
-
-def _recompute(model: nn.Module, what: str | None) -> None:
-    """Make layers, or the core of their attention, forget activations and compute them again.
-
-    torch's checkpointing, as megatron-core's own saves the state of a GPU's random numbers, which
-    these models do not draw. All slots recompute at the same places, so their collectives match.
-    """
-    if what is None:
-        return
-    layers: Any = model.decoder.layers  # type: ignore[union-attr]
-    for layer in layers:
-        module = layer if what == "full" else layer.self_attention.core_attention
-        module.forward = partial(
-            checkpoint, module.forward, use_reentrant=False, preserve_rng_state=False
+    config = whole
+    if whole.heterogeneous_block_specs:
+        config = whole.get_config_for_layer(number + 1)
+        vars(config).update(vars(whole) | vars(config))
+    layer = build_module(
+        specs[number], config=config, layer_number=number + 1, pg_collection=groups
+    )
+    attention = getattr(layer, "self_attention", None)
+    if config.qk_l2_norm and not (config.no_rope_freq and config.no_rope_freq[number]):
+        plain = nn.RMSNorm(config.kv_channels, config.layernorm_epsilon, elementwise_affine=False)
+        layer.self_attention.q_layernorm = layer.self_attention.k_layernorm = plain
+    if config.post_layernorm:
+        for linear in (layer.self_attention.linear_proj, layer.mlp.linear_fc2):
+            linear.post_layernorm = Norm(config, config.hidden_size, config.layernorm_epsilon)
+            linear.register_forward_hook(lambda it, _, out: (it.post_layernorm(out[0]), out[1]))
+    # torch's checkpointing, as megatron-core's own saves the state of a GPU's random numbers, which
+    # these models do not draw. All slots recompute at the same places, so their collectives match.
+    again = layer if recompute == "full" else getattr(attention, "core_attention", None)
+    if recompute and again is not None:
+        again.forward = partial(
+            checkpoint, again.forward, use_reentrant=False, preserve_rng_state=False
         )
+    return layer  # type: ignore[no-any-return]
 
 
+def _own_rows(embedding: Any, rows: Tensor, slot: Slot) -> None:
+    """Make megatron-core's embedding one of the token ids that the slot owns."""
+    embedding.word_embeddings = VocabularyShard(
+        embedding.word_embeddings.weight, rows, slot.group, embedding.reduce_scatter_embeddings
+    )
+    if factor := embedding.config.embedding_multiplier:
+        embedding.register_forward_hook(lambda _, _inputs, output: output * factor)
+
+
+def _embedding_at_end(model: Any) -> nn.Module:
+    """The embedding for the last chunk, which may have none yet."""
+    from megatron.core.models.gpt.gpt_model import LanguageModelEmbedding
+
+    if model.chunk.has_embedding:
+        return model.embedding  # type: ignore[no-any-return]
+    config, slot = model.config, model.slot
+    embedding = LanguageModelEmbedding(config, config.vocab_size, 0, "none", tp_group=slot.group)
+    if config.share_embeddings_and_output_weights:
+        embedding.word_embeddings.weight = model.output_layer.weight
+    _own_rows(embedding, model.local_rows, slot)
+    return embedding  # type: ignore[no-any-return]
+
+
+@cache
 def _gpt_model_class() -> Any:
-    """GPTModel with our cross-entropy; made on call so that importing this file stays cheap."""
+    """GPTModel with our losses; made on call so that importing this file stays cheap."""
     from megatron.core.models.gpt import GPTModel
 
     class UnevenGPTModel(GPTModel):  # type: ignore[misc]
         """GPTModel whose loss finds the target among the rows that this slot owns."""
 
-        tensor_group: dist.ProcessGroup
-        local_rows: Tensor
+        slot: Slot
         chunk: Chunk
+        local_rows: Tensor
+        mtp: FurtherTokens | None
+
+        def _preprocess(self, input_ids: Tensor, position_ids: Tensor | None, **more: Any) -> Any:
+            if position_ids is None and self.position_embedding_type == "learned_absolute":
+                # Padding may lie beyond the table.
+                positions = torch.arange(input_ids.shape[1], device=input_ids.device)
+                position_ids = positions.clamp(max=self.max_sequence_length - 1).unsqueeze(0)
+            return super()._preprocess(input_ids, position_ids, **more)
+
+        def _postprocess(self, hidden_states: Tensor, **more: Any) -> Any:
+            if self.mtp is not None and self.training and more["labels"] is not None:
+                given = (more[name] for name in ("input_ids", "labels", "rotary_pos_emb"))
+                further = self.mtp(hidden_states, *given, self._losses)
+                hidden_states = self.slot.with_loss(hidden_states, further)
+            return super()._postprocess(hidden_states=hidden_states, **more)
+
+        def _losses(self, hidden: Tensor, labels: Tensor) -> Tensor:
+            is_tied = self.share_embeddings_and_output_weights
+            weight = self.shared_embedding_or_output_weight() if is_tied else None
+            logits, _ = self.output_layer(hidden, weight=weight)
+            return self.compute_language_model_loss(labels, logits)[:, : self.slot.length]
 
         def compute_language_model_loss(self, labels: Tensor, logits: Tensor) -> Tensor:
             """labels ``[batch, sequence]``, logits ``[sequence, batch, local vocabulary]``."""
-            rows = self.local_rows[labels].transpose(0, 1)
-            losses: Tensor = VocabularyCrossEntropy.apply(logits, rows, self.tensor_group)
+            rows, group = self.local_rows[labels], self.slot.group
+            if self.config.cross_entropy_loss_fusion:
+                # The kernels take it that slot i has the ids from i times its own rows on.
+                ids = torch.where(rows < 0, -1, rows + group.rank() * logits.shape[-1])
+                return super().compute_language_model_loss(ids, logits)  # type: ignore[no-any-return]
+            losses: Tensor = VocabularyCrossEntropy.apply(logits, rows.transpose(0, 1), group)
             return losses.transpose(0, 1).contiguous()
 
     return UnevenGPTModel
 
 
-def _group_collection(tensor_group: dist.ProcessGroup) -> Any:
+def _group_collection(group: dist.ProcessGroup) -> Any:
+    from megatron.core import parallel_state
     from megatron.core.process_groups_config import ProcessGroupCollection
 
+    # Some modules ask there for the group that they were given.
+    parallel_state._TENSOR_MODEL_PARALLEL_GROUP = group
     # What megatron-core asks of the axes that are not split.
     alone = dist.ProcessGroup(0, 1)  # type: ignore[call-arg]
     return ProcessGroupCollection(
-        tp=tensor_group, pp=alone, cp=alone, tp_cp=tensor_group, embd=None, pos_embd=None, ep=alone
+        tp=group, pp=alone, cp=alone, tp_cp=group, embd=None, pos_embd=None, ep=alone, dp_cp=alone
     )

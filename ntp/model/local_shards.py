@@ -47,8 +47,8 @@ class LocalShards:
 
     Attributes: ``total`` elements in a buffer; ``sharded`` elements at its beginning that are
     tensor parallel, the rest being replicated; of these, the ones whose gradients are
-    partial sums come first. `part` is that of the state which the map is
-    of; None: all of it.
+    partial sums come first, and those that count tokens last, from element ``trained`` on. `part`
+    is that of the state which the map is of; None: all of it.
     """
 
     def __init__(
@@ -64,11 +64,15 @@ class LocalShards:
         self._within = atoms_of_part(specs, shards.homes, part) if part is not None else {}
         self.placements: list[Placement] = []
         offset = 0
-        for spec in sorted(specs, key=lambda spec: (spec.axis is None, not spec.partial_gradient)):
+        for spec in sorted(
+            specs,
+            key=lambda spec: (spec.axis is None, not spec.partial_gradient, spec.counts_tokens),
+        ):
             shape = spec.local_shape(sum(map(len, self.atoms(spec))))
             self.placements.append(Placement(spec, offset, shape))
             offset += prod(shape)
         self.total = offset
+        self.trained = next((p.offset for p in self.placements if p.spec.counts_tokens), offset)
         self.sharded = sum(prod(p.shape) for p in self.placements if p.spec.axis is not None)
 
     def atoms(self, spec: TensorSpec) -> tuple[Range, ...]:
@@ -125,7 +129,7 @@ class LocalShards:
         return [
             self.view(flat, placement, atom_range)
             for placement in self.placements
-            if placement.spec.axis is axis
+            if placement.spec.axis == axis
         ]
 
     def runs(self, axis: Axis | None) -> list[int]:
@@ -134,7 +138,7 @@ class LocalShards:
         return [
             prod(placement.shape[: max(0, placement.spec.atom_dim)])
             for placement in self.placements
-            if placement.spec.axis is axis
+            if placement.spec.axis == axis
         ]
 
     def elements(self, ranges: Iterable[AtomRange]) -> int:
@@ -143,5 +147,5 @@ class LocalShards:
             prod(self.shape(placement, atoms))
             for axis, atoms in ranges
             for placement in self.placements
-            if placement.spec.axis is axis
+            if placement.spec.axis == axis
         )

@@ -25,7 +25,10 @@ def prepare() -> None:
         # always are.
         warnings.simplefilter("ignore")
         from megatron.core import parallel_state
-        from megatron.core.models.common.embeddings import rotary_pos_embedding
+        from megatron.core.models.common.embeddings import (
+            rotary_pos_embedding,
+            yarn_rotary_pos_embedding,
+        )
         from megatron.core.pipeline_parallel import schedules
         from megatron.core.tensor_parallel import random
 
@@ -35,18 +38,23 @@ def prepare() -> None:
     if not torch.cuda.is_available():
         torch.cuda.current_device = _cpu_device  # type: ignore[assignment]
         torch.cuda.is_current_stream_capturing = bool
-        schedules.torch = rotary_pos_embedding.torch = _TorchWithoutCuda()
+        schedules.torch = rotary_pos_embedding.torch = yarn_rotary_pos_embedding.torch = (
+            _TorchWithoutCuda()
+        )
     if not dist.is_initialized():
         dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     if parallel_state._GLOBAL_MEMORY_BUFFER is None:
         parallel_state._set_global_memory_buffer()
+    # Asked for where layer specs are made: those are of the whole model.
+    parallel_state.set_pipeline_model_parallel_rank(0)
+    parallel_state.set_pipeline_model_parallel_world_size(1)
     # Dropout is refused by the configuration, so no layer draws from the tracker; this tracker's
     # fork() is free, where the training one switches generator states twice a layer.
     random.initialize_rng_tracker(inference_rng_tracker=True)
 
 
 class _TorchWithoutCuda:
-    """torch as two modules of megatron-core see it: its schedules count tokens in a tensor on the
+    """torch as some modules of megatron-core see it: its schedules count tokens in a tensor on the
     GPU, and from 0.21 on its rotary embeddings name the GPU as their place."""
 
     def __getattr__(self, name: str) -> Any:

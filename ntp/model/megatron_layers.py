@@ -1,144 +1,168 @@
-"""megatron-core's configuration of one slot: its TransformerConfig and its layer specs.
+"""The specs of a model's layers, with our modules in the places of some of megatron-core's.
 
-megatron-core derives every local size by dividing a global one by the group's size. A rank that is
-given a configuration whose sizes are *its own local size times the degree* therefore builds exactly
-the shard it should hold, and ranks of one group may be given different ones. The same goes for
-pipeline stages: a chunk is a model of its own with only its layers, without a pipeline as far as
-its configuration knows. Transformer Engine's layers divide in the same way, so they take the same
-configuration.
+| megatron-core's | ours | because that one |
+| norms | `Norm` | refuses sequence parallelism, although a norm works on one position at a time |
+| DotProductAttention | `ntp.model.attention` | keeps all scores, and refuses latent attention |
+| MoELayer | `ntp.model.experts` | needs as many experts on each slot |
+| projections down | `ntp.model.latent` | cuts them evenly |
 
-megatron-core's wrapper of torch's norms refuses sequence parallelism, although a norm works on one
-position at a time; `_TorchNorm` builds the same modules without that check.
+A hybrid model is a GPT whose layers have either a mixer or an MLP, as HybridModel's have.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Any
+from collections.abc import Callable
+from copy import copy
+from dataclasses import fields, is_dataclass, replace
+from functools import partial
+from typing import Any, Final
 
-import torch
-import torch.nn.functional as functional
-from torch import nn
+from torch import Tensor, nn
 
-from everstep.ntp.layout.atoms import Axis
-from everstep.ntp.layout.model_shape import ModelShape
-from everstep.ntp.layout.stages import TransformerImplementation
+from everstep.ntp.layout.description import ModelRefused
 from everstep.ntp.model.attention import CausalAttention
+from everstep.ntp.model.experts import ExpertShard
+from everstep.ntp.model.latent import whole_linear
+from everstep.ntp.model.slot import Slot
+
+HYBRID_LAYERS: Final = {
+    "*": "attention_layer",
+    "-": "mlp_layer",
+    "E": "moe_layer",
+    "M": "mamba_layer",
+}
 
 
-@dataclass(frozen=True, slots=True)
-class ModelNumerics:
-    """Settings of a model besides its shape. ``dtype`` is that of parameters and activations.
+def layer_specs(spec: Any, config: Any, slot: Slot) -> tuple[list[Any], Any]:
+    """The spec of each layer of the whole model for a slot with `config`, and the final norm's.
 
-    ``recompute``: None, "selective" (the attention's core) or "full" (whole layers) is computed
-    again in the backward pass rather than kept.
+    `spec` is that of a `Definition`. Raises ModelRefused.
     """
+    from megatron.core.transformer.spec_utils import ModuleSpec
 
-    dtype: torch.dtype
-    max_sequence_length: int
-    rms_norm: bool = True
-    norm_epsilon: float = 1e-5
-    rotary_base: int = 10000
-    rotary_percent: float = 1.0
-    activation: str = "silu"
-    sequence_parallel: bool = False
-    recompute: str | None = None
-    implementation: TransformerImplementation = TransformerImplementation.LOCAL
-
-
-def transformer_config(
-    shape: ModelShape,
-    numerics: ModelNumerics,
-    layers: int,
-    local: dict[Axis, int],
-    degree: int,
-) -> Any:
-    """megatron-core's TransformerConfig for a chunk of `layers` layers.
-
-    `local` has the atoms that the slot owns on each axis; `degree` is that of its replica.
-    """
-    from megatron.core.transformer import TransformerConfig
-
-    activations = {"silu": functional.silu, "gelu": functional.gelu}
-    return TransformerConfig(
-        num_layers=layers,
-        hidden_size=shape.hidden,
-        num_attention_heads=local[Axis.KV_GROUP] * shape.heads_per_group * degree,
-        num_query_groups=local[Axis.KV_GROUP] * degree,
-        kv_channels=shape.kv_channels,
-        ffn_hidden_size=local[Axis.MLP_COLUMN] * degree,
-        tensor_model_parallel_size=degree,
-        sequence_parallel=numerics.sequence_parallel and degree > 1,
-        params_dtype=numerics.dtype,
-        pipeline_dtype=numerics.dtype,
-        bf16=numerics.dtype is torch.bfloat16,
-        fp16=numerics.dtype is torch.float16,
-        gated_linear_unit=shape.gated,
-        activation_func=activations[numerics.activation],
-        add_bias_linear=shape.bias,
-        normalization="RMSNorm" if numerics.rms_norm else "LayerNorm",
-        layernorm_epsilon=numerics.norm_epsilon,
-        qk_layernorm=shape.qk_norm,
-        attention_dropout=0.0,
-        hidden_dropout=0.0,
-        # The schedule divides nothing: gradients are sums over tokens.
-        calculate_per_token_loss=True,
-        perform_initialization=False,
-        # Parameters get their place on the device when they are bound to their values. Transformer
-        # Engine's would be filled here, whole.
-        use_cpu_initialization=numerics.implementation is TransformerImplementation.LOCAL,
-        gradient_accumulation_fusion=False,
-        masked_softmax_fusion=False,
-        bias_activation_fusion=False,
-        bias_dropout_fusion=False,
-        apply_rope_fusion=False,
-        persist_layer_norm=False,
-        deterministic_mode=False,
-        overlap_p2p_comm=False,
-        batch_p2p_comm=False,
-    )
+    if callable(spec) and not isinstance(spec, ModuleSpec):
+        spec = spec(config)
+    if config.hybrid_layer_pattern:
+        spec = [_hybrid_layer(spec, config, symbol) for symbol in config.hybrid_layer_pattern]
+    spec = spec or _usual_block(config)
+    layers = getattr(spec, "layer_specs", spec)
+    layers = [layers] * config.num_layers if isinstance(layers, ModuleSpec) else layers
+    if not isinstance(layers, list) or len(layers) != config.num_layers:
+        found = f"{len(layers)} layers" if isinstance(layers, list) else type(layers).__name__
+        raise ModelRefused(
+            f"the layer spec is {found}, and num_layers is {config.num_layers}; give a ModuleSpec "
+            "for all layers, or a list or TransformerBlockSubmodules with one for each"
+        )
+    ours = {key: _ours(each, slot) for key, each in {id(each): each for each in layers}.items()}
+    norm = _ours(getattr(spec, "layer_norm", None) or Norm, slot)
+    return [ours[id(each)] for each in layers], norm
 
 
-def block_submodules(
-    shape: ModelShape, numerics: ModelNumerics, layers: int, experts: type | None = None
-) -> Any:
-    """megatron-core's TransformerBlockSubmodules: the spec of each layer and the final norm's.
-
-    `experts` makes the layers' mixture of experts, and takes the place of their MLP; None: none.
-    """
-    from megatron.core.models.gpt import gpt_layer_specs
-    from megatron.core.transformer.transformer_block import TransformerBlockSubmodules
-
-    match numerics.implementation:
-        case TransformerImplementation.TRANSFORMER_ENGINE:
-            assert experts is None, "the configuration refuses experts in Transformer Engine layers"
-            from megatron.core.extensions.transformer_engine import TENorm
-
-            layer = gpt_layer_specs.get_gpt_layer_with_transformer_engine_spec(
-                qk_layernorm=shape.qk_norm
-            )
-            return TransformerBlockSubmodules(layer_specs=[layer] * layers, layer_norm=TENorm)
-        case TransformerImplementation.LOCAL:
-            layer = gpt_layer_specs.get_gpt_layer_local_spec(
-                qk_layernorm=shape.qk_norm,
-                normalization="RMSNorm" if numerics.rms_norm else "LayerNorm",
-            )
-            modules = layer.submodules
-            modules.input_layernorm = modules.pre_mlp_layernorm = _TorchNorm
-            if experts is not None:
-                modules.mlp = experts
-            attention = modules.self_attention.submodules
-            attention.core_attention = CausalAttention
-            if shape.qk_norm:
-                attention.q_layernorm = attention.k_layernorm = _TorchNorm
-            return TransformerBlockSubmodules(layer_specs=[layer] * layers, layer_norm=_TorchNorm)
+def builder(make: Callable[..., nn.Module]) -> type:
+    """A function as a class: megatron-core calls nothing else to build a module."""
+    return type("Builder", (), {"__new__": lambda _, *some, **named: make(*some, **named)})
 
 
-class _TorchNorm:
-    """Builds torch's norm of the configured kind; megatron-core expects a class to call."""
+class Norm:
+    """Builds torch's norm of the configured kind."""
 
     def __new__(  # type: ignore[misc]
         cls, config: Any, hidden_size: int, eps: float = 1e-5, **_unused: Any
     ) -> nn.Module:
-        norm = nn.RMSNorm if config.normalization == "RMSNorm" else nn.LayerNorm
-        return norm(hidden_size, eps=eps)
+        kind = nn.RMSNorm if config.normalization == "RMSNorm" else nn.LayerNorm
+        if config.layernorm_zero_centered_gamma:
+            return _ZeroCentered(kind(hidden_size, eps=eps))
+        return kind(hidden_size, eps=eps)
+
+
+class _ZeroCentered(nn.Module):
+    """A norm whose weight is what it adds to 1."""
+
+    def __init__(self, norm: Any) -> None:
+        super().__init__()
+        self.weight = nn.init.zeros_(norm.weight)
+        self.bias = getattr(norm, "bias", None)
+        self._plain = type(norm)(norm.normalized_shape, eps=norm.eps, elementwise_affine=False)
+
+    def forward(self, hidden: Tensor) -> Tensor:
+        plain: Tensor = self._plain(hidden)
+        # In half precision 1 + weight would lose most of a small weight.
+        scaled = plain.addcmul(plain, self.weight)
+        return scaled if self.bias is None else scaled + self.bias
+
+
+def _usual_block(config: Any) -> Any:
+    from megatron.core.models.gpt.gpt_layer_specs import get_gpt_decoder_block_spec
+
+    has_engine = config.transformer_impl == "transformer_engine"
+    if config.heterogeneous_block_specs:
+        from megatron.core.models.gpt.heterogeneous import heterogeneous_layer_specs as specs
+
+        return specs.get_gpt_heterogeneous_layer_spec(config, has_engine)
+    return get_gpt_decoder_block_spec(config, has_engine)
+
+
+def _hybrid_layer(stack: Any, config: Any, symbol: str) -> Any:
+    """The spec of one layer of a hybrid model: that of the spec of its `stack`, if it has one."""
+    from megatron.core.transformer.identity_op import IdentityFuncOp, IdentityOp
+
+    if symbol not in HYBRID_LAYERS:
+        raise ModelRefused(f"hybrid_layer_pattern has {symbol!r}; use {' '.join(HYBRID_LAYERS)}")
+    if stack is not None and symbol != "M":
+        return getattr(stack.submodules, HYBRID_LAYERS[symbol])
+    one = copy(config)
+    one.num_layers, one.moe_layer_freq = 1, [int(symbol == "E")]
+    (layer,) = _usual_block(one).layer_specs
+    parts = {"pre_mlp_layernorm": IdentityOp, "mlp": IdentityOp, "mlp_bda": IdentityFuncOp}
+    if symbol in "-E":
+        absent = ("input_layernorm", "self_attention", "self_attn_bda")
+        parts = dict(zip(absent, parts.values(), strict=True))
+    if symbol == "M":
+        parts |= {"input_layernorm": Norm, "self_attention": builder(_mamba)}
+    return replace(layer, submodules=replace(layer.submodules, **parts))
+
+
+def _mamba(config: Any, layer_number: int, pg_collection: Any, **_unused: Any) -> nn.Module:
+    """megatron-core's MambaMixer in the place of attention."""
+    from megatron.core.ssm.mamba_mixer import MambaMixer, MambaMixerSubmodules
+    from megatron.core.tensor_parallel import ColumnParallelLinear, RowParallelLinear
+
+    parts = MambaMixerSubmodules(in_proj=ColumnParallelLinear, out_proj=RowParallelLinear)
+    mixer: nn.Module = MambaMixer(
+        config, parts, config.hidden_size, layer_number=layer_number, pg_collection=pg_collection
+    )
+    mixer.register_forward_pre_hook(lambda _, hidden, _others: (hidden, {}), with_kwargs=True)
+    return mixer
+
+
+def _ours(spec: Any, slot: Slot, place: str = "") -> Any:
+    """A copy of a spec, or of the part of one that is at `place`, with our modules."""
+    built = spec.func if isinstance(spec, partial) else getattr(spec, "module", spec)
+    is_megatrons = getattr(built, "__module__", "").startswith("megatron.core")
+    match getattr(built, "__name__", "") if is_megatrons else "":
+        case "WrappedTorchNorm" | "FusedLayerNorm":
+            return Norm
+        case "DotProductAttention":
+            return CausalAttention
+        case "MoELayer":
+            _refuse_own_parts(spec.keywords if isinstance(spec, partial) else vars(spec))
+            return builder(lambda config, **_: ExpertShard(config, slot))
+        case "ColumnParallelLinear" if place in ("linear_q_down_proj", "linear_kv_down_proj"):
+            return whole_linear()
+    if isinstance(spec, partial):
+        return partial(spec, **{name: _ours(each, slot) for name, each in spec.keywords.items()})
+    if is_dataclass(spec) and not isinstance(spec, type):
+        parts = {f.name: _ours(getattr(spec, f.name), slot, f.name) for f in fields(spec)}
+        return replace(spec, **parts)
+    return spec
+
+
+def _refuse_own_parts(arguments: dict[str, Any]) -> None:
+    """A user's module within a MoELayer would be passed over."""
+    for place, part in vars(arguments["submodules"]).items():
+        built = getattr(part, "func", None) or getattr(part, "module", part)
+        if not getattr(built, "__module__", "megatron.core").startswith("megatron.core"):
+            raise ModelRefused(
+                f"MoELayer has {built.__name__} as its {place}, but everstep computes these layers "
+                "itself; say it with the moe_ fields of the configuration"
+            )

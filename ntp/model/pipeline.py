@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -29,6 +29,7 @@ from everstep.ntp.comm.partial_sums import PartialSums
 from everstep.ntp.comm.pipeline_link import Neighbours, pipeline_link_class
 from everstep.ntp.comm.stable_group import StableGroup
 from everstep.ntp.layout.micro_batches import arrivals, group_size
+from everstep.ntp.model.slot import Slot
 
 TIED_TAG = 10
 
@@ -80,6 +81,9 @@ class ForwardBackward:
         """
         while self._sent:
             self._sent.pop(0).send()
+        for chunk in self._chunks:
+            slot = cast(Slot, chunk.slot)
+            slot.length, slot.loss_scale = length, scale
         if self._pipeline is None:
             (model,) = self._chunks
             return self._sum(self._one(model, batch, scale) for batch in batches())
@@ -156,7 +160,7 @@ class ForwardBackward:
         if padding := self._padded(length) - length:
             inputs, labels = (functional.pad(each, (0, padding)) for each in (inputs, labels))
         has_output = model.chunk.has_output  # type: ignore[union-attr]
-        # Rotary embeddings need no positions, and causal attention no mask.
+        # Positions count from 0, and causal attention needs no mask.
         output: Tensor = model(inputs, None, None, labels=labels if has_output else None)
         if has_output and padding:
             output = output[:, :length]

@@ -9,6 +9,7 @@ together) follow Shoeybi et al., "Megatron-LM" (2019), section 3.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 import torch
@@ -16,8 +17,7 @@ import torch.distributed as dist
 import torch.nn.functional as functional
 from torch import Tensor, nn
 
-from everstep.ntp.layout.atoms import Axis
-from everstep.ntp.layout.geometry import ShardMap
+from everstep.ntp.layout.ranges import Range
 
 
 class VocabularyShard(nn.Module):
@@ -96,11 +96,10 @@ class VocabularyCrossEntropy(torch.autograd.Function):
         return gradient.to(ctx.logits_dtype), None, None
 
 
-def local_rows(shards: ShardMap, slot: int, vocabulary: int) -> Tensor:
-    """Local row of each of `vocabulary` token ids in `slot`, -1 where it does not own it."""
-    rows = torch.full((vocabulary,), -1, dtype=torch.long)
-    offset = 0
-    for atoms in shards.owned(Axis.VOCAB_ROW, slot):
-        rows[atoms.start : atoms.stop] = torch.arange(offset, offset + len(atoms))
-        offset += len(atoms)
-    return rows
+def local_numbers(owned: Sequence[Range], total: int, each: int = 1) -> Tensor:
+    """Local number of each of `total` things in a slot, -1 where it does not own it; an atom has
+    `each` of them."""
+    numbers = torch.full((total,), -1, dtype=torch.long, device="cpu")
+    mine = torch.cat([torch.arange(r.start * each, r.stop * each, device="cpu") for r in owned])
+    numbers[mine] = torch.arange(len(mine), device="cpu")
+    return numbers

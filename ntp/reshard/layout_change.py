@@ -54,7 +54,7 @@ class GainedAtoms:
         start = self._starts[atoms]
         views = []
         for placement in self._shards.placements:
-            if placement.spec.axis is axis:
+            if placement.spec.axis == axis:
                 shape = self._shards.shape(placement, atom_range)
                 stop = start + prod(shape)
                 views.append(flat[start:stop].view(shape))

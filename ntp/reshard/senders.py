@@ -34,12 +34,10 @@ Living = Mapping[int, frozenset[int]]
 """By replica, ascending: the slots whose process is alive and has its state."""
 
 
-ATOM_NAMES = {
-    Axis.KV_GROUP: "KV group",
-    Axis.MLP_COLUMN: "MLP column",
-    Axis.VOCAB_ROW: "vocabulary row",
-    Axis.EXPERT: "expert",
-}
+def atom_name(axis: Axis) -> str:
+    """What people call an atom of an axis."""
+    words = {"kv": "KV", "mlp": "MLP", "vocab": "vocabulary"}
+    return " ".join(words.get(word, word) for word in axis.split("_"))
 
 
 def atoms_name(axis: Axis | None, atoms: Range | None) -> str:
@@ -48,9 +46,9 @@ def atoms_name(axis: Axis | None, atoms: Range | None) -> str:
         return "the replicated tensors"
     last = atoms.stop - 1
     return (
-        f"{ATOM_NAMES[axis]}s {atoms.start}-{last}"
+        f"{atom_name(axis)}s {atoms.start}-{last}"
         if atoms.start < last
-        else f"{ATOM_NAMES[axis]} {last}"
+        else f"{atom_name(axis)} {last}"
     )
 
 
@@ -173,7 +171,7 @@ def _in_even_parts(
     needs: Sequence[Need], senders: Sequence[SlotRef], sizes: AtomSizes
 ) -> Iterator[Share]:
     """Lay the needs on a line and cut it into one part for each sender."""
-    units = {axis: sizes.of(axis) for axis in Axis}
+    units = {axis: sizes.of(axis) for axis in {need.axis for need in needs}}
     total = sum((atoms.stop - atoms.start) * units[axis] for _, axis, atoms, _ in needs)
     index = begin = 0
     for need in needs:

@@ -90,7 +90,7 @@ def bundles_of(
     alike = sorted(tensors, key=lambda placement: shapes.index(placement.spec.shape))
     for axis, atoms in pieces:
         for placement in alike:
-            if placement.spec.axis is axis:
+            if placement.spec.axis == axis:
                 view = shards.view(flat, placement, atoms)
                 before = placement.spec.atom_dim
                 runs = prod(view.shape[:before])

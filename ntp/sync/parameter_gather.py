@@ -85,7 +85,7 @@ class ParameterGather:
                         shards.view(parameters, placement, atoms)
                         for piece in key
                         for placement in shards.placements
-                        if placement.spec.axis is piece.axis
+                        if placement.spec.axis == piece.axis
                         for held in within[piece.part][placement.spec.name]
                         if (atoms := intersect(held, piece.atoms)) is not None
                     ]

@@ -25,7 +25,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import pairwise
 
-from everstep.ntp.layout.atoms import Axis
+from everstep.ntp.layout.atoms import USUAL_AXES, Axis, axis_order
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
 from everstep.ntp.layout.ranges import EvenParts, Range, cut
 from everstep.ntp.layout.sync_plan import HomeSync, SyncPlan
@@ -108,7 +108,7 @@ class _Line:
     def _proxies(self) -> EvenParts:
         copies, members = len(self.sync.leaves), len(self.sync.members)
         # The odd atoms of one axis should not go to the same members as those of another.
-        first = list(Axis).index(self.axis) * members // len(Axis)
+        first = axis_order(self.axis)[0] * members // len(USUAL_AXES)
         return EvenParts(copies * len(self.home), members, self.turn + first)
 
     def held(self, slot: SlotRef, atoms: Range) -> Iterator[LeafPiece]:

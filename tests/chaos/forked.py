@@ -23,6 +23,7 @@ from pathlib import Path
 from everstep.elastic.agent import fork_server, spawn
 from everstep.elastic.linux.system_calls import adopt_orphans, end_with
 from everstep.trainer.cli.main import app
+from everstep.trainer.model import described, examination
 from tests.gloo.strict_nccl import install
 
 
@@ -85,6 +86,7 @@ def start(arguments: list[str], log: Path) -> int:
         fork_server.main(3, launcher, ())
     theirs.close()
 
+    described._ask = examination.answer
     begin = spawn.ForkServer.__init__
 
     def adopt(self: spawn.ForkServer, preload: tuple[str, ...], log: Path) -> None:

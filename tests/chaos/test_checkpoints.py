@@ -17,8 +17,8 @@ from everstep.elastic.checkpoint.folder import Checkpoint, folders, list_checkpo
 from everstep.elastic.checkpoint.manifest import StateKind
 from everstep.elastic.checkpoint.verify import verify
 from everstep.ntp.layout.geometry import full_layout
-from everstep.ntp.layout.model_shape import atom_counts, tensor_specs
-from everstep.trainer.config.run import RunConfig, model_shape
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.model.described import described
 from everstep.trainer.step.shard_state import ShardState
 from everstep.trainer.step.weights_digest import WeightsDigest
 from tests.chaos.checks import check_survived
@@ -31,8 +31,8 @@ EVERY_5 = "checkpoint={every_steps: 5}"
 
 def digest_as_torch_reads_it(checkpoint: Checkpoint) -> str:
     """The digest of a checkpoint's weights, loaded by torch's own reader."""
-    shape = model_shape(RunConfig.model_validate(SMALL_JOB))
-    specs, whole = tensor_specs(shape), full_layout(atom_counts(shape), 1, 1).replicas[0]
+    shape = described(RunConfig.model_validate(SMALL_JOB))
+    specs, whole = shape.tensors, full_layout(shape.counts, 1, 1).replicas[0]
     state = ShardState(specs, whole, 0, torch.float64, torch.device("cpu"))
     master = {
         StateKind.MASTER.of(placement.spec.name): state.shards.tensor(state.master, placement)

@@ -14,6 +14,7 @@ from builders import model_shape
 from harness import Mismatch
 from torch import Tensor
 
+from benchmarks.shapes import ModelShape, atom_counts
 from everstep.ntp.layout.atoms import TensorSpec
 from everstep.ntp.layout.geometry import (
     ParallelLayout,
@@ -22,7 +23,6 @@ from everstep.ntp.layout.geometry import (
     full_layout,
     with_active,
 )
-from everstep.ntp.layout.model_shape import ModelShape, atom_counts
 from everstep.ntp.model.local_shards import LocalShards
 
 SHAPE = model_shape(

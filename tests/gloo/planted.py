@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import torch.nn.functional as functional
 from torch import Tensor, nn
@@ -19,8 +20,7 @@ from everstep.elastic.protocol.plan import Plan
 from everstep.ntp.comm.exchange import Message
 from everstep.ntp.comm.marked_exchange import MarkedExchange
 from everstep.ntp.comm.pipeline_link import Neighbours, Pair
-from everstep.ntp.layout.atoms import Axis
-from everstep.ntp.layout.geometry import ShardMap, SlotRef
+from everstep.ntp.layout.geometry import SlotRef
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.model.local_shards import AtomRange, LocalShards, Placement
 from everstep.ntp.model.pipeline import ForwardBackward, MicroBatch
@@ -83,7 +83,7 @@ def group_cut() -> None:
         return view.narrow(1, 0, channels.shape[2])
 
     def gained(self: GainedAtoms, flat: Tensor, atoms: AtomRange) -> list[Tensor]:
-        tensors = [p for p in self._shards.placements if p.spec.axis is atoms[0]]
+        tensors = [p for p in self._shards.placements if p.spec.axis == atoms[0]]
         views = zip(tensors, original(self, flat, atoms), strict=True)
         return [change(self._shards, placement, flat, view) for placement, view in views]
 
@@ -95,15 +95,15 @@ def group_cut() -> None:
 def vocabulary_shifted() -> None:
     """Rows of adopted ranges are looked up one row further on."""
 
-    def local_rows(shards: ShardMap, slot: int, vocabulary: int) -> Tensor:
-        rows = original(shards, slot, vocabulary)
-        for atoms in shards.owned(Axis.VOCAB_ROW, slot)[1:]:
+    def local_rows(owned, *sizes) -> Tensor:
+        rows = original(owned, *sizes)
+        for atoms in owned[1:]:
             part = rows[atoms.start : atoms.stop]
             part.copy_(part.roll(1))
         return rows
 
-    original = everstep.ntp.model.layers.local_rows
-    everstep.ntp.model.layers.local_rows = local_rows
+    original = everstep.ntp.model.layers.local_numbers
+    everstep.ntp.model.layers.local_numbers = local_rows
 
 
 def seeded_per_rank() -> None:
@@ -291,6 +291,40 @@ def salvaged_tied_gradient_counted_twice() -> None:
     Training.begin_gradients = keep  # type: ignore[method-assign]
 
 
+def expert_bias_not_resharded() -> None:
+    """A worker that comes anew begins with no expert bias."""
+    promote = LayoutSwitch.promote
+
+    def without(self: LayoutSwitch) -> None:
+        is_new = self._current is None
+        promote(self)
+        state = self.current.held[0].state
+        state.master[state.shards.trained :] *= not is_new
+
+    LayoutSwitch.promote = without
+
+
+def only_fast_paths() -> None:
+    """No bug: Apex's kernel in torch, and a step fails unless it has called each fast kernel."""
+    from megatron.core.tensor_parallel import layers
+
+    def accumulate(inputs, output_gradients, main_grad):
+        main_grad += output_gradients.T @ inputs
+
+    kernels = Mock(wraps=accumulate), Mock(wraps=functional.grouped_mm)
+    layers._grad_accum_fusion_available = True
+    layers.fused_weight_gradient_mlp_cuda = Mock(wgrad_gemm_accum_fp32=kernels[0])
+    functional.grouped_mm = kernels[1]
+    everstep.ntp.model.layers.VocabularyCrossEntropy = None
+    apply = Training.apply
+
+    def applied(*arguments: Any) -> None:
+        assert all(each.called for each in kernels)
+        apply(*arguments)
+
+    Training.apply = applied
+
+
 TRAPS: dict[str, Callable[[], None]] = {
     trap.__name__: trap
     for trap in (
@@ -318,4 +352,4 @@ TRAPS: dict[str, Callable[[], None]] = {
 def plant(trap: str | None) -> None:
     """Put a bug into this process; nothing for None."""
     if trap is not None:
-        TRAPS[trap]()
+        globals()[trap]()

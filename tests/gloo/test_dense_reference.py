@@ -18,10 +18,11 @@ from dense import relative_difference, same_bits, whole
 from harness import Cluster, Mismatch
 from story import Snapshot, Told, members_of, story, story_rank
 
+from everstep.ntp.layout.description import EMBEDDING
 from everstep.ntp.layout.geometry import SlotRef
 from everstep.ntp.layout.groups import Coordinate
-from everstep.ntp.layout.model_shape import EMBEDDING, tensor_specs
-from everstep.trainer.config.run import RunConfig, model_shape
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.model.described import described
 
 STEPS = 20
 AFTER_FIRST, AFTER_LAST = 1e-12, 1e-9
@@ -175,7 +176,7 @@ def check_case(cluster: Cluster, case: Case, trap: str | None = None) -> None:
             error = abs(getattr(ours, what) / getattr(theirs, what) - 1)
             if not error <= (AFTER_FIRST if done.step <= 1 else AFTER_LAST):
                 raise Mismatch(f"step {done.step}: {what} is off by {error:.1e}")
-    specs = {spec.name: spec for spec in tensor_specs(model_shape(config))}
+    specs = {spec.name: spec for spec in described(config).tensors}
     for step, tolerance in watched.items():
         chapter = next(chapter for chapter in chapters if step < chapter.until)
         dense = next(snapshot for snapshot in wanted.snapshots if snapshot.step == step)

@@ -21,11 +21,11 @@ from planted import plant
 from torch import Tensor
 
 from benchmarks.layouts import vacate
+from benchmarks.shapes import tensor_specs
 from everstep.ntp.comm import gloo, marked_exchange
 from everstep.ntp.comm.process_groups import ProcessGroups, is_connection_error
 from everstep.ntp.layout.atoms import TensorSpec
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
-from everstep.ntp.layout.model_shape import tensor_specs
 from everstep.ntp.layout.sync_plan import plan_sync
 from everstep.ntp.model.local_shards import LocalShards
 from everstep.ntp.sync import bundles

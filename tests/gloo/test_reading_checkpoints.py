@@ -31,9 +31,9 @@ from everstep.elastic.worker.trainable import CheckpointUnusable
 from everstep.ntp.comm.process_groups import is_connection_error
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout
 from everstep.ntp.layout.groups import Coordinate
-from everstep.ntp.layout.model_shape import atom_counts, tensor_specs
 from everstep.trainer.config.job_shape import cluster_devices, job_shape
-from everstep.trainer.config.run import RunConfig, model_shape
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.model.described import described
 from everstep.trainer.step.shard_state import ShardState
 from everstep.trainer.step.training import Training
 from everstep.trainer.step.weights_digest import WeightsDigest
@@ -48,13 +48,13 @@ def saved_by(
     location: Path, config: RunConfig, tensor: int, replicas: int, *lost: SlotRef, stages: int = 1
 ) -> Checkpoint:
     """A checkpoint of the job's model that another layout wrote, with the digest of its weights."""
-    shape = model_shape(config)
-    layout: ParallelLayout = full_layout(atom_counts(shape), tensor, replicas)
+    shape = described(config)
+    layout: ParallelLayout = full_layout(shape.counts, tensor, replicas)
     for slot in lost:
         layout = vacate(layout, slot)
     checkpoint = save(location, shape, layout, stages)
-    whole = full_layout(atom_counts(shape), 1, 1).replicas[0]
-    state = ShardState(tensor_specs(shape), whole, 0, torch.float64, torch.device("cpu"))
+    whole = full_layout(shape.counts, 1, 1).replicas[0]
+    state = ShardState(shape.tensors, whole, 0, torch.float64, torch.device("cpu"))
     for placement in state.shards.placements:
         values = numbered(shape, StateKind.MASTER, placement.spec)
         state.shards.tensor(state.master, placement).copy_(values)
@@ -94,7 +94,7 @@ def restored_on(rank: Rank, config: RunConfig, plan: Plan) -> Training:
 def check_rank(rank: Rank, config: RunConfig, plan: Plan) -> int:
     """Compare all that a slot holds with the numbers that were saved; returns how many bytes."""
     state = restored_on(rank, config, plan).current.state
-    shape = model_shape(config)
+    shape = described(config)
     compared = 0
     for kind, flat in zip(StateKind, state.persistent, strict=True):
         for placement in state.shards.placements:

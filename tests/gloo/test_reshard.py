@@ -17,9 +17,9 @@ from planted import plant
 from torch import Tensor
 
 from benchmarks.layouts import heal, plan_reshard, vacate
+from benchmarks.shapes import atom_counts, tensor_specs
 from everstep.ntp.layout.atoms import atom_elements_by_axis
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout
-from everstep.ntp.layout.model_shape import atom_counts, tensor_specs
 from everstep.ntp.model.local_shards import LocalShards
 from everstep.ntp.reshard.chunks import TransferLimits
 from everstep.ntp.reshard.layout_change import LayoutChange, change_in_place

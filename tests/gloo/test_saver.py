@@ -18,6 +18,7 @@ from harness import Cluster, Rank
 from saved import numbered, slots
 
 from benchmarks.layouts import vacate
+from benchmarks.shapes import ModelShape, atom_counts, tensor_specs
 from everstep.elastic.checkpoint.folder import list_checkpoints
 from everstep.elastic.checkpoint.manifest import CheckpointId, StateKind, Tier, share_file
 from everstep.elastic.checkpoint.verify import verify
@@ -26,14 +27,13 @@ from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout
 from everstep.ntp.layout.groups import Coordinate
-from everstep.ntp.layout.model_shape import ModelShape, atom_counts, tensor_specs
 from everstep.trainer.checkpoint.region_file import held_regions, read_regions, state_regions
 from everstep.trainer.checkpoint.saved_job import SavedJob, SlotState
 from everstep.trainer.checkpoint.saver import Saver
 from everstep.trainer.checkpoint.staging import new_memory
 from everstep.trainer.checkpoint.writer import Writer
 from everstep.trainer.config.file import load
-from everstep.trainer.config.run import model_shape
+from everstep.trainer.model.described import described
 from everstep.trainer.step.shard_state import ShardState
 from everstep.trainer.step.weights_digest import WeightsDigest
 
@@ -49,7 +49,7 @@ def small_job(
     if disk is not None:
         settings.append(f"checkpoint.local.directory={disk}")
     config = load(DEMO, [*SMALL, *settings])
-    return SavedJob(config, "10 bytes, cafe"), model_shape(config)
+    return SavedJob(config, "10 bytes, cafe"), described(config)
 
 
 class Slot:

@@ -12,9 +12,9 @@ from builders import model_shape
 from saved import numbered, save
 
 from benchmarks.layouts import vacate
+from benchmarks.shapes import atom_counts, tensor_specs
 from everstep.elastic.checkpoint.manifest import StateKind
 from everstep.ntp.layout.geometry import SlotRef, full_layout
-from everstep.ntp.layout.model_shape import atom_counts, tensor_specs
 
 READER = """
 import json, sys

@@ -19,14 +19,18 @@ from planted import plant
 from torch import Tensor
 
 from benchmarks.layouts import places
+from benchmarks.shapes import ModelShape, tensor_specs
 from everstep.ntp.layout.atoms import TensorSpec
+from everstep.ntp.layout.description import EMBEDDING
 from everstep.ntp.layout.geometry import ReplicaLayout, SlotRef
 from everstep.ntp.layout.groups import Coordinate
-from everstep.ntp.layout.model_shape import EMBEDDING, ModelShape, tensor_specs
 from everstep.ntp.layout.stages import stage_chunks, stage_specs
-from everstep.ntp.model.layers import bind_parameters, build_chunk
-from everstep.ntp.model.megatron_layers import ModelNumerics
+from everstep.ntp.model.binding import bind_parameters
+from everstep.ntp.model.definition import ModelNumerics
+from everstep.ntp.model.layers import build_chunk
 from everstep.ntp.model.pipeline import ForwardBackward, MicroBatch
+from everstep.ntp.model.slot import Slot
+from everstep.trainer.model.provider import definition_of
 from everstep.trainer.step.shard_state import ShardState
 
 SEQUENCE = 16
@@ -39,8 +43,6 @@ class Variant:
     """A model."""
 
     shape: ModelShape
-    activation: str = "silu"
-    rms_norm: bool = True
     stages: int = 1
     chunks: int = 1
     sequence_parallel: bool = False
@@ -52,9 +54,6 @@ class Variant:
         """Settings beside the shape."""
         return ModelNumerics(
             torch.float64,
-            SEQUENCE,
-            rms_norm=self.rms_norm,
-            activation=self.activation,
             sequence_parallel=self.sequence_parallel,
             recompute=self.recompute,
         )
@@ -75,18 +74,18 @@ IDLE = replace(GQA, layers=1, experts=64, expert_ffn=5, top_k=2)
 VARIANTS = {
     "gqa_swiglu_rms_untied": Variant(GQA),
     "gqa_swiglu_rms_biases_tied": Variant(replace(GQA, bias=True, tied=True)),
-    "mha_gelu_layernorm_biases_tied": Variant(MHA, "gelu", rms_norm=False),
-    "mha_gelu_rms_untied": Variant(replace(MHA, bias=False, tied=False, norm_bias=False), "gelu"),
+    "mha_gelu_layernorm_biases_tied": Variant(MHA),
+    "mha_gelu_rms_untied": Variant(replace(MHA, bias=False, tied=False, norm_bias=False)),
     "gqa_qk_rms": Variant(replace(GQA, qk_norm=True)),
-    "mha_qk_layernorm": Variant(replace(MHA, qk_norm=True), "gelu", rms_norm=False),
+    "mha_qk_layernorm": Variant(replace(MHA, qk_norm=True)),
     "moe_swiglu": Variant(MOE),
-    "moe_gelu_tied": Variant(MOE_GELU, "gelu", rms_norm=False),
+    "moe_gelu_tied": Variant(MOE_GELU),
     # 16 tokens take at most 32 of the experts.
     "moe_idle_experts": Variant(IDLE, micro_batches=(1,)),
 }
 STAGED = {
     "sequence_parallel": Variant(replace(GQA, bias=True, qk_norm=True), sequence_parallel=True),
-    "sequence_parallel_layernorm": Variant(MHA, "gelu", rms_norm=False, sequence_parallel=True),
+    "sequence_parallel_layernorm": Variant(MHA, sequence_parallel=True),
     "recompute_full": Variant(GQA, recompute="full", sequence_parallel=True),
     "recompute_selective": Variant(GQA, recompute="selective"),
     "pp2": Variant(DEEP, stages=2, micro_batches=(1, 1, 1)),
@@ -106,9 +105,9 @@ STAGED = {
         TIED, stages=2, sequence_parallel=True, recompute="full", micro_batches=(1, 1)
     ),
     "moe_sequence_parallel": Variant(MOE, sequence_parallel=True),
-    "moe_gelu_sequence_parallel": Variant(MOE_GELU, "gelu", rms_norm=False, sequence_parallel=True),
+    "moe_gelu_sequence_parallel": Variant(MOE_GELU, sequence_parallel=True),
     "moe_recompute_full": Variant(MOE, recompute="full"),
-    "moe_recompute_selective": Variant(MOE_GELU, "gelu", rms_norm=False, recompute="selective"),
+    "moe_recompute_selective": Variant(MOE_GELU, recompute="selective"),
     "moe_pp2": Variant(MOE, stages=2, micro_batches=(1, 2)),
     "moe_pp2_sequence_parallel_recompute": Variant(
         replace(MOE, tied=True),
@@ -155,24 +154,16 @@ def layer_rank(rank: Rank, variant: Variant, layout: ReplicaLayout, trap: str | 
     alone = layout_of(variant.shape, layout.shards.tp_base, layout.active)
     place = places(alone, variant.stages)[rank.rank]
     chunks = stage_chunks(variant.shape.layers, variant.stages, place.stage, variant.chunks)
-    specs = stage_specs(variant.shape, chunks, variant.sequence_parallel)
+    specs = stage_specs(variant.shape.measured, chunks, variant.sequence_parallel)
     groups = rank.groups()
     rank.adopt(groups, alone, place.slot_ref, stage=place.stage, stages=variant.stages)
     state = ShardState(specs, layout, place.slot, torch.float64, CPU)
     fill(state.shards, layout, state.master, weights)
-    models = [
-        build_chunk(
-            variant.shape,
-            variant.numerics,
-            chunk,
-            layout.shards,
-            place.slot,
-            layout.degree,
-            groups.tensor,
-            CPU,
-        )
-        for chunk in chunks
-    ]
+    model, slot = (
+        definition_of(variant.shape.request),
+        Slot.of(layout.shards, place.slot, groups.tensor),
+    )
+    models = [build_chunk(model, variant.numerics, slot, chunk) for chunk in chunks]
     bind_parameters(models, state.shards, state.parameters, state.gradients)
     passes = ForwardBackward(models, groups.tensor, groups.pipeline, CPU)
     loss_sum = passes.run(lambda: iter(micro_batches(variant)), variant.micro_batches, SEQUENCE)

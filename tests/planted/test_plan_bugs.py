@@ -58,7 +58,7 @@ def test_pieces_that_are_swapped_are_found(monkeypatch: pytest.MonkeyPatch) -> N
         for first, one in enumerate(found):
             for second in range(first + 1, len(found)):
                 other = found[second]
-                if one.axis is other.axis and one.atoms != other.atoms:
+                if one.axis == other.axis and one.atoms != other.atoms:
                     found[first] = replace(one, atoms=other.atoms)
                     found[second] = replace(other, atoms=one.atoms)
                     return ReshardPlan(tuple(sorted(found, key=order)))

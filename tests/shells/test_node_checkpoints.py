@@ -16,6 +16,7 @@ from builders import model_shape
 from msgspec.structs import replace
 from saved import numbered, save
 
+from benchmarks.shapes import atom_counts, tensor_specs
 from everstep.elastic.agent import node_disk
 from everstep.elastic.agent.node_disk import NodeDisk
 from everstep.elastic.checkpoint.manifest import (
@@ -35,7 +36,6 @@ from everstep.elastic.checkpoint.parts import Part, sources, whole_checkpoints
 from everstep.elastic.checkpoint.served_files import FileServer, open_served, served_checkpoint
 from everstep.elastic.checkpoint.verify import verify
 from everstep.ntp.layout.geometry import full_layout
-from everstep.ntp.layout.model_shape import atom_counts, tensor_specs
 from everstep.trainer.checkpoint.region_file import StateRegion, read_regions
 
 SHAPE = model_shape(layers=1)

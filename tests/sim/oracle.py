@@ -51,7 +51,7 @@ from everstep.elastic.protocol.topology import Member
 from everstep.elastic.run_files.job_figures import JobFigures
 from everstep.elastic.run_files.run_reader import RunReader
 from everstep.health.events import DeviceId, FaultKind
-from everstep.ntp.layout.atoms import Axis
+from everstep.ntp.layout.atoms import USUAL_AXES
 
 JOB = "job"
 EXCUSE_SECONDS = 12.0
@@ -315,7 +315,7 @@ class Oracle:
             if any(shards is replica.shards for shards in checked):
                 continue
             checked.append(replica.shards)
-            for axis in Axis:
+            for axis in USUAL_AXES:
                 owners = Counter(
                     atom
                     for slot in replica.active

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.protocol.plan import Plan, StateSource
 from everstep.elastic.protocol.topology import Member
-from everstep.ntp.layout.atoms import Axis
+from everstep.ntp.layout.atoms import USUAL_AXES, Axis
 from everstep.ntp.layout.geometry import SlotRef
 from everstep.ntp.reshard.plan import Move, kept_ranges
 
@@ -29,7 +29,7 @@ def mix(value: int, step: int, tokens: float) -> int:
 
 def pieces_of(shape: JobShape) -> list[Piece]:
     """Everything that is trained in a stage."""
-    atoms = [(axis, atom) for axis in Axis for atom in range(shape.counts.of(axis))]
+    atoms = [(axis, atom) for axis in USUAL_AXES for atom in range(shape.counts.of(axis))]
     parts = range(shape.replicas if shape.optimizer_copies else 1)
     return [(part, *each) for part in parts for each in ((None, 0), *atoms)]
 
@@ -47,7 +47,7 @@ def owned(plan: Plan, slot: SlotRef) -> list[Piece]:
     for number, part in enumerate(plan.parts):
         if plan.holds(slot.replica, part):
             pieces.append((number, None, 0))
-            for axis in Axis:
+            for axis in USUAL_AXES:
                 for atoms in shards.owned(axis, slot.slot):
                     pieces += [(number, axis, atom) for atom in range(atoms.start, atoms.stop)]
     return pieces

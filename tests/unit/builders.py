@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from hypothesis import strategies as st
 
 from benchmarks.layouts import heal, vacate
+from benchmarks.shapes import ModelShape, atom_counts
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.faults.schema import Fault, FaultInjection, SlotTarget
 from everstep.elastic.planning.job_shape import JobShape
@@ -34,7 +35,6 @@ from everstep.ntp.layout.geometry import (
     full_layout,
     with_active,
 )
-from everstep.ntp.layout.model_shape import ModelShape, atom_counts
 
 if TYPE_CHECKING:
     from everstep.ntp.model.local_shards import AtomRange, LocalShards

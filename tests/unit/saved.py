@@ -8,11 +8,11 @@ from pathlib import Path
 
 import torch
 
+from benchmarks.shapes import ModelShape, tensor_specs
 from everstep.elastic.checkpoint.folder import Checkpoint, join
 from everstep.elastic.checkpoint.manifest import Manifest, StateKind, saved_tensors, share_file
 from everstep.ntp.layout.atoms import TensorSpec
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
-from everstep.ntp.layout.model_shape import ModelShape, tensor_specs
 from everstep.ntp.layout.shares import share
 from everstep.ntp.layout.stages import copied_names, stage_chunks, stage_specs
 from everstep.trainer.checkpoint.region_file import state_regions, write_share
@@ -35,11 +35,11 @@ def slots(
     """Every slot of a job, with empty state and the names that an earlier stage saves."""
     for stage in range(stages):
         parts = stage_chunks(shape.layers, stages, stage, chunks)
-        specs = stage_specs(shape, parts, sequence_parallel=False)
+        specs = stage_specs(shape.measured, parts, sequence_parallel=False)
         for ref in layout.slots():
             replica = layout.replica(ref.replica)
             state = ShardState(specs, replica, ref.slot, torch.float64, CPU)
-            yield stage, ref, state, copied_names(shape, parts)
+            yield stage, ref, state, copied_names(shape.measured, parts)
 
 
 def manifest(
@@ -54,7 +54,7 @@ def manifest(
         layout=layout,
         stages=stages,
         chunks=chunks,
-        tensors=saved_tensors(shape, stages, chunks, sequence_parallel=False),
+        tensors=saved_tensors(shape.measured, stages, chunks, sequence_parallel=False),
     )
 
 

@@ -8,7 +8,14 @@ from typing import NamedTuple
 
 import torch
 
-from everstep.elastic.checkpoint.manifest import Manifest, StateKind, saved_tensors, share_file
+from everstep.elastic.checkpoint.manifest import (
+    FORMAT,
+    PLAIN_FORMAT,
+    Manifest,
+    StateKind,
+    saved_tensors,
+    share_file,
+)
 from everstep.elastic.protocol.messages import Seal
 from everstep.ntp.layout.geometry import ParallelLayout
 from everstep.ntp.layout.groups import Coordinate
@@ -18,7 +25,8 @@ from everstep.ntp.model.local_shards import LocalShards
 from everstep.trainer.checkpoint.region_file import StateRegion, state_regions
 from everstep.trainer.checkpoint.staging import Share
 from everstep.trainer.config.mathematics import mathematics, settings_digest
-from everstep.trainer.config.run import RunConfig, model_shape
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.model.described import described
 
 
 class SlotState(NamedTuple):
@@ -44,11 +52,11 @@ class SavedJob:
 
         A state that is of no part is held by all replicas, and each writes one part of it.
         """
-        shape, parallel = model_shape(self.config), self.config.parallel
+        model, parallel = described(self.config), self.config.parallel
         chunks = stage_chunks(
-            shape.layers, parallel.pipeline, place.stage, parallel.virtual_pipeline
+            model.layers, parallel.pipeline, place.stage, parallel.virtual_pipeline
         )
-        copies = copied_names(shape, chunks)
+        copies = copied_names(model, chunks)
         slot = place.slot_ref
         specs = [each.spec for each in states[0].shards.placements]
         regions: list[Region] = []
@@ -64,13 +72,13 @@ class SavedJob:
             some = tuple(region for region in some if region[0].name not in copies)
             regions += some
             lying += state_regions(shards, persistent, some)
-        described = Share(
+        written = Share(
             file=share_file(place.stage, slot),
             dtype=states[0].persistent[0].dtype,
             regions=tuple(regions),
         )
         kinds = list(StateKind)
-        return described, tuple(sorted(lying, key=lambda region: kinds.index(region.kind)))
+        return written, tuple(sorted(lying, key=lambda region: kinds.index(region.kind)))
 
     def manifest(
         self,
@@ -82,6 +90,7 @@ class SavedJob:
         config, parallel = self.config, self.config.parallel
         settings = mathematics(config, self.corpus)
         return Manifest(
+            format=PLAIN_FORMAT if config.model.is_plain else FORMAT,
             job=config.job,
             step=seal.checkpoint.step,
             generation=seal.checkpoint.generation,
@@ -91,7 +100,7 @@ class SavedJob:
             stages=parallel.pipeline,
             chunks=parallel.virtual_pipeline,
             tensors=saved_tensors(
-                model_shape(config),
+                described(config),
                 parallel.pipeline,
                 parallel.virtual_pipeline,
                 parallel.sequence_parallel,

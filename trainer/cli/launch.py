@@ -19,6 +19,7 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import Any, Final
 
+import msgspec
 import yaml
 from xxhash import xxh3_64_hexdigest
 
@@ -72,6 +73,7 @@ from everstep.trainer.config.mathematics import mathematics
 from everstep.trainer.config.payload import Payload
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.data.samples import check_vocabulary, copies_of, open_samples, open_validation
+from everstep.trainer.model.described import described, model_digest
 from everstep.trainer.step.worker_entry import worker_main
 
 NODE_VARIABLES = ("EVERSTEP_NODE", "JOB_COMPLETION_INDEX")
@@ -192,7 +194,7 @@ def _going_on(run: RunSpec, config: RunConfig, found: Resumable) -> RunSpec:
         config = config.model_copy(update={"checkpoint": ignore})
         run = dataclasses.replace(run, checkpoint=ignore.under(run.run_dir))
     settings = _dumped(config)
-    inputs = _inputs(settings, run.faults)
+    inputs = _inputs(settings, run.faults) | {"model.json": msgspec.json.encode(described(config))}
     restart = found.restart(settings)
     return dataclasses.replace(run, shape=found.shaped(run.shape), inputs=inputs, restart=restart)
 
@@ -220,6 +222,7 @@ def _run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path) -> Ru
     samples = open_samples(config)
     copies = copies_of(samples, open_validation(config))
     check_vocabulary(config.data, config.model.vocab_size)
+    model = described(config, checked=config.model.check and not config.model.is_plain)
     # Workers do not use the store, and how to reach it may differ between hosts.
     checkpoint = config.checkpoint.under(run_dir)
     sent = config.model_copy(
@@ -240,7 +243,9 @@ def _run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path) -> Ru
         run_dir=run_dir,
         worker_main=worker_main,
         preload=("everstep.trainer.step.preload", "everstep.trainer.cli.main"),
-        payload=Payload(config=sent, corpus=samples.fingerprint, copies=copies).model_dump_json(),
+        payload=Payload(
+            config=sent, corpus=samples.fingerprint, copies=copies, model=model_digest(model)
+        ).model_dump_json(),
         checkpoint=checkpoint,
         rerun=config.rerun,
         settings=mathematics(config, samples.fingerprint) | {DRAW: "counters"},

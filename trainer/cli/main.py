@@ -440,9 +440,11 @@ def plan(
     from everstep.trainer.cli.plan_svg import draw
     from everstep.trainer.cli.plan_text import render
     from everstep.trainer.config.job_shape import cluster_devices, element_bytes, job_shape
+    from everstep.trainer.model.described import described
 
     loaded, _ = _load(config, overrides or [], None)
-    shape, devices = job_shape(loaded), cluster_devices(loaded)
+    with _refusing(ValueError):
+        shape, devices = job_shape(loaded), cluster_devices(loaded)
     try:
         places = failed_places(failures or [], shape, devices)
     except ValueError as error:
@@ -457,11 +459,39 @@ def plan(
             svg.write_text(draw(loaded.job, ahead, element), encoding="utf-8")
         except OSError as error:
             refuse(f"--svg {svg} cannot be written: {error}")
-    console().print(render(loaded.job, ahead, element))
+    console().print(render(loaded.job, ahead, element, described(loaded).parameters))
     if svg is not None:
         typer.echo(f"the drawing is in {svg}")
 
 
+model = typer.Typer(no_args_is_help=True, rich_markup_mode="markdown")
+
+
+@model.command("check")
+def check_model(config: ConfigFile, overrides: Overrides = None) -> None:
+    """Measure a job's model, list its tensors by axis, and try it with uneven shards.
+
+    A narrow copy trains three steps on CPUs in float64, in one piece and at an uneven degree;
+    losses and gradients must agree. Exit codes: 0 they do, 1 they do not, 2 refused.
+    """
+    from everstep.trainer.cli.model import tensors_by_axis, verdict
+    from everstep.trainer.model.described import examine
+    from everstep.trainer.model.fit import misfits
+
+    loaded, _ = _load(config, overrides or [], None)
+    found = examine(loaded)
+    if found.description is None:
+        refuse(str(found.refusal))
+    typer.echo("\n".join([*tensors_by_axis(found.description), ""]))
+    if found.checked is None:
+        typer.echo(found.refusal, err=True)
+        raise typer.Exit(ExitCode.DIFFERENT)
+    typer.echo(verdict(found.checked))
+    if problems := list(misfits(loaded, found.description)):
+        refuse("\n".join(problems))
+
+
+app.add_typer(model, name="model", help="Measure and check a model.")
 app.add_typer(data, name="data", help="Make data sets from text, and look into them.")
 app.add_typer(health, name="health", help="Check the devices of this host.")
 app.add_typer(checkpoint, name="checkpoint", help="List, verify and remove checkpoints.")

@@ -9,14 +9,14 @@ from everstep.elastic.planning.explain import slot_name
 from everstep.elastic.planning.forecast import Forecast, ReplicasAlike
 from everstep.ntp.layout.atoms import Axis
 from everstep.ntp.layout.ranges import Range
-from everstep.ntp.reshard.senders import ATOM_NAMES
+from everstep.ntp.reshard.senders import atom_name
 
 UNITS = ("B", "kB", "MB", "GB", "TB", "PB")
 
 
 def axis_name(axis: Axis) -> str:
     """An axis by its atoms."""
-    return f"{ATOM_NAMES[axis]}s"
+    return f"{atom_name(axis)}s"
 
 
 def amount(count: int) -> str:

@@ -33,7 +33,8 @@ from everstep.elastic.run_files.run_dir import RunDirTaken, check_free
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.cli.plan_words import counted
 from everstep.trainer.config.mathematics import LEAVE_OUT, RATES, changes_within, mathematics
-from everstep.trainer.config.run import RunConfig, model_shape
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.model.described import described
 
 MOST_DIFFERENCES: Final = 10
 """Tensors of a checkpoint that are shown to differ from the model's."""
@@ -186,9 +187,9 @@ def padded_as_before(config: RunConfig, found: Resumable) -> RunConfig:
     if found.checkpoints:
         before = found.checkpoints[0].manifest.settings
     size, unit = before.get("model.vocab_size", 0), model.make_vocab_size_divisible_by
-    multiples = (unit * degree for degree in range(1, model.query_groups + 1) if unit)
+    multiples = (unit * degree for degree in range(1, (model.query_groups or 64) + 1) if unit)
     paddings = (-(-model.vocab_size // each) * each for each in multiples)
-    if size not in paddings or size == model_shape(config).vocab:
+    if size not in paddings or size == config.vocabulary:
         return config
     padded = model.model_copy(update={"vocab_size": size, "make_vocab_size_divisible_by": None})
     return config.model_copy(update={"model": padded})
@@ -339,7 +340,7 @@ def _foreign(
     """Why the job cannot go on from this checkpoint."""
     parallel, manifest = config.parallel, checkpoint.manifest
     wanted = saved_tensors(
-        model_shape(config),
+        described(config),
         parallel.pipeline,
         parallel.virtual_pipeline,
         parallel.sequence_parallel,

@@ -4,27 +4,30 @@ All problems are collected and reported at once, one line each, with the dotted 
 the numbers and the remedy.
 """
 
-import fnmatch
 from collections.abc import Iterator
 
 from everstep.elastic.config.cluster import MOST_DEVICES, ParallelConfig, check_cluster
-from everstep.ntp.layout.model_shape import tensor_specs
-from everstep.trainer.config.run import (
-    BYTE_VALUES,
-    USUALLY_UNDECAYED,
-    ModelConfig,
-    RunConfig,
-    model_shape,
-)
+from everstep.trainer.config.model import BESIDE_PROVIDER, BYTE_VALUES, SIZES, ModelConfig
+from everstep.trainer.config.run import RunConfig
+
+ELSEWHERE = {
+    "activation_func": "model.activation",
+    "share_embeddings_and_output_weights": "model.untie_embeddings_and_output_weights",
+    "tensor_model_parallel_size": "parallel.tensor",
+    "expert_model_parallel_size": "parallel.tensor",
+    "pipeline_model_parallel_size": "parallel.pipeline",
+    "virtual_pipeline_model_parallel_size": "parallel.virtual_pipeline",
+    "sequence_parallel": "parallel.sequence_parallel",
+    **dict.fromkeys(("params_dtype", "bf16", "fp16"), "train.dtype"),
+}
+"""Fields of megatron-core's configuration that are settings of another name."""
 
 
 def problems_of(config: RunConfig) -> list[str]:
     """What does not fit together, of settings that are each allowed."""
     return [
         *_cluster_problems(config),
-        *_model_problems(config.model),
-        *_expert_problems(config.model),
-        *_split_problems(config.model, config.parallel),
+        *_source_problems(config.model, config.parallel),
         *_pipeline_problems(config.model, config.parallel),
         *_train_problems(config),
         *_data_problems(config),
@@ -46,14 +49,35 @@ def _cluster_problems(config: RunConfig) -> Iterator[str]:
         yield f"cluster: {error}"
 
 
+def _source_problems(model: ModelConfig, parallel: ParallelConfig) -> Iterator[str]:
+    """A model is given in one way, and each thing in one place."""
+    ours = dict.fromkeys(("vocab_size", "recompute_granularity", "transformer_impl"), "model.{}")
+    ours |= dict.fromkeys(() if model.provider else model.as_megatron(), "model.{}") | ELSEWHERE
+    for name in sorted(model.megatron.keys() & ours.keys()):
+        yield f"model.megatron.{name}: has a setting of its own; use {ours[name].format(name)}"
+    if model.provider:
+        for name in sorted(model.model_dump(exclude_defaults=True).keys() - BESIDE_PROVIDER):
+            yield (
+                f"model.{name}: would be ignored, as model.provider gives the model; set it there,"
+                " or under model.megatron"
+            )
+    elif missing := [f"model.{name}" for name in SIZES if getattr(model, name) is None]:
+        for name in missing:
+            yield f"{name}: required; set it in the file, or with --set {name}=VALUE"
+    else:
+        yield from _model_problems(model)
+        yield from _expert_problems(model)
+        yield from _split_problems(model, parallel)
+
+
 def _model_problems(model: ModelConfig) -> Iterator[str]:
-    heads, groups = model.num_attention_heads, model.query_groups
+    heads, groups = model.num_attention_heads or 0, model.query_groups
     if heads % groups:
         yield (
             f"model.num_query_groups: {heads} attention heads do not divide into {groups} KV"
             " groups; set it to a divisor of model.num_attention_heads"
         )
-    if model.kv_channels is None and model.hidden_size % heads:
+    if model.kv_channels is None and (model.hidden_size or 0) % heads:
         yield (
             f"model.kv_channels: model.hidden_size ({model.hidden_size}) does not divide by"
             f" model.num_attention_heads ({heads}); set model.kv_channels, or make the former a"
@@ -85,15 +109,14 @@ def _expert_problems(model: ModelConfig) -> Iterator[str]:
             f" experts; set model.num_moe_experts to {model.moe_router_topk} or more"
             + (f", or model.moe_router_topk to {experts} or less" if experts >= 2 else "")
         )
-    if model.add_bias_linear:
+    is_sigmoid = model.megatron.get("moe_router_score_function") == "sigmoid"
+    if model.moe_router_topk == 1 and not (
+        is_sigmoid or model.megatron.get("moe_router_pre_softmax")
+    ):
         yield (
-            f"model.add_bias_linear: the {experts} experts have no biases; set it to false, or"
-            " model.num_moe_experts to null"
-        )
-    if model.transformer_impl == "transformer_engine":
-        yield (
-            f"model.transformer_impl: Transformer Engine's layers cannot hold the {experts}"
-            " experts; set it to local, or model.num_moe_experts to null"
+            "model.moe_router_topk: the gate of 1 expert is 1 whatever its logit, so the router"
+            " would never learn; set it to 2 or more, or model.megatron.moe_router_pre_softmax to"
+            " true"
         )
 
 
@@ -122,7 +145,7 @@ def _pipeline_problems(model: ModelConfig, parallel: ParallelConfig) -> Iterator
             f"parallel.virtual_pipeline: {parallel.virtual_pipeline} chunks need more than one"
             " stage; set it to 1, or parallel.pipeline to 2 or more"
         )
-    if model.num_layers < chunks:
+    if model.num_layers and model.num_layers < chunks:
         yield (
             f"model.num_layers: {model.num_layers} layers cannot fill parallel.pipeline"
             f" ({parallel.pipeline}) x parallel.virtual_pipeline ({parallel.virtual_pipeline}) ="
@@ -138,14 +161,6 @@ def _train_problems(config: RunConfig) -> Iterator[str]:
             f" parallel.replicas ({replicas}) at least one; set it to {replicas} or more, or"
             f" parallel.replicas to {train.global_batch_size} or less"
         )
-    if others := set(train.no_weight_decay) - set(USUALLY_UNDECAYED):
-        names = [spec.name for spec in tensor_specs(model_shape(config))]
-        for pattern in sorted(others):
-            if not fnmatch.filter(names, pattern):
-                yield (
-                    f"train.no_weight_decay: {pattern!r} is the name of no parameter; there are,"
-                    f" for example, {names[0]} and {names[1]}"
-                )
     if train.lr_decay_style == "WSD" and train.wsd_steps > train.schedule_steps:
         yield (
             f"train.lr_wsd_decay_steps: {train.wsd_steps} steps are more than the schedule has"

@@ -100,7 +100,9 @@ def _apply(tree: dict[str, Any], override: str) -> None:
 
 def _meant(value: Any, place: tuple[str | int, ...]) -> Any:
     """A value as it was typed -> what it means at this setting: text stays text."""
-    types = types_at(place)
+    # megatron-core's fields have no schema here.
+    is_free = place[:2] == ("model", "megatron")
+    types = {"object", "array", "number", "null"} if is_free else types_at(place)
     match value:
         case dict() if "object" in types:
             return {key: _meant(each, (*place, key)) for key, each in value.items()}

@@ -8,25 +8,26 @@ from everstep.elastic.planning.job_shape import cluster_devices as devices_of
 from everstep.elastic.protocol.data_order import merged
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import atom_elements_by_axis
-from everstep.ntp.layout.model_shape import atom_counts
 from everstep.ntp.layout.ranges import Range
 from everstep.ntp.layout.stages import stage_chunks, stage_specs
-from everstep.trainer.config.run import RunConfig, model_shape
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.model.described import described
+from everstep.trainer.model.fit import fitting
 
 
 def job_shape(config: RunConfig) -> JobShape:
     """The job's model in atoms, its grid, its batch and its length."""
-    shape, parallel = model_shape(config), config.parallel
+    model, parallel = fitting(config), config.parallel
     stages = (
-        stage_chunks(shape.layers, parallel.pipeline, stage, parallel.virtual_pipeline)
+        stage_chunks(model.layers, parallel.pipeline, stage, parallel.virtual_pipeline)
         for stage in range(parallel.pipeline)
     )
     return JobShape(
         start_seconds=config.cluster.start_timeout_seconds,
         return_seconds=config.cluster.return_timeout_seconds,
-        counts=atom_counts(shape),
+        counts=model.counts,
         sizes=tuple(
-            atom_elements_by_axis(stage_specs(shape, chunks, parallel.sequence_parallel))
+            atom_elements_by_axis(stage_specs(model, chunks, parallel.sequence_parallel))
             for chunks in stages
         ),
         tensor=config.parallel.tensor,
@@ -59,13 +60,8 @@ def cluster_devices(config: RunConfig) -> tuple[DeviceId, ...]:
 def flops_per_token(config: RunConfig) -> float:
     """Floating-point operations of forward and backward for one token: 6 for each parameter that it
     is multiplied with, and those of attention (Chowdhery et al. 2022, PaLM, appendix B)."""
-    shape = model_shape(config)
-    attention = shape.heads * shape.kv_channels
-    weights = shape.hidden * (2 * attention + 2 * shape.kv_groups * shape.kv_channels)
-    columns = shape.top_k * shape.expert_ffn if shape.experts else shape.ffn
-    weights += shape.hidden * (columns * (3 if shape.gated else 2) + shape.experts)
-    parameters = shape.layers * weights + shape.hidden * shape.vocab
-    return 6.0 * parameters + 12.0 * shape.layers * attention * config.train.seq_length
+    model = described(config)
+    return 6.0 * model.multiplied + 12.0 * model.attention_channels * config.train.seq_length
 
 
 def element_bytes(config: RunConfig) -> ElementBytes:

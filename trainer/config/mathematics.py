@@ -13,15 +13,20 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from everstep.trainer.config.run import RunConfig, model_shape
+from everstep.trainer.config.model import is_for_speed
+from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.schedule import Schedule
+from everstep.trainer.model.described import described, model_digest
 
 Value = str | int | float | bool | None
 
 _INDIFFERENT = frozenset(
     {
         "model.make_vocab_size_divisible_by",  # what it leads to is in model.vocab_size
+        "model.check",
+        "model.megatron",  # each of its fields counts
         "model.peak_flops",
+        "model.provider",  # as does each that it sets
         "model.recompute_granularity",
         "model.transformer_impl",
         "train.gradient_bucket_bytes",
@@ -45,6 +50,7 @@ RATES = (
     *("train.lr_decay_style", "train.lr_wsd_decay_steps", "train.lr_wsd_decay_style"),
 )
 """What the learning rates follow from, in the order of the fields of `Schedule`."""
+MEGATRON = "model.megatron"
 LEAVE_OUT = "data.leave_out"
 _LOSS_SCALE = ("initial_loss_scale", "min_loss_scale", "loss_scale_window", "hysteresis")
 
@@ -64,8 +70,13 @@ def mathematics(config: RunConfig, corpus: str) -> dict[str, Value]:
         "ffn_hidden_size": None if experts else model.ffn_size,
         "moe_ffn_hidden_size": model.expert_ffn_size if experts else None,
         "moe_router_topk": model.moe_router_topk if experts else None,
-        "vocab_size": model_shape(config).vocab,
+        "vocab_size": config.vocabulary,
     }
+    if not model.is_plain:
+        measured = described(config)
+        fields = {name: str(each) for name, each in model.megatron.items()} | measured.settings
+        sections[MEGATRON] = {name: each for name, each in fields.items() if not is_for_speed(name)}
+        sections["model"]["description"] = f"{measured.format}-{model_digest(measured)}"
     constant = train.last_learning_rate == train.learning_rate or train.lr_decay_style == "constant"
     sections["train"] |= {
         "min_learning_rate": train.last_learning_rate,
@@ -89,12 +100,15 @@ def changes(
 ) -> dict[str, tuple[Value, Value]]:
     """The settings that differ, with both values.
 
-    One that only one side has is new, or gone, in this version, and is no difference.
+    One that only one side has is new, or gone, in this version, and is no difference; but for
+    fields of megatron-core. The description only names what these and the tensors say.
     """
+    unset = {name: None for name in (*before, *now) if name.startswith(MEGATRON)}
+    before, now = {**unset, **before}, {**unset, **now}
     return {
         name: (value, now[name])
         for name, value in before.items()
-        if name in now and now[name] != value
+        if name in now and now[name] != value and name != "model.description"
     }
 
 

@@ -25,10 +25,8 @@ from everstep.elastic.config.kubernetes import KubernetesConfig
 from everstep.elastic.config.metrics import MetricsConfig
 from everstep.elastic.config.numerics import RerunConfig, SdcConfig, SpikeConfig
 from everstep.elastic.config.store import StoreConfig
-from everstep.ntp.layout.model_shape import ModelShape
+from everstep.trainer.config.model import ModelConfig
 
-BYTE_VALUES: Final = 256
-"""Tokens are bytes: the smallest vocabulary that can name them all."""
 MOST_STEPS: Final = 10**9
 MOST_SAMPLES: Final = 10**6
 """Largest batch."""
@@ -38,82 +36,6 @@ USUALLY_UNDECAYED: Final = ("*norm*", "*bias")
 
 DecayStyle = Literal["constant", "linear", "cosine", "inverse-square-root", "WSD"]
 EndStyle = Literal["linear", "cosine", "exponential", "minus_sqrt"]
-
-
-class ModelConfig(Settings):
-    """A GPT, described with the names of Megatron's TransformerConfig."""
-
-    num_layers: int = Field(ge=1, le=10_000)
-    """Transformer layers."""
-    hidden_size: int = Field(ge=1, le=1_000_000)
-    """Channels of the residual stream."""
-    num_attention_heads: int = Field(ge=1, le=100_000)
-    """Query heads of each attention layer."""
-    num_query_groups: int | None = Field(default=None, ge=1, le=100_000)
-    """KV groups (GQA); null: one for each attention head."""
-    kv_channels: int | None = Field(default=None, ge=1, le=100_000)
-    """Channels of one head; null: hidden_size / heads."""
-    ffn_hidden_size: int | None = Field(default=None, ge=1, le=10_000_000)
-    """Columns of the MLP; null: 4 x hidden_size."""
-    num_moe_experts: int | None = Field(default=None, ge=1, le=100_000)
-    """Experts of every layer, in the place of its MLP; null: a dense model."""
-    moe_ffn_hidden_size: int | None = Field(default=None, ge=1, le=10_000_000)
-    """Columns of one expert; null: ffn_hidden_size."""
-    moe_router_topk: int = Field(default=2, ge=2, le=100_000)
-    """Experts of a token, weighted by a softmax over their logits."""
-    vocab_size: int = Field(default=BYTE_VALUES, ge=1, le=10_000_000)
-    """Token ids; at least 256 where tokens are bytes."""
-    gated_linear_unit: bool = True
-    """Gate the MLP (SwiGLU with silu)."""
-    activation: Literal["silu", "gelu"] = "silu"
-    """Activation function of the MLP."""
-    add_bias_linear: bool = False
-    """Biases in all linear layers."""
-    normalization: Literal["RMSNorm", "LayerNorm"] = "RMSNorm"
-    """Norm before each block; LayerNorm has a bias."""
-    layernorm_epsilon: float = Field(default=1e-5, gt=0, le=1)
-    """Added to the variance inside every norm."""
-    qk_layernorm: bool = False
-    """Normalise queries and keys per head."""
-    rotary_base: int = Field(default=10_000, ge=1, le=10**12)
-    """Base period of RoPE, in positions."""
-    rotary_percent: float = Field(default=1.0, gt=0, le=1)
-    """Fraction of kv_channels that RoPE rotates."""
-    untie_embeddings_and_output_weights: bool = True
-    """Give the output projection weights of its own."""
-    make_vocab_size_divisible_by: int | None = Field(default=None, ge=1, le=1_000_000)
-    """Pad the vocabulary to a multiple of this x parallel.tensor, as Megatron does; null: no
-    padding, which uneven shards do not need."""
-    recompute_granularity: Literal["selective", "full"] | None = None
-    """Compute again in the backward pass: selective: the attention's core; full: whole layers;
-    null: keep all activations."""
-    transformer_impl: Literal["local", "transformer_engine"] = "local"
-    """Layers: megatron-core's own, or Transformer Engine's (GPU only)."""
-    init_method_std: float = Field(default=0.02, gt=0, le=100)
-    """Standard deviation of initial weights."""
-    peak_flops: float | None = Field(default=None, ge=1e6, le=1e18)
-    """Floating-point operations that a device can do in a second, in the precision of the job; for
-    the utilisation that the metrics have. null: not known."""
-
-    @property
-    def query_groups(self) -> int:
-        """Number of KV groups, defaults resolved."""
-        return self.num_query_groups or self.num_attention_heads
-
-    @property
-    def head_channels(self) -> int:
-        """Channels of one head, defaults resolved."""
-        return self.kv_channels or self.hidden_size // self.num_attention_heads
-
-    @property
-    def ffn_size(self) -> int:
-        """Columns of the MLP, defaults resolved."""
-        return self.ffn_hidden_size or 4 * self.hidden_size
-
-    @property
-    def expert_ffn_size(self) -> int:
-        """Columns of one expert, defaults resolved."""
-        return self.moe_ffn_hidden_size or self.ffn_size
 
 
 class BlendPart(Settings):
@@ -318,6 +240,12 @@ class RunConfig(Settings):
     faults: FaultsConfig = Field(default_factory=FaultsConfig)
     """Failures on purpose."""
 
+    @property
+    def vocabulary(self) -> int:
+        """Rows of the embedding: the token ids, and padding."""
+        multiple = (self.model.make_vocab_size_divisible_by or 0) * self.parallel.tensor or 1
+        return -(-self.model.vocab_size // multiple) * multiple
+
     @model_validator(mode="after")
     def _consistent(self) -> Self:
         # Imported here, as the checks need the sections of this file.
@@ -354,27 +282,3 @@ class RunConfig(Settings):
             update["on_tie"] = "continue"
         left_out = {name: update[name] for name in update.keys() - self.sdc.model_fields_set}
         self.__dict__["sdc"] = self.sdc.model_copy(update=left_out)
-
-
-def model_shape(config: RunConfig) -> ModelShape:
-    """The sizes that decide how the model is cut into atoms, with every default resolved."""
-    model = config.model
-    experts = model.num_moe_experts or 0
-    multiple = (model.make_vocab_size_divisible_by or 0) * config.parallel.tensor or 1
-    return ModelShape(
-        layers=model.num_layers,
-        hidden=model.hidden_size,
-        heads=model.num_attention_heads,
-        kv_groups=model.query_groups,
-        kv_channels=model.head_channels,
-        ffn=model.ffn_size,
-        vocab=-(-model.vocab_size // multiple) * multiple,
-        gated=model.gated_linear_unit,
-        bias=model.add_bias_linear,
-        tied=not model.untie_embeddings_and_output_weights,
-        norm_bias=model.normalization == "LayerNorm",
-        qk_norm=model.qk_layernorm,
-        experts=experts,
-        expert_ffn=model.expert_ffn_size if experts else 0,
-        top_k=model.moe_router_topk if experts else 0,
-    )

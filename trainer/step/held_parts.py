@@ -13,6 +13,7 @@ the state, and have the same bits.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from math import prod
 
 import torch
@@ -20,6 +21,7 @@ import torch
 from everstep.ntp.layout.parts import Part
 from everstep.ntp.layout.ranges import Range
 from everstep.ntp.model.local_shards import Placement
+from everstep.ntp.model.router import follow_counts
 from everstep.trainer.step.optim import Adam, AdamSettings
 from everstep.trainer.step.shard_state import WINDOW, ShardState, SlotBuffers
 from everstep.trainer.step.weights_digest import WeightsDigest
@@ -39,6 +41,20 @@ class HeldPart:
         self.state = state
         self.digest = WeightsDigest(state)
         self._published: Copies | None = None
+        # These come last in both, in one order.
+        counting = [
+            [p for p in s.shards.placements if p.spec.counts_tokens] for s in (state, model)
+        ]
+        self._counters = [
+            partial(
+                follow_counts,
+                here.spec.update,
+                state.shards.tensor(state.master, here),
+                model.shards.tensor(model.gradients, there),
+                settings.bias_rate,
+            )
+            for here, there in zip(*counting, strict=True)
+        ]
         if part is None:
             self._adam = Adam(state, settings)
             return
@@ -59,6 +75,8 @@ class HeldPart:
         between: Callable[[], None] = lambda: None,
     ) -> None:
         """See `trainer.step.optim.Adam.update`."""
+        for follow in self._counters:
+            follow()
         self._adam.update(step, learning_rate, gradient_scale, between)
         if self._published is not None:
             torch._foreach_copy_(*self._published)

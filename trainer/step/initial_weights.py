@@ -14,15 +14,19 @@ deviations.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from math import prod
 
 import torch
 from torch import Tensor
 from xxhash import xxh3_64_intdigest
 
-from everstep.ntp.layout.atoms import TensorSpec
+from everstep.ntp.layout.atoms import EXPERT, TensorSpec
 from everstep.ntp.layout.ranges import Range
+from everstep.ntp.model.binding import tensors_of
+from everstep.ntp.model.definition import Definition, ModelNumerics
+from everstep.ntp.model.layers import build_chunk
+from everstep.ntp.model.measure import usual_value, whole_slot
 from everstep.ntp.model.windows import window_on
 from everstep.trainer.step.shard_state import ShardState
 
@@ -37,14 +41,19 @@ _ROUNDS = ((30, 0xBF58476D1CE4E5B9 - 2**64), (27, 0x94D049BB133111EB - 2**64))
 
 
 def initialize(
-    state: ShardState, seed: int, deviation: float, layers: int, by_counters: bool = True
+    state: ShardState,
+    seed: int,
+    deviation: float,
+    layers: int,
+    by_counters: bool = True,
+    own: Mapping[str, Tensor] | None = None,
 ) -> None:
     """Give parameters their initial values.
 
     Norm weights are 1, biases 0, all else normal with `deviation`, divided by sqrt(2 * layers) for
     the projections back to the residual stream (Megatron's scaled initialisation). `layers` are
     those of the whole model. Not `by_counters`: each tensor is drawn whole by torch's generator,
-    for a run that began that way.
+    for a run that began that way. `own` are those of `own_values`.
     """
     middles = (torch.arange(QUANTILES, dtype=torch.float64) + 0.5) / QUANTILES
     quantiles = (torch.special.ndtri(middles) * ONE).round().to(state.master.device, torch.int32)
@@ -53,10 +62,10 @@ def initialize(
         target = state.shards.tensor(state.master, placement)
         residual = spec.name.endswith(RESIDUAL_PROJECTIONS)
         scale = deviation / (2 * layers) ** 0.5 if residual else deviation
-        if "norm" in spec.name and spec.name.endswith("weight"):
-            target.fill_(1.0)
-        elif spec.name.endswith("bias") or not target.numel():
-            target.zero_()
+        if own and spec.name in own:
+            target.copy_(state.local_part(spec, own[spec.name]))
+        elif (value := usual_value(spec.parameter)) is not None or not target.numel():
+            target.fill_(value or 0.0)
         elif by_counters:
             rows, columns = _counters(spec, state.shards.atoms(spec), seed)
             _draw(target, rows.to(target.device), columns.to(target.device), quantiles, scale)
@@ -65,6 +74,24 @@ def initialize(
             whole = torch.randn(spec.shape, generator=generator, dtype=torch.float64) * scale
             target.copy_(state.local_part(spec, whole))
     state.publish()
+
+
+def own_values(model: Definition, specs: Sequence[TensorSpec], seed: int) -> dict[str, Tensor]:
+    """Those of `specs` that their modules fill, whole: as in the model at degree 1, built from
+    `seed`. Its other tensors are never touched, and so take no memory."""
+    wanted = [spec for spec in specs if spec.own_values]
+    if not wanted:
+        return {}
+    slot = whole_slot(model)
+    slot.owned = {**slot.owned, EXPERT: (Range(0, 1),)}
+    torch.manual_seed(seed)
+    built = tensors_of(build_chunk(model, ModelNumerics(torch.float32), slot))
+    found = {}
+    for spec in wanted:
+        values = built[spec.parameter].detach().flatten()
+        block, built[spec.parameter] = values.tensor_split([prod(spec.shape)])
+        found[spec.name] = block.view(spec.shape)
+    return found
 
 
 def _counters(spec: TensorSpec, owned: Sequence[Range], seed: int) -> tuple[Tensor, Tensor]:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 import torch.distributed as dist
@@ -24,32 +24,36 @@ from everstep.elastic.protocol.salvage import StepShare
 from everstep.ntp.comm.partial_sums import PartialSums
 from everstep.ntp.comm.process_groups import ProcessGroups
 from everstep.ntp.layout.atoms import TensorSpec
+from everstep.ntp.layout.description import EMBEDDING
 from everstep.ntp.layout.groups import Coordinate
-from everstep.ntp.layout.model_shape import EMBEDDING
 from everstep.ntp.layout.parts import Part
 from everstep.ntp.layout.stages import (
     Chunk,
-    TransformerImplementation,
     copied_names,
     stage_chunks,
     stage_specs,
 )
 from everstep.ntp.layout.sync_plan import plan_sync
-from everstep.ntp.model.layers import bind_parameters, build_chunk
+from everstep.ntp.model.binding import bind_counters, bind_parameters
+from everstep.ntp.model.definition import ModelNumerics
+from everstep.ntp.model.layers import build_chunk
 from everstep.ntp.model.local_shards import LocalShards
-from everstep.ntp.model.megatron_layers import ModelNumerics
 from everstep.ntp.model.pipeline import ForwardBackward
+from everstep.ntp.model.slot import Slot
 from everstep.ntp.reshard.chunks import TransferLimits
 from everstep.ntp.reshard.layout_change import LayoutChange
 from everstep.ntp.sync.bucket_sync import SyncGroups
 from everstep.ntp.sync.grad_sync import GradientSync
 from everstep.ntp.sync.parameter_gather import ParameterGather
-from everstep.trainer.config.run import RunConfig, model_shape
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.model.described import described
+from everstep.trainer.model.provider import definition_of
+from everstep.trainer.model.request import request_of
 from everstep.trainer.rerun.runtime import Reruns
 from everstep.trainer.rerun.spike import SpikeDetector
 from everstep.trainer.rerun.state_check import HeldState, StateCheck
 from everstep.trainer.step.held_parts import HeldPart
-from everstep.trainer.step.initial_weights import initialize
+from everstep.trainer.step.initial_weights import initialize, own_values
 from everstep.trainer.step.loss_scale import LossScale, initial_scale
 from everstep.trainer.step.optim import adam_settings
 from everstep.trainer.step.resharding import Resharding
@@ -121,7 +125,8 @@ class LayoutSwitch:
         self._config = config
         self._groups = groups
         self._device = device
-        self._shape = model_shape(config)
+        self._model = described(config)
+        self._definition = definition_of(request_of(config))
         self._numerics = model_numerics(config)
         self._resharding = Resharding(
             groups,
@@ -136,7 +141,7 @@ class LayoutSwitch:
             groups,
             config.checkpoint.location,
             saved_tensors(
-                self._shape,
+                self._model,
                 config.parallel.pipeline,
                 config.parallel.virtual_pipeline,
                 config.parallel.sequence_parallel,
@@ -191,10 +196,11 @@ class LayoutSwitch:
         parts: Mapping[Part | None, ShardState | LayoutChange] = fresh
         match plan.state_source:
             case StateSource.INITIALIZE:
-                model = self._config.model
-                seed, layers = self._config.train.seed, model.num_layers
+                seed, layers = self._config.train.seed, self._model.layers
+                deviation = self._definition.config.init_method_std
+                own = own_values(self._definition, self._model.tensors, seed)
                 for state in fresh.values():
-                    initialize(state, seed, model.init_method_std, layers, plan.draws_by_counters)
+                    initialize(state, seed, deviation, layers, plan.draws_by_counters, own)
             case StateSource.CHECKPOINT:
                 manifest = self._restoring.read(plan, place, tuple(fresh.values()))
                 known = manifest is not None and manifest.loss_scale
@@ -205,17 +211,9 @@ class LayoutSwitch:
             case StateSource.PEERS:
                 parts = self._exchanged(plan, place, stays=False)
                 scale = self._agree_on_loss_scale(self.loss_scale if current else None)
+        slot = Slot.of(layout.shards, place.slot, self._groups.tensor)
         models = tuple(
-            build_chunk(
-                self._shape,
-                self._numerics,
-                chunk,
-                layout.shards,
-                place.slot,
-                layout.degree,
-                self._groups.tensor,
-                self._device,
-            )
+            build_chunk(self._definition, self._numerics, slot, chunk)
             for chunk in self._chunks_of(place.stage)
         )
         self._next = NextState(plan, place, parts, models, scale)
@@ -294,10 +292,13 @@ class LayoutSwitch:
                 state.shards,
                 state.parameters,
                 state.gradients,
-                self._numerics.implementation,
                 self._accumulated,
             )
-        settings = adam_settings(self._config.train)
+        # Each part has all replicated tensors.
+        first = next(iter(states.values()))
+        bind_counters(following.chunks, first.shards, first.master)
+        bias_rate = self._definition.config.moe_router_bias_update_rate
+        settings = replace(adam_settings(self._config.train), bias_rate=bias_rate)
         held = tuple(
             kept.get(part) or HeldPart(part, each, model, settings) for part, each in states.items()
         )
@@ -397,7 +398,7 @@ class LayoutSwitch:
 
     @property
     def _is_tied_across_stages(self) -> bool:
-        return self._shape.tied and self._config.parallel.pipeline > 1
+        return self._model.shares_embedding and self._config.parallel.pipeline > 1
 
     def _buffers_of(self, plan: Plan, place: Coordinate) -> ModelBuffers:
         """Buffers for the model of `place`, whose optimizer has other ones."""
@@ -407,7 +408,7 @@ class LayoutSwitch:
             place.slot,
             self._numerics.dtype,
             self._device,
-            copied_names(self._shape, self._chunks_of(place.stage)),
+            copied_names(self._model, self._chunks_of(place.stage)),
         )
 
     def _state_of(
@@ -426,32 +427,27 @@ class LayoutSwitch:
             # The model has a copy of its own.
             dtype if part is None else state_dtype(dtype),
             self._device,
-            copied_names(self._shape, self._chunks_of(place.stage)),
+            copied_names(self._model, self._chunks_of(place.stage)),
             persistent,
             part,
         )
 
     def _specs_of(self, stage: int) -> tuple[TensorSpec, ...]:
         sequence_parallel = self._config.parallel.sequence_parallel
-        return stage_specs(self._shape, self._chunks_of(stage), sequence_parallel)
+        return stage_specs(self._model, self._chunks_of(stage), sequence_parallel)
 
     def _chunks_of(self, stage: int) -> tuple[Chunk, ...]:
         parallel = self._config.parallel
-        return stage_chunks(self._shape.layers, parallel.pipeline, stage, parallel.virtual_pipeline)
+        return stage_chunks(self._model.layers, parallel.pipeline, stage, parallel.virtual_pipeline)
 
 
 def model_numerics(config: RunConfig) -> ModelNumerics:
-    """The settings of the model besides its shape."""
+    """How the job computes its model."""
     model = config.model
     return ModelNumerics(
         dtype=DTYPES[config.train.dtype],
-        max_sequence_length=config.train.seq_length,
-        rms_norm=model.normalization == "RMSNorm",
-        norm_epsilon=model.layernorm_epsilon,
-        rotary_base=model.rotary_base,
-        rotary_percent=model.rotary_percent,
-        activation=model.activation,
         sequence_parallel=config.parallel.sequence_parallel,
         recompute=model.recompute_granularity,
-        implementation=TransformerImplementation(model.transformer_impl),
+        implementation=model.transformer_impl,
+        sums_shared_keys=described(config).sums_shared_keys,
     )

@@ -32,6 +32,7 @@ from everstep.elastic.worker.link import AgentLink
 from everstep.elastic.worker.runtime import StepAborted, Worker
 from everstep.ntp.comm.communicator import GroupSettings
 from everstep.ntp.comm.process_groups import ProcessGroups, is_connection_error
+from everstep.ntp.layout.description import ModelRefused
 from everstep.ntp.layout.ranges import EvenParts, Range
 from everstep.ntp.model.windows import square_norm
 from everstep.trainer.burn_in.admission import accelerator_name, find_defect, in_training
@@ -46,6 +47,7 @@ from everstep.trainer.data.read_ahead import ReadAhead
 from everstep.trainer.data.replica_batch import ReplicaBatch, indices_of
 from everstep.trainer.data.samples import Samples, copies_of, open_samples, open_validation
 from everstep.trainer.data.sampling import combine
+from everstep.trainer.model.described import described, model_digest
 from everstep.trainer.rerun.machine import Finding, Next, Ruling
 from everstep.trainer.rerun.results import ShareResult, StepResult
 from everstep.trainer.step.device import take_device
@@ -118,6 +120,11 @@ def run_worker(connection: Connection, spec: WorkerSpec) -> None:
         raise DataChanged(
             f"the bytes of {', '.join(changed)} differ from those that the job started with; keep "
             "the files that `data` names as they are while it runs"
+        )
+    if payload.model not in (None, model_digest(described(config))):
+        raise ModelRefused(
+            "the model is not the one that the job started with; keep its provider and "
+            "megatron-core as they are while it runs"
         )
     defect = find_defect(spec, config, DTYPES[config.train.dtype], device)
     worker.start(accelerator_name(device), defect)
@@ -389,9 +396,8 @@ class StepLoop:
         has_batch = is_first_slot and place.stage == 0
         square: Tensor | float = 0.0
         if place.replica == plan.layout.replicas[0].replica:
-            gradients = (
-                state.gradients if is_first_slot else state.gradients[: state.shards.sharded]
-            )
+            shards = state.shards
+            gradients = state.gradients[: shards.trained if is_first_slot else shards.sharded]
             square = square_norm(state.counted(gradients)) / self.training.loss_factor**2
         upper, lower = combine(batch.digests()) if has_batch else (0, 0)
         # What the device computes is added there, so that nobody waits for it.

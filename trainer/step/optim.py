@@ -17,6 +17,7 @@ from fnmatch import fnmatchcase
 
 import torch
 
+from everstep.ntp.layout.atoms import Update
 from everstep.trainer.config.run import USUALLY_UNDECAYED, TrainConfig
 from everstep.trainer.step.shard_state import WINDOW, ShardState
 
@@ -24,13 +25,14 @@ from everstep.trainer.step.shard_state import WINDOW, ShardState
 @dataclass(frozen=True, slots=True)
 class AdamSettings:
     """Coefficients of Adam; `weight_decay` applies to all parameters but those whose names match a
-    pattern of `undecayed`, in which * stands for any text."""
+    pattern of `undecayed`, in which * stands for any text. Expert biases move by `bias_rate`."""
 
     beta1: float
     beta2: float
     epsilon: float
     weight_decay: float
     undecayed: tuple[str, ...] = USUALLY_UNDECAYED
+    bias_rate: float = 1e-3
 
 
 def adam_settings(train: TrainConfig) -> AdamSettings:
@@ -60,10 +62,9 @@ class Adam:
     ) -> None:
         self._state = state
         self._settings = settings
-        total = state.shards.total
-        self._windows = windows or [
-            slice(start, min(start + WINDOW, total)) for start in range(0, total, WINDOW)
-        ]
+        end = state.shards.trained
+        windows = windows or [slice(start, start + WINDOW) for start in range(0, end, WINDOW)]
+        self._windows = [slice(w.start, min(w.stop, end)) for w in windows if w.start < end]
         self._gradients = gradients or state.gradients.__getitem__
         longest = max((window.stop - window.start for window in self._windows), default=0)
         self._scratch = state.master.new_empty(2, longest)
@@ -121,7 +122,7 @@ def _decayed(state: ShardState, settings: AdamSettings) -> torch.Tensor:
     # A byte an element, as the mask is as long as the state.
     mask = torch.zeros_like(state.master, dtype=torch.uint8)
     for placement in state.shards.placements:
-        name = placement.spec.name
-        if not any(fnmatchcase(name, pattern) for pattern in settings.undecayed):
+        name, is_trained = placement.spec.parameter, placement.spec.update is Update.GRADIENT
+        if is_trained and not any(fnmatchcase(name, pattern) for pattern in settings.undecayed):
             state.shards.tensor(mask, placement).fill_(1)
     return mask

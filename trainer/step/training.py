@@ -16,7 +16,7 @@ from everstep.elastic.protocol.messages import Seal, StepFigures
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.worker.trainable import StepOutcome
 from everstep.ntp.comm.process_groups import ProcessGroups
-from everstep.ntp.layout.model_shape import EMBEDDING
+from everstep.ntp.layout.description import EMBEDDING
 from everstep.ntp.layout.parts import Part
 from everstep.trainer.checkpoint.saved_job import SlotState
 from everstep.trainer.checkpoint.saver import Saver

@@ -13,6 +13,7 @@ from fsspec.implementations.local import LocalFileSystem
 from msgspec.structs import replace
 from saved import manifest, save
 
+from benchmarks.shapes import atom_counts
 from everstep.elastic.checkpoint.folder import (
     leftovers,
     list_checkpoints,
@@ -30,7 +31,6 @@ from everstep.elastic.checkpoint.manifest import (
 )
 from everstep.elastic.checkpoint.verify import verify
 from everstep.ntp.layout.geometry import full_layout
-from everstep.ntp.layout.model_shape import atom_counts
 from everstep.trainer.checkpoint.torch_metadata import seal
 
 SHAPE = model_shape(layers=1)

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from saved import manifest
 
 from benchmarks.layouts import vacate
+from benchmarks.shapes import atom_counts
 from everstep.elastic.checkpoint.manifest import (
     FORMAT,
     CheckpointId,
@@ -32,7 +33,6 @@ from everstep.elastic.checkpoint.manifest import (
     uncovered,
 )
 from everstep.ntp.layout.geometry import SlotRef, full_layout
-from everstep.ntp.layout.model_shape import atom_counts
 
 SHAPE = model_shape()
 LAYOUT = vacate(full_layout(atom_counts(SHAPE), 2, 2), SlotRef(1, 0))
@@ -120,8 +120,8 @@ def test_the_differences_to_another_model_have_both_shapes() -> None:
 
 def test_stages_do_not_matter_to_the_differences() -> None:
     tied = model_shape(tied=True, layers=4)
-    whole = saved_tensors(tied, 1, 1, sequence_parallel=False)
-    assert differences(whole, saved_tensors(tied, 2, 2, sequence_parallel=False)) == ()
+    whole = saved_tensors(tied.measured, 1, 1, sequence_parallel=False)
+    assert differences(whole, saved_tensors(tied.measured, 2, 2, sequence_parallel=False)) == ()
     assert {each.name: each.stage for each in whole}.keys() == {each.name for each in whole}
 
 

@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from saved import numbered, save, slots
 
 from benchmarks.layouts import vacate
+from benchmarks.shapes import ModelShape, atom_counts
 from everstep.elastic.checkpoint.folder import Checkpoint, join
 from everstep.elastic.checkpoint.manifest import (
     DamagedCheckpoint,
@@ -23,7 +24,6 @@ from everstep.elastic.checkpoint.manifest import (
     index_file,
 )
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout
-from everstep.ntp.layout.model_shape import ModelShape, atom_counts
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.checkpoint import region_file
 from everstep.trainer.checkpoint.region_file import (

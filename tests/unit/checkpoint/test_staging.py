@@ -14,12 +14,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from saved import manifest, numbered, slots
 
+from benchmarks.shapes import ModelShape, atom_counts, tensor_specs
 from everstep.elastic.checkpoint.folder import Checkpoint, join
 from everstep.elastic.checkpoint.manifest import StateKind
 from everstep.elastic.planning.optimizer_parts import assign_parts
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout
 from everstep.ntp.layout.groups import Coordinate
-from everstep.ntp.layout.model_shape import ModelShape, atom_counts, tensor_specs
 from everstep.ntp.layout.parts import Part
 from everstep.trainer.checkpoint import staging
 from everstep.trainer.checkpoint.region_digest import region_digest, region_keys
@@ -33,7 +33,7 @@ from everstep.trainer.checkpoint.saved_job import SavedJob, SlotState
 from everstep.trainer.checkpoint.staging import Staging, drop_up_to, is_dropped, new_memory
 from everstep.trainer.checkpoint.torch_metadata import seal
 from everstep.trainer.config.file import load
-from everstep.trainer.config.run import model_shape
+from everstep.trainer.model.described import described
 from everstep.trainer.step.shard_state import ShardState
 from everstep.trainer.step.weights_digest import WeightsDigest
 
@@ -77,7 +77,7 @@ def test_the_writer_finds_each_share_and_their_digests_add_up_to_the_models(
 ) -> None:
     grid = f"parallel.pipeline={stages}", f"cluster.devices_per_node={4 * stages}"
     job = SavedJob(load(DEMO, [*SMALL, *grid]), "10 bytes, cafe")
-    shape = model_shape(job.config)
+    shape = described(job.config)
     tensor, replicas = data.draw(st.integers(1, 4)), data.draw(st.integers(1, 3))
     layout = data.draw(some_of(full_layout(atom_counts(shape), tensor, replicas)))
     total = 0
@@ -107,7 +107,7 @@ def test_the_writer_finds_each_share_and_their_digests_add_up_to_the_models(
 def test_the_state_is_copied_in_parts_each_element_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(staging, "COPY_BYTES", 4000)
     job = SavedJob(load(DEMO, SMALL), "10 bytes, cafe")
-    shape = model_shape(job.config)
+    shape = described(job.config)
     layout = full_layout(atom_counts(shape), 4, 2)
     _, ref, state, _ = next(slots(shape, layout, 1, 1))
     share, regions = job.share_of(
@@ -152,7 +152,7 @@ def held_parts(
 @given(data=st.data())
 def test_a_divided_state_is_saved_as_any_other(data: st.DataObject) -> None:
     job = SavedJob(load(DEMO, SMALL), "10 bytes, cafe")
-    shape = model_shape(job.config)
+    shape = described(job.config)
     with TemporaryDirectory() as location:
         layouts = [
             data.draw(some_of(full_layout(atom_counts(shape), tensor, replicas)))

@@ -13,12 +13,12 @@ import torch
 from builders import model_shape
 from saved import numbered, save, slots
 
+from benchmarks.shapes import atom_counts
 from everstep.elastic.checkpoint import verify as module
 from everstep.elastic.checkpoint.folder import Checkpoint, list_checkpoints
 from everstep.elastic.checkpoint.manifest import MANIFEST, DamagedCheckpoint, StateKind
 from everstep.elastic.checkpoint.verify import Damage, compare, verify
 from everstep.ntp.layout.geometry import full_layout
-from everstep.ntp.layout.model_shape import atom_counts
 from everstep.trainer.checkpoint.region_file import (
     held_regions,
     read_index,

@@ -14,11 +14,11 @@ from saved import save
 from typer.testing import CliRunner, Result
 
 from benchmarks.layouts import vacate
+from benchmarks.shapes import atom_counts
 from everstep.elastic.checkpoint.folder import Checkpoint
 from everstep.elastic.checkpoint.node_directory import seal_part
 from everstep.elastic.config.checkpoint import CheckpointConfig, LocalCheckpointConfig
 from everstep.ntp.layout.geometry import SlotRef, full_layout
-from everstep.ntp.layout.model_shape import atom_counts
 from everstep.trainer.cli.main import app
 
 SHAPE = model_shape()

@@ -28,14 +28,13 @@ from everstep.elastic.launch.local import RunResult
 from everstep.elastic.launch.run_spec import RunSpec, make_candidate
 from everstep.elastic.store.memory import MemoryStore
 from everstep.ntp.layout.geometry import full_layout
-from everstep.ntp.layout.model_shape import atom_counts
 from everstep.trainer.cli import launch
 from everstep.trainer.cli.exit_codes import ExitCode
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.file import load
 from everstep.trainer.config.mathematics import mathematics
-from everstep.trainer.config.run import model_shape
 from everstep.trainer.data.corpus import load_corpus
+from everstep.trainer.model.described import described
 
 CONFIG = load(DEMO, ["model.num_layers=1", "model.hidden_size=64", "model.ffn_hidden_size=8"])
 SMALL = ("--set", "model.num_layers=1", "--set", "model.hidden_size=64")
@@ -47,8 +46,8 @@ STEPS = CONFIG.train.steps
 
 def checkpoint(location: Path, step: int) -> Checkpoint:
     """A checkpoint of the job; `location` may hold others."""
-    shape = model_shape(CONFIG)
-    saved = save(location, shape, full_layout(atom_counts(shape), 1, 1), step=step)
+    shape = described(CONFIG)
+    saved = save(location, shape, full_layout(shape.counts, 1, 1), step=step)
     return rewritten(saved, settings=SETTINGS)
 
 

@@ -12,14 +12,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import BaseModel, ValidationError
 
+from benchmarks.shapes import ModelShape
 from everstep.elastic.config.cluster import ClusterConfig, ParallelConfig, check_cluster
 from everstep.elastic.config.health import PAIRS, HealthConfig
 from everstep.elastic.planning.job_shape import SplitBatchBy
-from everstep.ntp.layout.model_shape import ModelShape
 from everstep.trainer.config.file import ConfigError, load
 from everstep.trainer.config.job_shape import job_shape
-from everstep.trainer.config.run import RunConfig, model_shape
+from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.schema import all_settings, schema_at
+from everstep.trainer.model.described import described
 
 LEAST: dict[str, Any] = {
     "model": {"num_layers": 1, "hidden_size": 16, "num_attention_heads": 4},
@@ -47,7 +48,7 @@ def test_the_demo_loads() -> None:
     assert config.cluster.devices == config.parallel.devices == 8
     assert config.train.dtype == "float64"
     assert config.health == HealthConfig()
-    assert model_shape(config) == ModelShape(
+    assert described(config) == ModelShape(
         layers=4,
         hidden=128,
         heads=16,
@@ -64,7 +65,7 @@ def test_the_demo_loads() -> None:
 
 
 def test_model_defaults_are_resolved_as_in_megatron() -> None:
-    shape = model_shape(
+    shape = described(
         load(
             DEMO,
             (

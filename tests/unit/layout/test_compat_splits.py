@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from everstep.ntp.layout.atoms import AtomCounts, Axis
+from everstep.ntp.layout.atoms import MLP_COLUMN, AtomCounts
 from everstep.ntp.layout.compat import NonuniformTPConfig, layout_from_config, ntp_splits
 
 PROPERTY = settings(derandomize=True, deadline=None, max_examples=100)
@@ -115,11 +115,11 @@ def test_splits_end_in_the_shares_of_the_reduced_layout(sizes: tuple[int, int, i
     counts = AtomCounts(kv_groups=base, mlp_columns=shards, vocab_rows=base)
     layout = layout_from_config(NonuniformTPConfig(base, spares), counts, replicas=2)
     reduced, full = (layout.replica(number).shards for number in (0, 1))
-    local = full.local_atoms(Axis.MLP_COLUMN, 0)
+    local = full.local_atoms(MLP_COLUMN, 0)
     _, recv = ntp_splits(shards, local, base, spares)
     for core in range(base - spares):
-        home = full.local_atoms(Axis.MLP_COLUMN, core)
-        assert home + sum(recv[core]) == reduced.local_atoms(Axis.MLP_COLUMN, core)
+        home = full.local_atoms(MLP_COLUMN, core)
+        assert home + sum(recv[core]) == reduced.local_atoms(MLP_COLUMN, core)
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from benchmarks.layouts import heal, vacate
-from everstep.ntp.layout.atoms import AtomCounts, Axis
+from everstep.ntp.layout.atoms import EXPERT, KV_GROUP, MLP_COLUMN, VOCAB_ROW, AtomCounts, Axis
 from everstep.ntp.layout.geometry import (
     AxisShards,
     ParallelLayout,
@@ -138,14 +138,14 @@ def test_layouts_survive_json(history: list[ParallelLayout]) -> None:
 
 def test_homes_and_first_loss() -> None:
     layout = full_layout(AtomCounts(4, 10, 11), 4, 2)
-    homes = layout.replicas[0].shards.axis(Axis.MLP_COLUMN).home
+    homes = layout.replicas[0].shards.axis(MLP_COLUMN).home
     assert homes == (Range(0, 3), Range(3, 6), Range(6, 8), Range(8, 10))
     shards = vacate(layout, SlotRef(1, 1)).replica(1).shards
-    assert shards.owned(Axis.MLP_COLUMN, 0) == (Range(0, 3), Range(3, 4))
-    assert shards.owned(Axis.MLP_COLUMN, 1) == ()
-    assert shards.offset_of(Axis.MLP_COLUMN, 2, Range(4, 5)) == 2
+    assert shards.owned(MLP_COLUMN, 0) == (Range(0, 3), Range(3, 4))
+    assert shards.owned(MLP_COLUMN, 1) == ()
+    assert shards.offset_of(MLP_COLUMN, 2, Range(4, 5)) == 2
     with pytest.raises(ValueError, match="not inside one range of slot 0"):
-        shards.offset_of(Axis.MLP_COLUMN, 0, Range(2, 4))
+        shards.offset_of(MLP_COLUMN, 0, Range(2, 4))
 
 
 def test_user_mistakes_are_named() -> None:
@@ -175,14 +175,14 @@ def test_a_model_has_the_axes_on_which_it_has_atoms() -> None:
     dense = full_layout(AtomCounts(4, 10, 11), 4, 2).replicas[0].shards
     sparse = full_layout(AtomCounts(4, 0, 11, 8), 4, 2).replicas[0].shards
     assert [shards.axis for shards in dense.axes] == [*Axis][:3]
-    assert [shards.axis for shards in sparse.axes] == [Axis.KV_GROUP, Axis.VOCAB_ROW, Axis.EXPERT]
-    assert sparse.homes[2] == (Axis.EXPERT, tuple(Range(i, i + 2) for i in (0, 2, 4, 6)))
-    assert sparse.owned(Axis.MLP_COLUMN, 3) == ()
-    assert sparse.local_atoms(Axis.MLP_COLUMN, 3) == 0
+    assert [shards.axis for shards in sparse.axes] == [KV_GROUP, VOCAB_ROW, EXPERT]
+    assert sparse.homes[2] == (EXPERT, tuple(Range(i, i + 2) for i in (0, 2, 4, 6)))
+    assert sparse.owned(MLP_COLUMN, 3) == ()
+    assert sparse.local_atoms(MLP_COLUMN, 3) == 0
     with pytest.raises(ValueError, match="has no mlp_column atoms"):
-        sparse.axis(Axis.MLP_COLUMN)
+        sparse.axis(MLP_COLUMN)
     with pytest.raises(ValueError, match="not inside one range"):
-        sparse.offset_of(Axis.MLP_COLUMN, 3, Range(0, 1))
+        sparse.offset_of(MLP_COLUMN, 3, Range(0, 1))
 
 
 def test_replicas_are_found_by_number() -> None:
@@ -221,7 +221,7 @@ def test_unchanged_slots_keep_their_ranges(history: list[ParallelLayout]) -> Non
 def test_planted_faults_in_ownership_are_rejected(owned: tuple[tuple[Range, ...], ...]) -> None:
     home = (Range(0, 2), Range(2, 4), Range(4, 6))
     with pytest.raises(ValueError, match=r"must own|must come|give one a slot"):
-        AxisShards(Axis.KV_GROUP, home, owned)
+        AxisShards(KV_GROUP, home, owned)
 
 
 @pytest.mark.parametrize(
@@ -235,7 +235,7 @@ def test_planted_faults_in_ownership_are_rejected(owned: tuple[tuple[Range, ...]
 )
 def test_homes_are_contiguous(home: tuple[Range, ...]) -> None:
     with pytest.raises(ValueError, match="contiguous from atom 0"):
-        AxisShards(Axis.KV_GROUP, home, tuple((piece,) for piece in home))
+        AxisShards(KV_GROUP, home, tuple((piece,) for piece in home))
 
 
 def test_planted_faults_in_layouts_are_rejected() -> None:

@@ -7,7 +7,7 @@ from builders import histories
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from everstep.ntp.layout.atoms import AtomCounts, Axis, TensorSpec
+from everstep.ntp.layout.atoms import KV_GROUP, AtomCounts, TensorSpec
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout
 from everstep.ntp.layout.shares import share
 
@@ -61,7 +61,7 @@ def test_replicas_write_equal_shares_of_a_deep_model(
     replicas: int, tp_base: int, groups_a_slot: int
 ) -> None:
     atoms = tp_base * groups_a_slot
-    specs = [TensorSpec(f"{n}", Axis.KV_GROUP, (atoms, 1), 0) for n in range(4 * replicas)]
+    specs = [TensorSpec(f"{n}", KV_GROUP, (atoms, 1), 0) for n in range(4 * replicas)]
     layout = full_layout(AtomCounts(atoms, 0, 0), tp_base, replicas)
     written = [
         sum(

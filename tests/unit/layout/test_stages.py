@@ -5,15 +5,13 @@ from builders import model_shape
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from everstep.ntp.layout.model_shape import EMBEDDING, OUTPUT, ModelShape, tensor_specs
+from benchmarks.shapes import ModelShape, tensor_specs
+from everstep.ntp.layout.description import EMBEDDING, OUTPUT
 from everstep.ntp.layout.stages import (
-    TransformerImplementation,
     copied_names,
     stage_chunks,
     stage_specs,
 )
-
-LOCAL, ENGINE = TransformerImplementation.LOCAL, TransformerImplementation.TRANSFORMER_ENGINE
 
 
 def shape_of(layers: int, tied: bool) -> ModelShape:
@@ -21,9 +19,9 @@ def shape_of(layers: int, tied: bool) -> ModelShape:
 
 
 @settings(derandomize=True, deadline=None)
-@given(st.integers(1, 4), st.integers(1, 3), st.integers(0, 9), st.booleans())
-def test_stages_hold_the_model_once(stages: int, chunks: int, more: int, tied: bool) -> None:
-    shape = shape_of(stages * chunks + more, tied)
+@given(st.integers(1, 4), st.integers(1, 3), st.sampled_from((12, 13, 17)), st.booleans())
+def test_stages_hold_the_model_once(stages: int, chunks: int, layers: int, tied: bool) -> None:
+    shape = shape_of(layers, tied)
     dealt = [stage_chunks(shape.layers, stages, stage, chunks) for stage in range(stages)]
     in_turn = [dealt[stage][chunk] for chunk in range(chunks) for stage in range(stages)]
     assert [c.first_layer for c in in_turn] == [
@@ -35,12 +33,12 @@ def test_stages_hold_the_model_once(stages: int, chunks: int, more: int, tied: b
     assert [c.has_embedding for c in in_turn] == [True] + [False] * (len(in_turn) - 1)
     assert [c.has_output for c in in_turn] == [False] * (len(in_turn) - 1) + [True]
 
-    held = [stage_specs(shape, mine, False) for mine in dealt]
+    held = [stage_specs(shape.measured, mine, False) for mine in dealt]
     counted = [
         spec.name
         for mine, specs in zip(dealt, held, strict=True)
         for spec in specs
-        if spec.name not in copied_names(shape, mine)
+        if spec.name not in copied_names(shape.measured, mine)
     ]
     assert sorted(counted) == sorted(spec.name for spec in tensor_specs(shape))
     copies = sum(len(specs) for specs in held) - len(counted)
@@ -48,19 +46,11 @@ def test_stages_hold_the_model_once(stages: int, chunks: int, more: int, tied: b
 
 
 def test_names_inside_a_chunk() -> None:
-    shape = shape_of(5, tied=True)
-    first, last = stage_chunks(5, 2, 0, 1)[0], stage_chunks(5, 2, 1, 1)[0]
-    specs = {spec.name: spec for spec in tensor_specs(shape)}
-    assert first.parameter_name(specs[EMBEDDING], LOCAL) == EMBEDDING
-    assert last.parameter_name(specs[EMBEDDING], LOCAL) == OUTPUT
-    norm = specs["decoder.layers.3.input_layernorm.weight"]
-    assert last.parameter_name(norm, LOCAL) == "decoder.layers.0.input_layernorm.weight"
-    assert (
-        last.parameter_name(norm, ENGINE)
-        == "decoder.layers.0.self_attention.linear_qkv.layer_norm_weight"
-    )
-    final = specs["decoder.final_layernorm.weight"]
-    assert last.parameter_name(final, ENGINE) == final.name
+    (last,) = stage_chunks(5, 2, 1, 1)
+    assert [last.global_name(OUTPUT, tied) for tied in (True, False)] == [EMBEDDING, OUTPUT]
+    for own in ("input_layernorm.weight", "self_attention.linear_qkv.layer_norm_weight"):
+        name = last.global_name(f"decoder.layers.0.{own}", False)
+        assert name == "decoder.layers.3.input_layernorm.weight"
 
 
 def test_fewer_layers_than_chunks_are_refused() -> None:

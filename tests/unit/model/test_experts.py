@@ -5,19 +5,15 @@ Uneven shards of whole models are compared over real processes in tests/gloo.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any
 
 import builders
 import pytest
 import torch
-import torch.distributed as dist
 import torch.nn.functional as functional
-from hypothesis import given
-from hypothesis import strategies as st
 from torch import Tensor
 
+from benchmarks.shapes import ModelShape, atom_counts, tensor_specs
 from everstep.elastic.planning.job_shape import JobShape, home_devices
 from everstep.elastic.planning.planner import plan_generation
 from everstep.elastic.planning.situation import Answers, Situation
@@ -25,16 +21,24 @@ from everstep.elastic.protocol.plan import Action, Plan
 from everstep.elastic.protocol.session import Session
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
-from everstep.ntp.layout.atoms import AtomCounts, Axis, atom_elements_by_axis
-from everstep.ntp.layout.geometry import SlotRef, full_layout, with_active
-from everstep.ntp.layout.model_shape import ModelShape, atom_counts, tensor_specs
+from everstep.ntp.layout.atoms import (
+    EXPERT,
+    KV_GROUP,
+    MLP_COLUMN,
+    VOCAB_ROW,
+    AtomCounts,
+    atom_elements_by_axis,
+)
+from everstep.ntp.layout.geometry import SlotRef
 from everstep.ntp.layout.ranges import Range
-from everstep.ntp.model.experts import ExpertShard, _TakeRows, expert_layer, owned_experts, route
-from everstep.ntp.model.megatron_cpu import prepare
-from everstep.ntp.model.megatron_layers import ModelNumerics, transformer_config
+from everstep.ntp.model.experts import ExpertShard, _TakeRows
+from everstep.ntp.model.measure import Pretended
+from everstep.ntp.model.slot import Slot
 from everstep.trainer.config.file import ConfigError, load
 from everstep.trainer.config.job_shape import job_shape
-from everstep.trainer.config.run import RunConfig, model_shape
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.model.described import described
+from everstep.trainer.model.provider import definition_of
 from everstep.trainer.step.initial_weights import initialize
 from everstep.trainer.step.shard_state import ShardState
 
@@ -45,31 +49,22 @@ SHAPE = builders.model_shape(
 PLAIN = replace(SHAPE, gated=False)
 
 
-class Alone(dist.ProcessGroup):
-    """A group of one."""
-
-    def rank(self) -> int:
-        return 0
-
-    def size(self) -> int:
-        return 1
-
-    def read(self, tensor: torch.Tensor) -> torch.Tensor:
-        return tensor
+def route(hidden, weight, top_k):
+    layer = shard(replace(SHAPE, experts=len(weight), top_k=top_k), (0,), hidden.dtype)
+    layer.router.weight.data = weight
+    return layer.router(hidden)
 
 
 def shard(shape: ModelShape, owned: tuple[int, ...], dtype: torch.dtype) -> ExpertShard:
     """The layer of a slot with these experts; weights depend on the expert alone."""
-    prepare()
-    numerics = ModelNumerics(dtype, 16, activation="silu" if shape.gated else "gelu")
-    config = transformer_config(shape, numerics, 1, dict.fromkeys(Axis, 1), 1)
-    layer = ExpertShard(config, shape, owned, Alone(0, 1))
+    slot = Slot({EXPERT: [Range(each, each + 1) for each in owned]}, Pretended())
+    layer = ExpertShard(definition_of(shape.request).config, slot).to(dtype)
     router, first, second = drawn(shape)
     mine = list(owned)
     with torch.no_grad():
-        layer.router["weight"].copy_(router)
-        layer.experts["weight1"].copy_(first[mine].flatten(0, -2))
-        layer.experts["weight2"].copy_(second[mine].flatten(0, 1))
+        layer.router.weight.copy_(router)
+        layer.experts["weight1"].copy_(first[mine])
+        layer.experts["weight2"].copy_(second[mine])
     return layer
 
 
@@ -139,7 +134,7 @@ def test_slots_share_the_output_and_the_routers_gradient() -> None:
         layer, hidden = shard(SHAPE, owned, torch.float64), tokens().requires_grad_()
         output = layer(hidden)[0]
         (output * upstream).sum().backward()
-        gradient = layer.router["weight"].grad
+        gradient = layer.router.weight.grad
         assert hidden.grad is not None and gradient is not None
         return output.detach(), hidden.grad, gradient
 
@@ -159,9 +154,9 @@ def test_experts_without_tokens_have_zero_gradients_and_keep_the_graph_whole() -
         parameter.grad = torch.zeros_like(parameter)
         parameter.register_post_accumulate_grad_hook(called.append)
     with torch.no_grad():
-        layer.router["weight"][[1, 5]] = layer.router["weight"][[0, 2]].neg()
+        layer.router.weight[[1, 5]] = layer.router.weight[[0, 2]].neg()
     hidden = tokens()
-    experts = route(hidden.flatten(0, 1), layer.router["weight"], 2)[1]
+    experts = route(hidden.flatten(0, 1), layer.router.weight, 2)[1]
     lonely = hidden.flatten(0, 1)[~((experts == 1) | (experts == 5)).any(1)].unsqueeze(1)
     assert len(lonely)
     lonely.requires_grad_()
@@ -232,86 +227,16 @@ def test_taking_rows_has_the_gradient_of_index_select() -> None:
     assert torch.autograd.gradcheck(take, (matrix,))
 
 
-@given(
-    base=st.integers(1, 6), experts=st.integers(6, 40), gone=st.sets(st.integers(0, 5), max_size=5)
-)
-def test_every_expert_has_one_slot(base: int, experts: int, gone: set[int]) -> None:
-    counts = AtomCounts(base, 0, base, experts)
-    active = tuple(slot for slot in range(base) if slot not in gone) or (0,)
-    shards = with_active(full_layout(counts, base, 1).replicas[0], active).shards
-    owned = [owned_experts(shards, slot) for slot in range(base)]
-    assert sorted(expert for mine in owned for expert in mine) == list(range(experts))
-    assert {len(mine) for slot, mine in enumerate(owned) if slot not in active} <= {0}
-    for slot in active:
-        home = shards.axis(Axis.EXPERT).home[slot]
-        assert owned[slot][: len(home)] == tuple(range(home.start, home.stop))
-        for local, expert in enumerate(owned[slot]):
-            piece = Range(expert, expert + 1)
-            assert shards.offset_of(Axis.EXPERT, slot, piece) == local
-
-
-@pytest.mark.parametrize(
-    "also",
-    [
-        pytest.param((), id="0.16"),
-        pytest.param(("pg_collection", "is_mtp_layer", "name"), id="0.18"),
-        pytest.param(
-            ("pg_collection", "is_mtp_layer", "name", "hash_moe_layer_threshold"), id="0.20"
-        ),
-    ],
-)
-def test_every_megatron_core_can_build_the_layer(also: tuple[str, ...]) -> None:
-    """Its TransformerLayer passes the MLP more keywords in each of these versions."""
-    prepare()
-    config = transformer_config(
-        SHAPE, ModelNumerics(torch.float32, 16), 1, dict.fromkeys(Axis, 1), 1
-    )
-    build = expert_layer(SHAPE, (6, 0), Alone(0, 1))
-    layer = build(config=config, **dict.fromkeys(also))
-    assert isinstance(layer, ExpertShard)
-    assert layer.experts["weight2"].shape == (2 * SHAPE.hidden, SHAPE.expert_ffn)
-
-
-@pytest.mark.parametrize("shape", [SHAPE, PLAIN], ids=["gated", "plain"])
-def test_a_layers_tensors_are_the_layers_parameters(shape: ModelShape) -> None:
-    layer = shard(shape, (6, 0, 2), torch.float32)
-    specs = {
-        spec.name.partition("layers.0.mlp.")[2]: spec
-        for spec in tensor_specs(shape)
-        if "layers.0.mlp." in spec.name
-    }
-    assert {name: tuple(p.shape) for name, p in layer.named_parameters()} == {
-        name: spec.parameter_shape(3) for name, spec in specs.items()
-    }
-    assert specs["router.weight"].partial_gradient
-    assert [specs[f"experts.weight{n}"].axis for n in (1, 2)] == [Axis.EXPERT] * 2
-
-
 def test_a_model_of_experts_has_no_mlp_columns() -> None:
     assert atom_counts(SHAPE) == AtomCounts(3, 0, 37, 7)
     assert atom_counts(replace(SHAPE, experts=0)) == AtomCounts(3, 11, 37, 0)
     specs = tensor_specs(SHAPE)
-    assert not any(spec.axis is Axis.MLP_COLUMN for spec in specs)
+    assert not any(spec.axis == MLP_COLUMN for spec in specs)
     sizes = atom_elements_by_axis(specs)
     # Two layers; gate, up and down of five columns; norms and the router are replicated.
     assert (sizes.expert, sizes.mlp_column) == (2 * 3 * 5 * 8, 0)
     assert sizes.replicated == 2 * (2 * 8 + 7 * 8) + 8
     assert atom_elements_by_axis(tensor_specs(PLAIN)).expert == 2 * 2 * 5 * 8
-
-
-@pytest.mark.parametrize(
-    ("change", "message"),
-    [
-        ({"expert_ffn": 0}, "7 experts of 0 columns"),
-        ({"experts": -1}, "-1 experts of 5 columns"),
-        ({"top_k": 8}, "top_k is 8 of 7 experts"),
-        ({"top_k": 1}, "top_k is 1 of 7 experts; choose at least 2"),
-        ({"bias": True}, "biases are not supported with 7 experts"),
-    ],
-)
-def test_impossible_shapes(change: Mapping[str, Any], message: str) -> None:
-    with pytest.raises(ValueError, match=message):
-        replace(SHAPE, **change)
 
 
 def test_the_second_matrix_of_an_expert_is_initialised_as_a_residual_projection() -> None:
@@ -335,13 +260,9 @@ def configured(*overrides: str) -> RunConfig:
 
 
 def test_a_configuration_of_experts() -> None:
-    shape = model_shape(configured("model.moe_ffn_hidden_size=24", "model.moe_router_topk=3"))
-    assert (shape.experts, shape.expert_ffn, shape.top_k) == (8, 24, 3)
-    columns = load(builders.DEMO).model.ffn_size
-    assert model_shape(configured()).expert_ffn == columns
-    assert model_shape(configured()).top_k == 2
-    dense = model_shape(load(builders.DEMO))
-    assert (dense.experts, dense.expert_ffn, dense.top_k) == (0, 0, 0)
+    shape = described(configured("model.moe_ffn_hidden_size=24", "model.moe_router_topk=3"))
+    assert (8, 2, 24, 128) in [spec.shape for spec in shape.tensors]
+    assert (8, 2, 344, 128) in [spec.shape for spec in described(configured()).tensors]
     # Columns of an MLP that the model does not have need not fill the slots.
     configured("model.ffn_hidden_size=3")
 
@@ -359,19 +280,10 @@ def test_a_configuration_of_experts() -> None:
             "model.moe_router_topk: a token cannot take 9 of 8 experts; set model.num_moe_experts"
             " to 9 or more, or model.moe_router_topk to 8 or less",
         ),
-        (("model.moe_router_topk=1",), "model.moe_router_topk: 1 given; must be a whole number"),
+        (("model.moe_router_topk=1",), "model.moe_router_topk: the gate of 1 expert is 1"),
         (
             ("model.num_moe_experts=null", "model.moe_ffn_hidden_size=8"),
             "model.moe_ffn_hidden_size: 8 would be ignored, as the model is dense; set",
-        ),
-        (
-            ("model.transformer_impl=transformer_engine",),
-            "model.transformer_impl: Transformer Engine's layers cannot hold the 8 experts; set it"
-            " to local, or model.num_moe_experts to null",
-        ),
-        (
-            ("model.add_bias_linear=true",),
-            "model.add_bias_linear: the 8 experts have no biases; set it to false, or",
         ),
     ],
 )
@@ -387,7 +299,7 @@ def test_a_problem_names_the_setting_the_numbers_and_the_remedy(
 
 def test_a_loss_moves_the_lost_slots_experts_and_a_return_brings_them_back() -> None:
     job: JobShape = job_shape(configured("model.num_moe_experts=10"))
-    assert job.counts.axes == (Axis.KV_GROUP, Axis.VOCAB_ROW, Axis.EXPERT)
+    assert job.counts.axes == (KV_GROUP, VOCAB_ROW, EXPERT)
     size = job.replicas * job.stages * job.tensor
     homes = home_devices(job, [DeviceId(0, number) for number in range(size)])
     workers = {device: Member(device, 1) for device in homes.values()}
@@ -403,11 +315,11 @@ def test_a_loss_moves_the_lost_slots_experts_and_a_return_brings_them_back() -> 
     left = {member.device: member for member in answers.by_member}
     second = plan_generation(job, Situation(2, left, answers, {1: first}, "node0:7", homes))
     assert isinstance(second, Plan) and second.action is Action.REDUCE_TP
-    home = first.layout.replica(1).shards.axis(Axis.EXPERT).home[lost.slot]
-    moved = [move for move in second.moves_of(None, 0).moves if move.axis is Axis.EXPERT]
+    home = first.layout.replica(1).shards.axis(EXPERT).home[lost.slot]
+    moved = [move for move in second.moves_of(None, 0).moves if move.axis == EXPERT]
     assert sorted(expert for m in moved for expert in range(m.atoms.start, m.atoms.stop)) == list(
         range(home.start, home.stop)
     )
     shards = second.layout.replica(1).shards
-    held = [len(owned_experts(shards, slot)) for slot in (0, 1, 3)]
+    held = [shards.local_atoms(EXPERT, slot) for slot in (0, 1, 3)]
     assert (sum(held), max(held) - min(held)) == (10, 1)

@@ -4,6 +4,7 @@ Uneven shards of whole models are compared over real processes in tests/gloo.
 """
 
 from collections.abc import Callable
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -12,13 +13,16 @@ import torch.nn.functional as functional
 from builders import replica_layout
 from torch import nn
 
-from everstep.ntp.layout.atoms import Axis, TensorSpec
-from everstep.ntp.layout.model_shape import ModelShape, tensor_specs
-from everstep.ntp.layout.stages import Chunk, TransformerImplementation
-from everstep.ntp.model.layers import bind_parameters
+from benchmarks.shapes import ModelShape, tensor_specs
+from everstep.ntp.layout.atoms import KV_GROUP, MLP_COLUMN, USUAL_AXES, VOCAB_ROW, TensorSpec
+from everstep.ntp.layout.stages import Chunk
+from everstep.ntp.model.binding import bind_parameters
+from everstep.ntp.model.definition import ModelNumerics, slot_config
+from everstep.ntp.model.measure import Pretended
 from everstep.ntp.model.megatron_cpu import prepare
-from everstep.ntp.model.megatron_layers import ModelNumerics, transformer_config
-from everstep.ntp.model.vocabulary import VocabularyCrossEntropy, local_rows
+from everstep.ntp.model.slot import Slot
+from everstep.ntp.model.vocabulary import VocabularyCrossEntropy, local_numbers
+from everstep.trainer.model.provider import definition_of
 from everstep.trainer.step.shard_state import ShardState
 
 WHOLE = Chunk(0, 1, has_embedding=True, has_output=True)
@@ -46,10 +50,10 @@ def test_every_token_id_has_one_row() -> None:
     layout = replica_layout(SHAPE, 4, (0, 1, 3))
     found = torch.zeros(SHAPE.vocab, dtype=torch.long)
     for slot in layout.active:
-        rows = local_rows(layout.shards, slot, SHAPE.vocab)
+        rows = local_numbers(layout.shards.owned(VOCAB_ROW, slot), SHAPE.vocab)
         mine = [
             token
-            for piece in layout.shards.owned(Axis.VOCAB_ROW, slot)
+            for piece in layout.shards.owned(VOCAB_ROW, slot)
             for token in range(piece.start, piece.stop)
         ]
         assert rows[mine].tolist() == list(range(len(mine)))
@@ -82,17 +86,17 @@ def bound(
     dtype: torch.dtype, accumulated: Callable[[str], None] | None = None
 ) -> tuple[nn.Linear, ShardState]:
     """A layer of one weight, bound to a state."""
-    spec = TensorSpec("weight", Axis.MLP_COLUMN, (SHAPE.hidden, SHAPE.ffn), 1)
+    spec = TensorSpec("weight", MLP_COLUMN, (SHAPE.hidden, SHAPE.ffn), 1)
     layout = replica_layout(SHAPE)
     state = ShardState([spec], layout, 0, dtype, torch.device("cpu"))
     layer = nn.Linear(SHAPE.ffn, SHAPE.hidden, bias=False, dtype=dtype)
-    layer.chunk = WHOLE
+    layer.chunk, layer.share_embeddings_and_output_weights = WHOLE, False
+    layer.config = SimpleNamespace(gradient_accumulation_fusion=False)
     bind_parameters(
         [layer],
         state.shards,
         state.parameters,
         state.gradients,
-        TransformerImplementation.LOCAL,
         accumulated,
     )
     return layer, state
@@ -120,7 +124,8 @@ def test_gradients_accumulate_in_float32(dtype: torch.dtype) -> None:
 def test_a_parameter_without_a_place_is_refused() -> None:
     _, state = bound(torch.float32)
     layer = nn.Linear(SHAPE.ffn, SHAPE.hidden)
-    layer.chunk = WHOLE
+    layer.chunk, layer.share_embeddings_and_output_weights = WHOLE, False
+    layer.config = SimpleNamespace(gradient_accumulation_fusion=False)
     with pytest.raises(AssertionError, match=r"without a tensor spec: \['bias'\]"):
         bind_parameters([layer], state.shards, state.parameters, state.gradients)
 
@@ -150,7 +155,7 @@ def test_transformer_engine_keeps_megatrons_names() -> None:
         expected = spec.name
         for apart, fused in renamed.items():
             expected = expected.replace(apart, fused)
-        assert WHOLE.parameter_name(spec, TransformerImplementation.TRANSFORMER_ENGINE) == expected
+        assert WHOLE.global_name(expected, tied=False) == spec.name
 
 
 @pytest.mark.parametrize("active", [(0, 1, 3), (2,), (0, 1, 2, 3)])
@@ -158,15 +163,19 @@ def test_megatron_divides_the_sizes_back_to_the_slots_own(active: tuple[int, ...
     """Any layer that divides by the degree, Transformer Engine's too, builds the slot's shard."""
     prepare()
     layout = replica_layout(SHAPE, 4, active)
-    numerics = ModelNumerics(torch.float32, 16, sequence_parallel=True)
+    numerics = ModelNumerics(torch.float32, sequence_parallel=True)
     for slot in active:
-        local = {axis: layout.shards.local_atoms(axis, slot) for axis in Axis}
-        config = transformer_config(SHAPE, numerics, 1, local, len(active))
+        local = {axis: layout.shards.local_atoms(axis, slot) for axis in USUAL_AXES}
+        config = slot_config(
+            definition_of(SHAPE.request),
+            numerics,
+            Slot.of(layout.shards, slot, Pretended(len(active))),
+        )
         degree = config.tensor_model_parallel_size
         for size, atoms in (
-            (config.ffn_hidden_size, local[Axis.MLP_COLUMN]),
-            (config.num_query_groups, local[Axis.KV_GROUP]),
-            (config.num_attention_heads, local[Axis.KV_GROUP] * SHAPE.heads_per_group),
+            (config.ffn_hidden_size, local[MLP_COLUMN]),
+            (config.num_query_groups, local[KV_GROUP]),
+            (config.num_attention_heads, local[KV_GROUP]),
         ):
             assert (size // degree, size % degree) == (atoms, 0)
         assert config.sequence_parallel == (degree > 1)

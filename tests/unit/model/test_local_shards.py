@@ -6,8 +6,8 @@ from builders import owned_atoms, replica_layout
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from everstep.ntp.layout.atoms import Axis
-from everstep.ntp.layout.model_shape import ModelShape, tensor_specs
+from benchmarks.shapes import ModelShape, tensor_specs
+from everstep.ntp.layout.atoms import VOCAB_ROW, Axis
 from everstep.ntp.layout.ranges import Range
 from everstep.ntp.model.local_shards import REPLICATED, AtomRange, LocalShards
 
@@ -60,7 +60,7 @@ def expected(local: LocalShards, ranges: list[AtomRange]) -> list[float]:
     for axis, atoms in ranges:
         for placement in local.placements:
             spec = placement.spec
-            if spec.axis is not axis:
+            if spec.axis != axis:
                 continue
             values = numbered(local)[placement.offset :][: spec.elements(_held(local, axis))]
             tensor = values.view(spec.local_shape(_held(local, axis)))
@@ -146,4 +146,4 @@ def test_atoms_of_another_slot_are_refused() -> None:
     layout = replica_layout(shape, 2)
     local = LocalShards(tensor_specs(shape), layout.shards, 0)
     with pytest.raises(ValueError, match="not inside one range"):
-        local.views(numbered(local), (Axis.VOCAB_ROW, Range(6, 7)))
+        local.views(numbered(local), (VOCAB_ROW, Range(6, 7)))

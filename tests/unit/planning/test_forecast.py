@@ -17,11 +17,10 @@ from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import AtomCounts, AtomSizes
 from everstep.ntp.layout.geometry import SlotRef
 from everstep.ntp.layout.groups import Coordinate
-from everstep.ntp.layout.model_shape import tensor_specs
 from everstep.trainer.config.file import load
 from everstep.trainer.config.job_shape import cluster_devices, element_bytes
 from everstep.trainer.config.job_shape import job_shape as shape_of
-from everstep.trainer.config.run import model_shape
+from everstep.trainer.model.described import described
 from everstep.trainer.step import optim
 from everstep.trainer.step.optim import Adam, AdamSettings
 from everstep.trainer.step.shard_state import ModelBuffers, ShardState, state_dtype
@@ -181,7 +180,7 @@ def test_an_element_takes_the_bytes_that_a_worker_keeps_of_it(
     assert isinstance(found, Forecast)
     layout = found.after.layout.replica(0)
     device = torch.device("cpu")
-    state = ShardState(tensor_specs(model_shape(config)), layout, 0, dtype, device)
+    state = ShardState(described(config).tensors, layout, 0, dtype, device)
     # What Adam computes with has a size of its own, which does not count.
     monkeypatch.setattr(optim, "WINDOW", 1)
     adam = Adam(state, AdamSettings(0.9, 0.95, 1e-8, weight_decay))
@@ -203,7 +202,7 @@ def test_a_divided_optimizer_takes_more_where_replicas_are_missing(dtype: str, f
     gone = [Coordinate(replica, 0, slot) for replica in range(failed) for slot in range(2)]
     found = forecast(shape_of(config), cluster_devices(config), gone)
     assert isinstance(found, Forecast)
-    specs, cpu = tensor_specs(model_shape(config)), torch.device("cpu")
+    specs, cpu = described(config).tensors, torch.device("cpu")
     precision = getattr(torch, dtype)
     most = 0
     for layout in found.after.layout.replicas:

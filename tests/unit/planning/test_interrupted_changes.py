@@ -34,7 +34,7 @@ from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.elastic.protocol.plan_delta import changed, difference
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
-from everstep.ntp.layout.atoms import Axis
+from everstep.ntp.layout.atoms import KV_GROUP
 
 GRIDS = ((2, 1, 2), (2, 1, 3), (3, 1, 2), (2, 2, 2), (1, 2, 3))
 """Tensor-parallel degree, pipeline stages and replicas."""
@@ -176,7 +176,7 @@ class World:
         slots = product(range(self.shape.stages), range(self.shape.counts.kv_groups))
         known: list[set[Member]] = []
         for layout, (stage, atom) in product(layouts if len(layouts) > 1 else (), slots):
-            piece = stage, Axis.KV_GROUP, atom
+            piece = stage, KV_GROUP, atom
             lost = {
                 p.member for p in answering if layout in p.held and piece in p.held[layout].pieces
             }

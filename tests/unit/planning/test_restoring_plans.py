@@ -16,7 +16,7 @@ from everstep.elastic.protocol.plan import Action, Plan, StateSource
 from everstep.elastic.protocol.plan_delta import changed, difference
 from everstep.elastic.protocol.session import Session
 from everstep.health.events import DeviceId
-from everstep.ntp.layout.atoms import Axis
+from everstep.ntp.layout.atoms import USUAL_AXES
 from everstep.ntp.layout.geometry import SlotRef
 from everstep.ntp.layout.ranges import merged
 
@@ -45,8 +45,8 @@ def test_the_first_replica_reads_and_the_others_get_all_of_theirs_from_it() -> N
         for slot in replica.active:
             gained = [m for m in moves if m.target == SlotRef(replica.replica, slot)]
             assert sum(move.axis is None for move in gained) == 1
-            for axis in Axis:
-                atoms = [move.atoms for move in gained if move.axis is axis and move.atoms]
+            for axis in USUAL_AXES:
+                atoms = [move.atoms for move in gained if move.axis == axis and move.atoms]
                 owned = replica.shards.owned(axis, slot)
                 assert merged(atoms) == merged(owned), (replica, slot, axis)
 

@@ -14,9 +14,9 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from benchmarks.layouts import plan_reshard
+from benchmarks.shapes import atom_counts, tensor_specs
 from everstep.ntp.layout.atoms import atom_elements_by_axis
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout, with_active
-from everstep.ntp.layout.model_shape import atom_counts, tensor_specs
 from everstep.ntp.model.local_shards import LocalShards
 from everstep.ntp.reshard.layout_change import LayoutChange, change_in_place
 from everstep.trainer.step.shard_state import ShardState

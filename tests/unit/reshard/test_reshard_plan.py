@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from reshard_oracle import check_reshard
 
 from benchmarks.layouts import heal, inverse, plan_reshard, vacate
-from everstep.ntp.layout.atoms import AtomCounts, AtomSizes, Axis
+from everstep.ntp.layout.atoms import KV_GROUP, AtomCounts, AtomSizes, Axis
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout, with_active
 from everstep.ntp.layout.ranges import Range
 from everstep.ntp.reshard.plan import Move, ReshardPlan, kept_ranges, move_order
@@ -46,7 +46,7 @@ def carry_out(
             after[slot, axis] = Counter(
                 atom
                 for kind, piece in kept
-                if kind is axis
+                if kind == axis
                 for atom in range(piece.start, piece.stop)
             )
     for move in plan.moves:
@@ -280,7 +280,7 @@ def test_lost_state_is_named() -> None:
     holders = frozenset({SlotRef(0, 0), SlotRef(1, 0)})
     with pytest.raises(NoHolder, match=r"holds KV group 1$") as caught:
         plan_reshard(source, source, holders, SIZES)
-    assert (caught.value.axis, caught.value.atoms) == (Axis.KV_GROUP, Range(1, 2))
+    assert (caught.value.axis, caught.value.atoms) == (KV_GROUP, Range(1, 2))
     with pytest.raises(NoHolder, match="replicated tensors"):
         plan_reshard(source, source, frozenset(), SIZES)
     for stranger in (SlotRef(5, 0), SlotRef(1, 2)):
@@ -325,7 +325,7 @@ def wrong(plan: ReshardPlan, index: int, *moves: Move) -> ReshardPlan:
 def test_planted_faults_are_rejected() -> None:
     plan, source, target, holders = planted_case()
     assert {move.axis for move in plan.moves} == {None, *Axis}
-    surplus = Move(Axis.KV_GROUP, Range(0, 1), SlotRef(2, 0), SlotRef(0, 0))
+    surplus = Move(KV_GROUP, Range(0, 1), SlotRef(2, 0), SlotRef(0, 0))
     with pytest.raises(ValueError, match="plan again"):  # to a replica that stays as it is
         check_reshard(ReshardPlan((surplus, *plan.moves)), source, target, holders)
     for nowhere in (SlotRef(1, -2), SlotRef(1, 4), SlotRef(9, 0)):

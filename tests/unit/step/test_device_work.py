@@ -7,9 +7,10 @@ from builders import model_shape, replica_layout
 from benchmarks.counting import Counted
 from benchmarks.device_work import digest_weights
 from benchmarks.gpu_check.watched import covered
-from everstep.ntp.layout.model_shape import tensor_specs
+from benchmarks.shapes import tensor_specs
 from everstep.ntp.model.attention import CausalAttention
 from everstep.ntp.model.windows import CACHED, square_norm
+from everstep.trainer.model.provider import definition_of
 from everstep.trainer.step.initial_weights import initialize
 from everstep.trainer.step.shard_state import ShardState
 
@@ -41,7 +42,9 @@ def test_attention_is_that_of_the_formula_without_its_scores(groups):
     given = [torch.randn(256, 2, heads, 4, dtype=torch.float64) for heads in (6, groups, groups)]
     query, key, value = (each.requires_grad_() for each in given)
     with Counted() as counted:
-        found = CausalAttention()(query, key, value, None)
+        found = CausalAttention(definition_of(model_shape().request).config, 1)(
+            query, key, value, None
+        )
         gradients = torch.autograd.grad(found.square().sum(), given)
     group_of = torch.arange(6) * groups // 6
     scores = torch.einsum("qbhc,kbhc->bhqk", query, key[:, :, group_of]) / 2

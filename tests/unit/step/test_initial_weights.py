@@ -7,7 +7,8 @@ import torch
 from builders import model_shape, replica_layout
 from xxhash import xxh3_64_intdigest
 
-from everstep.ntp.layout.model_shape import EMBEDDING, tensor_specs
+from benchmarks.shapes import tensor_specs
+from everstep.ntp.layout.description import EMBEDDING
 from everstep.ntp.layout.parts import Part
 from everstep.ntp.model import windows
 from everstep.trainer.step.initial_weights import initialize

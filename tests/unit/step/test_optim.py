@@ -5,9 +5,9 @@ import torch
 from builders import replica_layout
 from torch import Tensor
 
+from benchmarks.shapes import ModelShape, tensor_specs
 from everstep.ntp.layout.atoms import TensorSpec
 from everstep.ntp.layout.geometry import ReplicaLayout
-from everstep.ntp.layout.model_shape import ModelShape, tensor_specs
 from everstep.trainer.step import optim
 from everstep.trainer.step.initial_weights import initialize
 from everstep.trainer.step.optim import Adam, AdamSettings

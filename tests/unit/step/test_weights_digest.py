@@ -8,8 +8,8 @@ from builders import replica_layout
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from benchmarks.shapes import ModelShape, tensor_specs
 from everstep.ntp.layout.geometry import ReplicaLayout
-from everstep.ntp.layout.model_shape import ModelShape, tensor_specs
 from everstep.ntp.layout.stages import copied_names, stage_chunks, stage_specs
 from everstep.ntp.model import windows
 from everstep.trainer.step.initial_weights import initialize
@@ -127,7 +127,10 @@ def test_stages_add_up_to_the_whole_and_a_tied_copy_counts_once() -> None:
         parts = []
         for stage in range(stages):
             chunks = stage_chunks(shape.layers, stages, stage, 1)
-            specs, copies = stage_specs(shape, chunks, False), copied_names(shape, chunks)
+            specs, copies = (
+                stage_specs(shape.measured, chunks, False),
+                copied_names(shape.measured, chunks),
+            )
             state = ShardState(specs, layout, 0, torch.float32, torch.device("cpu"), copies)
             initialize(state, 5, 0.1, shape.layers)
             parts += WeightsDigest(state).parts()

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from everstep.ntp.layout.atoms import Axis, TensorSpec
-from everstep.ntp.layout.model_shape import ModelShape, tensor_specs
+from benchmarks.shapes import ModelShape, tensor_specs
+from everstep.ntp.layout.atoms import USUAL_AXES, TensorSpec
 from everstep.ntp.layout.stages import stage_chunks, stage_specs
 from everstep.ntp.sync.buckets import Bucket, Countdown, plan_buckets
 
@@ -17,7 +17,9 @@ PROPERTY = settings(derandomize=True, deadline=None, max_examples=100)
 @st.composite
 def specs(draw: st.DrawFn) -> list[TensorSpec]:
     """Tensors in the order of a flat buffer: tensor-parallel ones first."""
-    sharded = draw(st.lists(st.tuples(st.sampled_from(Axis), st.integers(1, 40)), max_size=12))
+    sharded = draw(
+        st.lists(st.tuples(st.sampled_from(USUAL_AXES), st.integers(1, 40)), max_size=12)
+    )
     replicated = draw(st.lists(st.integers(1, 40), max_size=12))
     return [
         TensorSpec(f"sharded.{i}", axis, (8, size), 0) for i, (axis, size) in enumerate(sharded)
@@ -93,7 +95,9 @@ def test_a_tensor_of_two_stages_is_alone_and_has_the_same_turn_in_both() -> None
     found = []
     for stage in range(2):
         chunks = stage_chunks(2, 2, stage, 1)
-        specs = sorted(stage_specs(shape, chunks, False), key=lambda spec: spec.axis is None)
+        specs = sorted(
+            stage_specs(shape.measured, chunks, False), key=lambda spec: spec.axis is None
+        )
         buckets = plan_buckets(specs, 2, 4, 1 << 20, shared)
         found.append([bucket for bucket in buckets if shared & set(bucket.tensors)])
         assert [name for b in buckets for name in b.tensors if not b.replicated] == [

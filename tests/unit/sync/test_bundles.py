@@ -7,9 +7,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
+from benchmarks.shapes import ModelShape, atom_counts, tensor_specs
 from everstep.ntp.layout.atoms import TensorSpec
 from everstep.ntp.layout.geometry import full_layout
-from everstep.ntp.layout.model_shape import ModelShape, atom_counts, tensor_specs
 from everstep.ntp.layout.ranges import Range
 from everstep.ntp.model.local_shards import LocalShards
 from everstep.ntp.sync import bundles

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from sync_oracle import check_exchanges, check_sync
 
 from benchmarks.layouts import vacate
-from everstep.ntp.layout.atoms import AtomCounts, Axis
+from everstep.ntp.layout.atoms import EXPERT, KV_GROUP, MLP_COLUMN, VOCAB_ROW, AtomCounts, Axis
 from everstep.ntp.layout.geometry import (
     ParallelLayout,
     ReplicaLayout,
@@ -173,11 +173,11 @@ def test_direct_holders_carry_what_they_hold() -> None:
     plan = plan_sync(layout)
     assert plan.homes[2].members == ()
     exchanges = expand(plan, layout)
-    for axis in (Axis.MLP_COLUMN, Axis.VOCAB_ROW):
+    for axis in (MLP_COLUMN, VOCAB_ROW):
         home = dict(layout.homes)[axis][2]
         proxied: Counter[int] = Counter()
         for slot, exchange in exchanges.items():
-            mine = [p for p in exchange.proxied if p.axis is axis and p.home == 2]
+            mine = [p for p in exchange.proxied if p.axis == axis and p.home == 2]
             carried = {p.atoms for p in mine}
             proxied[slot.replica] += sum(map(len, carried))
             # An even third of its own part, which both other replicas send.
@@ -196,7 +196,7 @@ def test_direct_holders_of_few_atoms_share_them_out() -> None:
         piece
         for exchange in expand(plan_sync(layout), layout).values()
         for piece in exchange.proxied
-        if piece.axis is Axis.KV_GROUP
+        if piece.axis == KV_GROUP
     ]
     assert Counter(piece.proxy.replica for piece in pieces) == {0: 2, 1: 2, 2: 2}
 
@@ -211,11 +211,11 @@ def test_few_atoms_go_round() -> None:
     experts: Counter[SlotRef] = Counter()
     for turn in range(8):
         for piece in (p for ref in members for p in exchange_of(plan, layout, ref, turn).proxied):
-            groups[piece.proxy] += piece.axis is Axis.KV_GROUP
-            experts[piece.proxy] += piece.axis is Axis.EXPERT
+            groups[piece.proxy] += piece.axis == KV_GROUP
+            experts[piece.proxy] += piece.axis == EXPERT
     assert set(groups.values()) == {2} == set(experts.values())
     first = exchange_of(plan, layout, SlotRef(1, 0)).held
-    coarse = [piece.proxy for piece in first if piece.axis in (Axis.KV_GROUP, Axis.EXPERT)]
+    coarse = [piece.proxy for piece in first if piece.axis in (KV_GROUP, EXPERT)]
     assert len(set(coarse)) == len(coarse)
 
 

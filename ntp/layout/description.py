@@ -1,0 +1,53 @@
+"""A model as data: all that is known of it where torch is not loaded.
+
+`ntp.model.measure` makes it of the model itself. A run keeps it as model.json.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from math import prod
+
+from everstep.ntp.layout.atoms import AtomCounts, Axis, TensorSpec, Update
+
+FORMAT = 1
+EMBEDDING = "embedding.word_embeddings.weight"
+OUTPUT = "output_layer.weight"
+
+
+class ModelRefused(ValueError):
+    """A model cannot be trained; the message names the tensor or field, and the remedy."""
+
+
+@dataclass(frozen=True, slots=True)
+class Description:
+    """The `tensors` of a model of so many `layers`, in the model's order.
+
+    `fields` are those of the configuration that count the atoms of each axis. `shares_embedding`:
+    the end of the model computes with the embedding too. A token is multiplied with `multiplied`
+    parameters, and attends with `attention_channels` in all layers together. `sums_shared_keys`:
+    see `ntp.model.latent`. `not_run` says why the model could not be run on a CPU; then nobody
+    knows which gradients are partial without sequence parallelism. `settings` are what a provider
+    has set.
+    """
+
+    layers: int
+    tensors: tuple[TensorSpec, ...]
+    fields: dict[Axis, tuple[str, ...]]
+    shares_embedding: bool
+    multiplied: int
+    attention_channels: int
+    sums_shared_keys: bool = False
+    not_run: str | None = None
+    settings: dict[str, str] = field(default_factory=dict)
+    format: int = FORMAT
+
+    @property
+    def counts(self) -> AtomCounts:
+        """Number of atoms on each axis."""
+        return AtomCounts.by_axis({t.axis: t.shape[t.atom_dim] for t in self.tensors if t.axis})
+
+    @property
+    def parameters(self) -> int:
+        """Number of elements that are trained."""
+        return sum(prod(each.shape) for each in self.tensors if each.update is Update.GRADIENT)

@@ -1,0 +1,227 @@
+"""A model as megatron-core's configuration and layer spec, and the configuration of one slot.
+
+megatron-core derives every local size by dividing a global one by the group's size. A rank that is
+given a configuration whose sizes are *its own local size times the degree* therefore builds exactly
+the shard it should hold, and ranks of one group may be given different ones. Transformer Engine's
+layers divide in the same way. So all that must be known of an axis is which fields of the
+configuration are proportional to its atoms.
+
+Configurations are copied, never made anew: that would derive other fields from the changed ones.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from copy import copy
+from dataclasses import dataclass, field, replace
+from functools import reduce
+from math import gcd
+from typing import Any, Final
+
+import torch
+
+from everstep.ntp.layout.atoms import EXPERT, KV_GROUP, MLP_COLUMN, VOCAB_ROW, Axis
+from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.model.slot import Slot
+
+GPT_OPTIONS: Final[Mapping[str, Any]] = {
+    "max_sequence_length": 4096,
+    "position_embedding_type": "rope",
+    "rope_scaling": False,
+    "rope_scaling_factor": 8.0,
+    "rotary_base": 10_000,
+    "rotary_percent": 1.0,
+    "seq_len_interpolation_factor": None,
+    "share_embeddings_and_output_weights": False,
+    "vocab_size": None,
+}
+"""Arguments of GPTModel, with their defaults. They are attributes of the configuration here, as in
+Megatron Bridge."""
+OWN_OPTIONS: Final[Mapping[str, Any]] = {
+    "attn_logit_softcapping": None,
+    "columns_per_atom": 1,
+    "embedding_multiplier": None,
+    "final_logit_softcapping": None,
+    "hybrid_layer_pattern": None,
+    "moe_router_group_scores": None,
+    "post_layernorm": False,
+    "qk_l2_norm": False,
+    "rope_scaling_band": None,
+    "scaled_down": None,
+}
+"""Further attributes, which some version of megatron-core lacks; docs/models.md has them."""
+
+_FOR_GPUS: Final[Mapping[str, Any]] = {
+    "apply_rope_fusion": False,
+    "bias_activation_fusion": False,
+    "bias_dropout_fusion": False,
+    "fp8": None,
+    "masked_softmax_fusion": False,
+    "persist_layer_norm": False,
+    "use_te_activation_func": False,
+}
+_NOT_IN_FLOAT64: Final = dict.fromkeys(
+    ("cross_entropy_loss_fusion", "gradient_accumulation_fusion", "moe_grouped_gemm"), False
+)
+_SMALL: Final = {
+    "hidden_size": 32,
+    "kv_lora_rank": 16,
+    "moe_ffn_hidden_size": 8,
+    "q_lora_rank": 24,
+}
+SMALL_ATOMS: Final = 7
+
+
+@dataclass(frozen=True, slots=True)
+class Definition:
+    """A model: its `config` at degree 1, with all options as attributes, and its layer `spec`, or a
+    function from a configuration to one; None: megatron-core's for this configuration.
+
+    `own_axes` have the fields of axes beside the usual ones, or in their place. A field may be of a
+    part of the configuration: ``per_block_parameters.0.mlp.ffn_hidden_size``.
+    """
+
+    config: Any
+    spec: Any = None
+    own_axes: Mapping[Axis, tuple[str, ...]] = field(default_factory=dict)
+
+    @property
+    def axes(self) -> dict[Axis, tuple[str, ...]]:
+        """The axes that the model may have, with their fields."""
+        config = self.config
+        axes: dict[Axis, tuple[str, ...]] = {
+            KV_GROUP: ("num_query_groups", "num_attention_heads"),
+            MLP_COLUMN: ("ffn_hidden_size",),
+            VOCAB_ROW: ("vocab_size",),
+            EXPERT: ("num_moe_experts",),
+            "shared_column": ("moe_shared_expert_intermediate_size",),
+        }
+        if "M" in (config.hybrid_layer_pattern or ""):
+            axes["state_group"] = ("mamba_num_groups", "mamba_num_heads")
+        for number, block in enumerate(getattr(config, "per_block_parameters", ())):
+            path = f"per_block_parameters.{number}"
+            if block.attention.num_query_groups:
+                axes[KV_GROUP] += (f"{path}.attention.num_query_groups",)
+            name = f"mlp_{block.mlp.ffn_hidden_size}_column"
+            axes[name] = (*axes.get(name, ()), f"{path}.mlp.ffn_hidden_size")
+        usual = {a: fields for a, fields in axes.items() if all(map(self.value, fields))}
+        return usual | dict(self.own_axes)
+
+    def value(self, name: str) -> Any:
+        """That of a field."""
+        return reduce(_part, name.split("."), self.config)
+
+    def atoms(self, axis: Axis) -> int:
+        """The most atoms that the fields of an axis allow."""
+        fields, columns = self.axes[axis], int(self.config.columns_per_atom)
+        most = gcd(*map(self.value, fields))
+        if axis != VOCAB_ROW and not axis.endswith("_column"):
+            return most
+        if most % columns:
+            raise ModelRefused(
+                f"{fields[0]} is {most}, which is no multiple of columns_per_atom ({columns}); "
+                f"make it {most + -most % columns}, or columns_per_atom {gcd(most, columns)}"
+            )
+        return most // columns
+
+    def changed(self, values: Mapping[str, Any]) -> Definition:
+        """The model with other values of some fields."""
+        config = copy(self.config)
+        for name, value in values.items():
+            *path, last = name.split(".")
+            setattr(reduce(_own_part, path, config), last, value)
+        return replace(self, config=config)
+
+    def resized(self, atoms: Mapping[Axis, int]) -> Definition:
+        """The model with so many atoms on some axes."""
+        return self.changed(
+            {
+                name: self.value(name) // self.atoms(axis) * count
+                for axis, count in atoms.items()
+                for name in self.axes[axis]
+            }
+        )
+
+    def small(self) -> Definition:
+        """A copy with the same tensors by name, narrow enough to run on a CPU in a moment."""
+        config = self.config
+        atoms = {axis: min(self.atoms(axis), SMALL_ATOMS) for axis in self.axes}
+        if EXPERT in atoms:
+            enough = (config.moe_router_num_groups or 2) * (config.moe_router_topk + 1)
+            atoms[EXPERT] = min(config.num_moe_experts, enough)
+        sizes = {n: size for n, size in _SMALL.items() if (getattr(config, n, 0) or 0) > size}
+        return self.resized(atoms).changed(sizes | (config.scaled_down or {}))
+
+
+@dataclass(frozen=True, slots=True)
+class ModelNumerics:
+    """How a job computes a model. ``dtype`` is that of parameters and activations.
+
+    ``recompute``: None, "selective" (the attention's core) or "full" (whole layers) is computed
+    again in the backward pass rather than kept. ``implementation``: "local", megatron-core's own
+    layers, or "transformer_engine". ``sums_shared_keys``: see `ntp.model.latent`.
+    """
+
+    dtype: torch.dtype
+    sequence_parallel: bool = False
+    recompute: str | None = None
+    implementation: str = "local"
+    sums_shared_keys: bool = False
+
+
+def slot_config(model: Definition, numerics: ModelNumerics, slot: Slot) -> Any:
+    """The configuration of a slot. It knows of no parallelism but that of its group."""
+    from megatron.core.tensor_parallel import layers
+
+    degree, is_local = slot.group.size(), numerics.implementation == "local"
+    # The router chooses among all experts.
+    local = model.resized({a: slot.atoms(a) * degree for a in slot.owned if a != EXPERT})
+    ours = {
+        "tensor_model_parallel_size": degree,
+        "pipeline_model_parallel_size": 1,
+        "pipeline_model_parallel_layout": None,
+        "virtual_pipeline_model_parallel_size": None,
+        "num_layers_in_first_pipeline_stage": None,
+        "num_layers_in_last_pipeline_stage": None,
+        "account_for_embedding_in_pipeline_split": False,
+        "account_for_loss_in_pipeline_split": False,
+        "expert_model_parallel_size": 1,
+        "context_parallel_size": 1,
+        "sequence_parallel": numerics.sequence_parallel and degree > 1,
+        "transformer_impl": numerics.implementation,
+        "params_dtype": numerics.dtype,
+        "pipeline_dtype": numerics.dtype,
+        "bf16": numerics.dtype is torch.bfloat16,
+        "fp16": numerics.dtype is torch.float16,
+        # The schedule divides nothing: gradients are sums over tokens.
+        "calculate_per_token_loss": True,
+        "perform_initialization": False,
+        # Parameters get their place on the device when they are bound to their values. Transformer
+        # Engine's would be filled here, whole.
+        "use_cpu_initialization": is_local,
+        "deallocate_pipeline_outputs": False,
+        "overlap_p2p_comm": False,
+        "batch_p2p_comm": False,
+        # `ntp.model.layers` sees to these two.
+        "recompute_granularity": None,
+        "mtp_num_layers": None,
+    }
+    if not torch.cuda.is_available():
+        ours |= _FOR_GPUS
+    if is_local and not layers._grad_accum_fusion_available:
+        ours["gradient_accumulation_fusion"] = False
+    return local.changed(ours | (_NOT_IN_FLOAT64 if numerics.dtype is torch.float64 else {})).config
+
+
+def _part(parent: Any, key: str) -> Any:
+    return parent[int(key)] if isinstance(parent, list) else getattr(parent, key)
+
+
+def _own_part(parent: Any, key: str) -> Any:
+    """A part of `parent`, which shares it with no other configuration from now on."""
+    part = copy(_part(parent, key))
+    if isinstance(parent, list):
+        parent[int(key)] = part
+    else:
+        setattr(parent, key, part)
+    return part

@@ -1,0 +1,67 @@
+"""Multi-token prediction (DeepSeek-V3, section 2.2), with megatron-core's names and loss.
+
+Layer k joins the hidden state before it with the embedding of the token k ahead, and predicts the
+one behind that. megatron-core's own block cuts its projection evenly, and takes padding for tokens.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+import torch.nn.functional as functional
+from torch import Tensor, nn
+
+from everstep.ntp.model.latent import WholeLinear
+from everstep.ntp.model.megatron_layers import Norm
+
+
+class FurtherTokens(nn.Module):
+    """Predicts one more token with each of the transformer `layers`."""
+
+    def __init__(self, config: Any, layers: list[nn.Module], embedding: nn.Module) -> None:
+        super().__init__()
+        hidden = config.hidden_size
+
+        def norm() -> Any:
+            return Norm(config, hidden, config.layernorm_epsilon)
+
+        self._factor = config.mtp_loss_scaling_factor / len(layers)
+        self.embedding = embedding
+        self.layers: Any = nn.ModuleList(
+            nn.ModuleDict(
+                {
+                    "enorm": norm(),
+                    "hnorm": norm(),
+                    "eh_proj": WholeLinear(2 * hidden, hidden, config=config),
+                    "mtp_model_layer": layer,
+                    "final_layernorm": norm(),
+                }
+            )
+            for layer in layers
+        )
+
+    def forward(
+        self,
+        hidden: Tensor,
+        tokens: Tensor,
+        labels: Tensor,
+        rotary: Any,
+        losses: Callable[[Tensor, Tensor], Tensor],
+    ) -> Tensor:
+        """The sum of the further losses.
+
+        `hidden` is what the decoder made of `tokens` [batch, sequence] with the `rotary` embedding.
+        `losses` gives those of hidden states and labels, without padding.
+        """
+        sums = []
+        for ahead, layer in enumerate(self.layers, start=1):
+            tokens, labels = (functional.pad(each[:, 1:], (0, 1)) for each in (tokens, labels))
+            both = [layer.enorm(self.embedding(tokens, None)), layer.hnorm(hidden)]
+            hidden, _ = layer.eh_proj(torch.cat(both, dim=-1))
+            hidden, _ = layer.mtp_model_layer(hidden_states=hidden, rotary_pos_emb=rotary)
+            hidden = layer.final_layernorm(hidden)
+            sums.append(losses(hidden, labels)[:, :-ahead].sum())
+        total: Tensor = torch.stack(sums).sum() * self._factor
+        return total

@@ -1,0 +1,55 @@
+"""What the modules of one slot know beyond their sizes, and losses beside that of the tokens."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from everstep.ntp.layout.atoms import Axis
+from everstep.ntp.layout.geometry import ShardMap
+from everstep.ntp.layout.ranges import Range
+
+
+@dataclass(slots=True)
+class Slot:
+    """The atoms that a slot owns, in storage order, and its `group`: one rank per active slot of
+    the stage, in slot order; a StableGroup where there are experts.
+
+    In the passes under way, positions from `length` on are padding, and gradients are those of the
+    loss times `loss_scale`.
+    """
+
+    owned: Mapping[Axis, Sequence[Range]]
+    group: Any
+    length: int | None = None
+    loss_scale: float = 1.0
+
+    @classmethod
+    def of(cls, shards: ShardMap, slot: int, group: Any) -> Slot:
+        """A slot of a replica."""
+        return cls({each.axis: each.owned[slot] for each in shards.axes}, group)
+
+    def atoms(self, axis: Axis) -> int:
+        """How many it owns."""
+        return sum(map(len, self.owned[axis]))
+
+    def with_loss(self, values: Tensor, loss: Tensor) -> Tensor:
+        """`values`; backward through them also takes the gradient of `loss`, a sum over tokens,
+        which is not part of the loss that is reported."""
+        joined: Tensor = _WithLoss.apply(values, loss, self.loss_scale)
+        return joined
+
+
+class _WithLoss(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, values: Tensor, loss: Tensor, scale: float) -> Tensor:
+        ctx.gradient = torch.full_like(loss, scale)
+        return values
+
+    @staticmethod
+    def backward(ctx: Any, *grad_outputs: Tensor) -> tuple[Tensor, Tensor, None]:
+        return grad_outputs[0], ctx.gradient, None

@@ -1,0 +1,134 @@
+"""The description of a job's model, without torch: from a cache, or a process of its own.
+
+An entry of the cache is named by a digest of the request, of megatron-core's version and of the
+code that measures. It holds as long as the files that a provider imported are unchanged.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import tempfile
+from contextlib import suppress
+from dataclasses import replace
+from functools import cache
+from importlib.metadata import version
+from pathlib import Path
+
+import msgspec
+from xxhash import xxh3_64_hexdigest
+
+from everstep.ntp.layout.description import Description, ModelRefused
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.model.request import Request, request_of
+
+
+class Checked(msgspec.Struct, frozen=True):
+    """The largest relative differences between `degree` and degree 1 in so many `steps`."""
+
+    degree: int
+    steps: int
+    loss: float
+    gradient: float
+
+
+class Answer(msgspec.Struct, frozen=True):
+    """What the process found. `files` are a provider's, with their digests."""
+
+    description: Description | None = None
+    checked: Checked | None = None
+    files: dict[str, str] = {}
+    refusal: str | None = None
+
+
+def described(config: RunConfig, *, checked: bool = False) -> Description:
+    """The model of a job; measuring it takes seconds, once. `checked`: it has passed
+    `trainer.model.check`. Raises ModelRefused."""
+    return description_of(request_of(config), checked)
+
+
+def description_of(request: Request, checked: bool = False) -> Description:
+    """The same for any model."""
+    return _described(_encoded(request), checked)
+
+
+def examine(config: RunConfig) -> Answer:
+    """Measure and check the model anew."""
+    return _measured(_encoded(request_of(config)), check=True)
+
+
+def model_digest(model: Description) -> str:
+    """The same wherever a model has the same tensors and settings."""
+    same = replace(model, sums_shared_keys=False, not_run=None)
+    return xxh3_64_hexdigest(msgspec.json.encode(same))
+
+
+def file_digest(path: str | Path) -> str:
+    """That of a file's bytes. Raises OSError."""
+    return xxh3_64_hexdigest(Path(path).read_bytes())
+
+
+def _encoded(request: Request) -> bytes:
+    return msgspec.json.encode(request, order="sorted")
+
+
+@cache
+def _described(request: bytes, check: bool) -> Description:
+    for entry in _entries(request):
+        with suppress(OSError, ValueError):
+            known = msgspec.json.decode(entry.read_bytes(), type=Answer)
+            holds = all(file_digest(path) == digest for path, digest in known.files.items())
+            is_ours = entry.stat().st_uid == os.getuid()
+            if holds and is_ours and known.description and (known.checked or not check):
+                return known.description
+    answer = _measured(request, check)
+    if answer.description is None or answer.refusal:
+        raise ModelRefused(answer.refusal)
+    return answer.description
+
+
+def _measured(request: bytes, check: bool) -> Answer:
+    answer = _ask(request, check)
+    for entry in _entries(request):
+        with suppress(OSError):
+            entry.parent.mkdir(parents=True, exist_ok=True)
+            with tempfile.NamedTemporaryFile(dir=entry.parent, delete=False) as file:
+                file.write(msgspec.json.encode(answer))
+            Path(file.name).replace(entry)
+            break
+    return answer
+
+
+def _ask(request: bytes, check: bool) -> Answer:
+    what = "measuring and checking" if check else "measuring"
+    print(f"{what} the model, which takes some seconds", file=sys.stderr, flush=True)
+    command = (
+        f"import sys; sys.path[:] = {sys.path!r}; "
+        f"from everstep.elastic.linux.system_calls import end_with; end_with({os.getpid()}); "
+        f"from everstep.trainer.model.examination import main; main({check})"
+    )
+    alone = {"CUDA_VISIBLE_DEVICES": "", "OMP_NUM_THREADS": "1", "TORCHDYNAMO_DISABLE": "1"}
+    ended = subprocess.run(
+        [sys.executable, "-c", command], input=request, capture_output=True, env=os.environ | alone
+    )
+    if ended.returncode:
+        said = ended.stderr.decode(errors="replace")[-2000:]
+        return Answer(refusal=f"{what} the model ended with code {ended.returncode}:\n{said}")
+    return msgspec.json.decode(ended.stdout.splitlines()[-1], type=Answer)
+
+
+def _entries(request: bytes) -> list[Path]:
+    """Where the answer may be kept: the first place that can be written."""
+    here = Path(__file__).parent
+    code = sorted([*here.glob("*.py"), *(here.parents[1] / "ntp/model").glob("*.py")])
+    facts = [*map(file_digest, code)]
+    with suppress(ImportError):
+        facts.append(version("megatron-core"))
+    if b'"provider":null' not in request:
+        # The same name may be another module from elsewhere.
+        facts += [str(Path.cwd()), os.environ.get("PYTHONPATH", ""), sys.prefix]
+    name = f"{xxh3_64_hexdigest(request + repr(facts).encode())}.json"
+    home = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")  # noqa: PTH111
+    scratch = Path(os.environ.get("TMPDIR", "/tmp"), f"everstep-models-{os.getuid()}")
+    return [Path(home, "everstep/models", name), scratch / name]

@@ -1,0 +1,51 @@
+"""Whether a job can train its model, as far as only the measured model tells."""
+
+from __future__ import annotations
+
+import fnmatch
+from collections.abc import Iterator
+
+from everstep.ntp.layout.description import Description, ModelRefused
+from everstep.ntp.reshard.senders import atom_name
+from everstep.trainer.config.run import USUALLY_UNDECAYED, RunConfig
+from everstep.trainer.model.described import described
+
+
+def fitting(config: RunConfig, *, checked: bool = False) -> Description:
+    """As `described`; also raises ModelRefused, with a line for each problem, if it does not
+    fit."""
+    model = described(config, checked=checked)
+    if problems := list(misfits(config, model)):
+        raise ModelRefused("\n".join(problems))
+    return model
+
+
+def misfits(config: RunConfig, model: Description) -> Iterator[str]:
+    """The problems, each with its remedy."""
+    parallel, shapes = config.parallel, {spec.name: spec.shape for spec in model.tensors}
+    for axis, fields in model.fields.items():
+        if (atoms := model.counts.of(axis)) < parallel.tensor:
+            yield (
+                f"parallel.tensor: {parallel.tensor} slots, but the model has {atoms} "
+                f"{atom_name(axis)}s ({', '.join(fields)}), which cannot be cut; set it to {atoms} "
+                "or less"
+            )
+    if model.layers < (chunks := parallel.pipeline * parallel.virtual_pipeline):
+        yield (
+            f"parallel.pipeline: {model.layers} layers cannot fill {parallel.pipeline} stages x "
+            f"{parallel.virtual_pipeline} = {chunks} chunks; use fewer"
+        )
+    table, length = shapes.get("embedding.position_embeddings.weight"), config.train.seq_length
+    if table and table[0] < length:
+        yield f"train.seq_length: {length}, but the model has {table[0]} positions; set it to that"
+    if model.not_run and parallel.tensor > 1 and not parallel.sequence_parallel:
+        yield (
+            "parallel.sequence_parallel: set it to true. Without it, which gradients are partial "
+            f"is found by running the model on a CPU, and that failed:\n{model.not_run}"
+        )
+    for pattern in sorted(set(config.train.no_weight_decay) - set(USUALLY_UNDECAYED)):
+        if not fnmatch.filter((spec.parameter for spec in model.tensors), pattern):
+            yield (
+                f"train.no_weight_decay: {pattern!r} is the name of no parameter; there are,"
+                f" for example, {' and '.join(list(shapes)[:2])}"
+            )

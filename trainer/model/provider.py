@@ -1,0 +1,209 @@
+"""A request -> megatron-core's configuration and layer spec: from settings, or a user's function.
+
+What would be passed over, or would make a result depend on the layout, is refused here.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+import traceback
+from collections.abc import Iterator, Mapping
+from dataclasses import MISSING, fields
+from functools import partial
+from pathlib import Path
+from pkgutil import resolve_name
+from typing import Any, Final
+
+import torch.nn.functional as functional
+
+from everstep.elastic.config.yaml_file import closest
+from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.model.definition import GPT_OPTIONS, OWN_OPTIONS, Definition
+from everstep.ntp.model.megatron_cpu import prepare
+from everstep.trainer.config.model import is_for_speed
+from everstep.trainer.model.request import Request
+
+_YARN: Final = {
+    "yarn_rotary_scaling_factor": 1.0,
+    "yarn_original_max_position_embeddings": 4096,
+    "yarn_beta_fast": 32.0,
+    "yarn_beta_slow": 1.0,
+    "yarn_mscale": 1.0,
+    "yarn_mscale_all_dim": 0.0,
+    "yarn_correction_range_round_to_int": True,
+}
+_OURS: Final = re.compile(
+    r"moe_(layer_freq|ffn_hidden_size|aux_loss_coeff|z_loss_coeff|apply_probs_on_input"
+    r"|shared_expert_(intermediate_size|gate)|router_(load_balancing_type|topk|num_groups|group_topk"
+    r"|pre_softmax|topk_scaling_factor|score_function|enable_expert_bias|bias_update_rate))"
+    r"|mtp_(num_layers|loss_scaling_factor)"
+)
+"""The fields of experts and further predictions that everstep's own modules follow."""
+_RANDOM, _FIXED = "its masks would depend on the layout", "it is bound to groups that may be lost"
+_UNKNOWN = "everstep does not compute that"
+_ALLOWED: Final[Mapping[str, tuple[tuple[Any, ...], str]]] = {
+    "hidden_dropout": ((0.0,), _RANDOM),
+    "attention_dropout": ((0.0,), _RANDOM),
+    "tp_comm_overlap": ((False,), _FIXED),
+    "cuda_graph_impl": (("none",), _FIXED),
+    "fp8_param": ((False,), "parameters are views of one buffer"),
+    "fp32_residual_connection": ((False,), "all activations have train.dtype"),
+    "defer_embedding_wgrad_compute": ((False,), _UNKNOWN),
+    "delay_wgrad_compute": ((False,), _UNKNOWN),
+    "qk_clip": ((False,), _UNKNOWN),
+    "use_mup": ((False,), _UNKNOWN),
+    "activation_func_tanh_clamp_scale": ((None,), _UNKNOWN),
+    "position_embedding_type": (("rope", "yarn", "learned_absolute", "none"), _UNKNOWN),
+    "moe_router_score_function": (("softmax", "sigmoid"), _UNKNOWN),
+    "moe_router_load_balancing_type": (
+        ("aux_loss", "seq_aux_loss", "global_aux_loss", "none"),
+        "a token's experts would depend on the microbatch",
+    ),
+}
+
+
+def definition_of(request: Request) -> Definition:
+    """The model. Raises ModelRefused, and what megatron-core raises for a configuration."""
+    prepare()
+    options = dict(request.options)
+    if "activation_func" in options:
+        options["activation_func"] = _activation(options["activation_func"])
+    model = _provided(request.provider) if request.provider else Definition(_configured(options))
+    defaults = {**GPT_OPTIONS, **OWN_OPTIONS, "max_sequence_length": request.positions}
+    known = vars(model.config)
+    if (known | options).get("position_embedding_type") == "yarn":
+        defaults |= _YARN
+    for name in sorted(options.keys() - known.keys() - defaults.keys()):
+        meant = closest(name, [*known, *defaults])
+        raise ModelRefused(
+            f"model.megatron.{name}: {type(model.config).__name__} has no such field; "
+            + (f"did you mean {meant}?" if meant else "see docs/models.md")
+        )
+    if (known.get("vocab_size") or 0) > options["vocab_size"]:
+        raise ModelRefused(
+            f"model.vocab_size: {options['vocab_size']}, but {request.provider} has "
+            f"{known['vocab_size']}; set it to that"
+        )
+    defaults["hybrid_layer_pattern"] = known.get("hybrid_override_pattern")
+    model = model.changed({n: v for n, v in defaults.items() if known.get(n) is None} | options)
+    if problems := list(_problems(model)):
+        raise ModelRefused("\n".join(problems))
+    return model
+
+
+def settings_of(model: Definition) -> dict[str, str]:
+    """The fields that change the mathematics and do not have their defaults, as text."""
+    from megatron.core.transformer import MLATransformerConfig, TransformerConfig
+
+    kind = MLATransformerConfig if model.config.multi_latent_attention else TransformerConfig
+    sizes = {"num_layers": 1, "hidden_size": 1, "num_attention_heads": 1}
+    usual = {**GPT_OPTIONS, **OWN_OPTIONS, **vars(kind(**sizes))}
+    return {
+        name: re.sub(" at 0x[0-9a-f]+", "", getattr(value, "__name__", None) or str(value))
+        for name, value in sorted(vars(model.config).items())
+        if value != usual.get(name)
+        and not is_for_speed(name)
+        and not re.search("^_|init_method$|spec$|max_sequence_length", name)
+    }
+
+
+def users_traceback(error: BaseException) -> str:
+    """An error with the frames that are not ours, torch's or Python's."""
+    told = traceback.TracebackException.from_exception(error)
+    others = (str(Path(__file__).parents[2]), str(Path(functional.__file__).parents[1]), "<")
+    python = Path(re.__file__).parents[1]
+    frames = [
+        each
+        for each in told.stack
+        if not each.filename.startswith(others) and python not in Path(each.filename).parents[:2]
+    ]
+    return "".join([*traceback.format_list(frames[-3:]), *told.format_exception_only()]).rstrip()
+
+
+def _activation(name: str) -> Any:
+    from megatron.core.activations import quick_gelu, squared_relu
+
+    known = {
+        "silu": functional.silu,
+        "gelu": functional.gelu,
+        "gelu_tanh": partial(functional.gelu, approximate="tanh"),
+        "quick_gelu": quick_gelu,
+        "squared_relu": squared_relu,
+    }
+    return known[name]
+
+
+def _configured(options: dict[str, Any]) -> Any:
+    """A configuration of those `options` that are its fields, which are taken out of them."""
+    from megatron.core.transformer import MLATransformerConfig, TransformerConfig
+
+    kind = MLATransformerConfig if options.get("multi_latent_attention") else TransformerConfig
+    # It would ask for the packages of some fast paths, which only workers need.
+    names = [f.name for f in fields(kind) if f.name in options and not is_for_speed(f.name)]
+    usual = {"hidden_dropout": 0.0, "attention_dropout": 0.0, "moe_grouped_gemm": False}
+    return kind(**usual | {name: options.pop(name) for name in names})
+
+
+def _provided(name: str) -> Definition:
+    """Call a provider, which may lie in the current directory."""
+    from megatron.core.transformer import TransformerConfig
+
+    if (here := str(Path.cwd())) not in sys.path:
+        sys.path.append(here)
+    try:
+        given = resolve_name(name)()
+    except (Exception, SystemExit) as error:
+        lacks = isinstance(error, ImportError)
+        remedy = f"\ninstall it, or put it into {here} or on PYTHONPATH" if lacks else ""
+        raise ModelRefused(
+            f"model.provider: {name} raised:\n{users_traceback(error)}{remedy}"
+        ) from None
+    parts: Any = given if isinstance(given, tuple) else (given,)
+    config, spec, axes, *_ = parts + (None,) * 3
+    if not isinstance(config, TransformerConfig) or not isinstance(axes or {}, dict) or parts[3:]:
+        raise ModelRefused(
+            f"model.provider: {name} returned {', '.join(type(each).__name__ for each in parts)}; "
+            "return a TransformerConfig, and after it a layer spec and a dict of axes, if any"
+        )
+    if hasattr(config, "provide"):
+        bridged = _bridge_spec(config)
+        spec = spec or bridged
+    axes = {axis: (f,) if isinstance(f, str) else tuple(f) for axis, f in (axes or {}).items()}
+    return Definition(config, spec, axes)
+
+
+def _bridge_spec(provider: Any) -> Any:
+    """Complete a provider of Megatron Bridge, which is a configuration; returns its own spec."""
+    builds = provider.provide.__qualname__
+    if not re.fullmatch(r"(GPT|Mamba|Hybrid)ModelProvider\.provide", builds):
+        raise ModelRefused(
+            f"model.provider: {builds} builds the model in a way of its own, which would be passed "
+            "over; use model.hf, or return a configuration and a layer spec"
+        )
+    provider.finalize()
+    provider.max_sequence_length = provider.seq_length
+    spec = getattr(provider, "transformer_layer_spec", None)
+    # These would choose Transformer Engine, whatever model.transformer_impl is.
+    usual = ("default_layer_spec", "transformer_engine_layer_spec", "get_gpt_decoder_block_spec")
+    return None if getattr(getattr(spec, "func", spec), "__name__", "") in usual else spec
+
+
+def _problems(model: Definition) -> Iterator[str]:
+    config = model.config
+    allowed = dict(_ALLOWED)
+    for each in fields(config):
+        is_other = re.match("moe_|mtp_", each.name) and not _OURS.fullmatch(each.name)
+        if is_other and not is_for_speed(each.name) and each.default is not MISSING:
+            allowed[each.name] = (each.default,), _UNKNOWN
+    for name, (values, why) in allowed.items():
+        value = getattr(config, name, values[0])
+        if any(each not in values for each in (value if isinstance(value, list) else [value])):
+            yield f"{name} is {value!r}, but {why}; set it to {' or '.join(map(repr, values))}"
+    if config.mtp_num_layers and config.position_embedding_type == "learned_absolute":
+        yield "mtp_num_layers needs positions without a table; set position_embedding_type to rope"
+    for axis, names in model.own_axes.items():
+        for name in names:
+            value = model.value(name) if hasattr(config, name.partition(".")[0]) else None
+            if type(value) is not int or value < 1:
+                yield f"axis {axis}: {name} is {value!r}; name fields that are whole numbers"

@@ -1,0 +1,28 @@
+"""All that a model is made of, by megatron-core's names: what is measured, and cached by it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from everstep.trainer.config.run import RunConfig
+
+
+class Request(msgspec.Struct, frozen=True):
+    """`options` are fields of the configuration; with a `provider`, they replace what that sets.
+    `positions`: the length of a table of positions that has none of its own."""
+
+    options: dict[str, Any]
+    provider: str | None = None
+    positions: int = 4096
+
+
+def request_of(config: RunConfig) -> Request:
+    """The model of a job."""
+    model = config.model
+    options = model.megatron | {"vocab_size": config.vocabulary}
+    if model.provider is None:
+        options = model.as_megatron() | options
+    has_table = model.provider or options.get("position_embedding_type") == "learned_absolute"
+    return Request(options, model.provider, config.train.seq_length if has_table else 4096)
