@@ -51,7 +51,7 @@ class Chunk:
             name = name.replace(f".{layer}.", f".{layer + self.first_layer}.", 1)
         for fused, apart in FUSED_NORMS.items():
             name = name.replace(fused, apart)
-        return name
+        return name.replace("further.layers.", "mtp.layers.")
 
 
 def stage_chunks(layers: int, stages: int, stage: int, chunks: int) -> tuple[Chunk, ...]:

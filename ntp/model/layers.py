@@ -56,14 +56,14 @@ def build_chunk(
         pg_collection=groups,
         **{name: getattr(config, name) for name in GPT_OPTIONS},
     )
-    built.slot, built.chunk, built.mtp = slot, chunk, None
+    built.slot, built.chunk, built.further = slot, chunk, None
     rows = local_numbers(slot.owned[VOCAB_ROW], model.config.vocab_size, config.columns_per_atom)
     built.register_buffer("local_rows", rows, persistent=False)
     if chunk.has_embedding:
         _own_rows(built.embedding, rows, slot)
     if chunk.has_output and (depth := model.config.mtp_num_layers):
         last = [layer(config.num_layers - 1) for _ in range(depth)]
-        built.mtp = FurtherTokens(config, last, _embedding_at_end(built))
+        built.further = FurtherTokens(config, last, _embedding_at_end(built))
     if chunk.has_output and (cap := config.final_logit_softcapping):
         built.output_layer.register_forward_hook(
             lambda _, _inputs, output: ((output[0] / cap).tanh() * cap, None)
@@ -141,7 +141,8 @@ def _gpt_model_class() -> Any:
         slot: Slot
         chunk: Chunk
         local_rows: Tensor
-        mtp: FurtherTokens | None
+        # Not `mtp`, where schedules expect megatron-core's own block.
+        further: FurtherTokens | None
 
         def _preprocess(self, input_ids: Tensor, position_ids: Tensor | None, **more: Any) -> Any:
             if position_ids is None and self.position_embedding_type == "learned_absolute":
@@ -151,9 +152,9 @@ def _gpt_model_class() -> Any:
             return super()._preprocess(input_ids, position_ids, **more)
 
         def _postprocess(self, hidden_states: Tensor, **more: Any) -> Any:
-            if self.mtp is not None and self.training and more["labels"] is not None:
+            if self.further is not None and self.training and more["labels"] is not None:
                 given = (more[name] for name in ("input_ids", "labels", "rotary_pos_emb"))
-                further = self.mtp(hidden_states, *given, self._losses)
+                further = self.further(hidden_states, *given, self._losses)
                 hidden_states = self.slot.with_loss(hidden_states, further)
             return super()._postprocess(hidden_states=hidden_states, **more)
 
@@ -180,10 +181,11 @@ def _group_collection(group: dist.ProcessGroup) -> Any:
     from megatron.core import parallel_state
     from megatron.core.process_groups_config import ProcessGroupCollection
 
-    # Some modules ask there for the group that they were given.
-    parallel_state._TENSOR_MODEL_PARALLEL_GROUP = group
     # What megatron-core asks of the axes that are not split.
     alone = dist.ProcessGroup(0, 1)  # type: ignore[call-arg]
+    # Some modules ask there in the place of the group that they were given.
+    parallel_state._TENSOR_MODEL_PARALLEL_GROUP = group
+    parallel_state._DATA_PARALLEL_GROUP = parallel_state._PIPELINE_MODEL_PARALLEL_GROUP = alone
     return ProcessGroupCollection(
         tp=group, pp=alone, cp=alone, tp_cp=group, embd=None, pos_embd=None, ep=alone, dp_cp=alone
     )

@@ -142,7 +142,10 @@ def _saved_blocks(model: Any) -> Iterator[tuple[str, list[int]]]:
             metadata = {"dp_cp_group": model.pg_collection.dp_cp}
             for name, entry in module.sharded_state_dict(f"{prefix}.", metadata=metadata).items():
                 if hasattr(entry, "build"):
-                    yield name, [len(piece.data) for piece in entry.build()]
+                    yield (
+                        model.chunk.global_name(name, False),
+                        [len(piece.data) for piece in entry.build()],
+                    )
 
 
 def _cuts(model: Definition, base: Mapping[str, _Built]) -> dict[str, list[TensorSpec]]:
