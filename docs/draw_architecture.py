@@ -42,6 +42,7 @@ ROOMS: Mapping[str, Room] = {
     "trainer.data": Room(2.67, 0, "corpus, samples"),
     "trainer.config": Room(4, 1.5, "a run's settings"),
     "trainer.burn_in": Room(2.67, 3, "checks of a device"),
+    "trainer.model": Room(4, 0.4, "providers, check"),
     "elastic.launch": Room(1.6, 0, "a run's processes"),
     "elastic.metrics": Room(1.6, 1, "pages of figures"),
     "elastic.leader": Room(0.9, 2, "election, one term"),

@@ -84,6 +84,7 @@ def _checks() -> dict[str, Check]:
         "one worker": jobs.alone,
         "abort beside a kernel": aborts.beside_a_kernel,
         "bfloat16": partial(precisions.uneven, fp8=False),
+        "fast paths": partial(precisions.uneven, fp8=False, fast=True),
         "FP8": partial(precisions.uneven, fp8=True),
         "shared card, gloo": jobs.sharing_over_gloo,
         "shared card, NCCL": jobs.sharing_over_nccl,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import nullcontext
 from importlib import import_module
+from importlib.util import find_spec
 from multiprocessing.connection import Connection
 from typing import Any
 
@@ -38,17 +39,25 @@ MODEL = (
     *("train.dtype=bfloat16", "cluster.share_gpus=gloo"),
 )
 """Slots have 3, 3 and 2 KV groups. FP8 needs their MLP columns in multiples of 16."""
+RICH = (
+    *("model.num_moe_experts=4", "model.moe_router_topk=4", "model.vocab_size=512"),
+    "model.ffn_hidden_size=640",
+    "model.megatron={moe_layer_freq: [0, 1], columns_per_atom: 128, window_size: [15, 0]}",
+)
+"""A token takes all experts, or rounding would choose others at TP1."""
+FAST = ("cross_entropy_loss_fusion", "moe_grouped_gemm", "gradient_accumulation_fusion")
 LOSS_ROUNDING = 1e-2
 GRADIENT_ROUNDING = {False: 0.05, True: 0.4}
 """Relative, in the norm of a tensor, in bfloat16 and FP8; a shard in a wrong place is off by 1."""
 
 
-def uneven(session: Session, *, fp8: bool) -> Iterator[Row]:
-    """Loss and gradients of one microbatch."""
+def uneven(session: Session, *, fp8: bool, fast: bool = False) -> Iterator[Row]:
+    """Loss and gradients of one microbatch; `fast`: with fused kernels, against none."""
     if fp8 and not session.machine.has_fp8:
         yield needs("Transformer Engine, and a card with FP8")
         return
-    found = session.ranks("fp8" if fp8 else "bfloat16", _rank, len(ACTIVE), fp8)
+    name = "fp8" if fp8 else "fast" if fast else "bfloat16"
+    found = session.ranks(name, _rank, len(ACTIVE), fp8, fast)
     # Unlike Python's, torch's maximum is nan if any is.
     loss, gradient, repeated = torch.tensor(found).amax(0).tolist()
     yield promise("TP3 of 4 beside TP1: loss", loss <= LOSS_ROUNDING, loss)
@@ -56,9 +65,16 @@ def uneven(session: Session, *, fp8: bool) -> Iterator[Row]:
     yield promise("a second run has the same bits", repeated == 0)
 
 
-def _rank(connection: Connection, rank: int, size: int, address: str, fp8: bool) -> None:
+def _rank(
+    connection: Connection, rank: int, size: int, address: str, fp8: bool, fast: bool
+) -> None:
     layers = f"model.transformer_impl={'transformer_engine' if fp8 else 'local'}"
-    config = load(DEMO_CONFIG, (*MODEL, layers, f"train.seq_length={32 if is_on_cpu() else 1024}"))
+    settings = [*MODEL, layers, f"train.seq_length={32 if is_on_cpu() else 1024}", *RICH * fast]
+    config = plain = load(DEMO_CONFIG, settings)
+    if fast:
+        if find_spec("transformer_engine") and not is_on_cpu():
+            settings.append("model.transformer_impl=transformer_engine")
+        config = load(DEMO_CONFIG, [*settings, *(f"model.megatron.{each}=true" for each in FAST)])
     device, backend = take_device(DeviceId(0, 0), config)
     seconds = STORE_TIMEOUT_SECONDS
     groups = ProcessGroups(GroupSettings(backend, LOOPBACK, seconds, seconds, device))
@@ -72,7 +88,7 @@ def _rank(connection: Connection, rank: int, size: int, address: str, fp8: bool)
     counts = described(config).counts
     one, four = (full_layout(counts, degree, 1).replicas[0] for degree in (1, 4))
     reduced = with_active(four, ACTIVE)
-    wanted, whole = _computed(config, one, 0, groups.tensor, device)
+    wanted, whole = _computed(plain, one, 0, groups.tensor, device)
     loss, part = _computed(config, reduced, ACTIVE[rank], groups.world, device)
     _, again = _computed(config, reduced, ACTIVE[rank], groups.world, device)
     errors = []

@@ -13,6 +13,10 @@ from everstep.ntp.layout.atoms import AtomCounts, Axis, TensorSpec, Update
 FORMAT = 1
 EMBEDDING = "embedding.word_embeddings.weight"
 OUTPUT = "output_layer.weight"
+NOT_IN_FLOAT64 = dict.fromkeys(
+    ("cross_entropy_loss_fusion", "gradient_accumulation_fusion", "moe_grouped_gemm"), False
+)
+"""Fast paths whose kernels lack that precision."""
 
 
 class ModelRefused(ValueError):

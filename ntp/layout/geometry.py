@@ -109,7 +109,7 @@ class ShardMap:
         axes = [shards.axis for shards in self.axes]
         if not axes or axes != sorted(set(axes), key=axis_order):
             raise ValueError(
-                f"axes {axes} must be one or more: {USUAL_AXES} in this order, then others by name"
+                f"axes {axes} must be one or more of {USUAL_AXES}, in this order, then by name"
             )
         for shards in self.axes:
             if len(shards.home) != self.tp_base:

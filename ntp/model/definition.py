@@ -21,7 +21,7 @@ from typing import Any, Final
 import torch
 
 from everstep.ntp.layout.atoms import EXPERT, KV_GROUP, MLP_COLUMN, VOCAB_ROW, Axis
-from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.layout.description import NOT_IN_FLOAT64, ModelRefused
 from everstep.ntp.model.slot import Slot
 
 GPT_OPTIONS: Final[Mapping[str, Any]] = {
@@ -60,9 +60,6 @@ _FOR_GPUS: Final[Mapping[str, Any]] = {
     "persist_layer_norm": False,
     "use_te_activation_func": False,
 }
-_NOT_IN_FLOAT64: Final = dict.fromkeys(
-    ("cross_entropy_loss_fusion", "gradient_accumulation_fusion", "moe_grouped_gemm"), False
-)
 _SMALL: Final = {
     "hidden_size": 32,
     "kv_lora_rank": 16,
@@ -210,7 +207,7 @@ def slot_config(model: Definition, numerics: ModelNumerics, slot: Slot) -> Any:
         ours |= _FOR_GPUS
     if is_local and not layers._grad_accum_fusion_available:
         ours["gradient_accumulation_fusion"] = False
-    return local.changed(ours | (_NOT_IN_FLOAT64 if numerics.dtype is torch.float64 else {})).config
+    return local.changed(ours | (NOT_IN_FLOAT64 if numerics.dtype is torch.float64 else {})).config
 
 
 def _part(parent: Any, key: str) -> Any:

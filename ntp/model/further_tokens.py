@@ -60,7 +60,7 @@ class FurtherTokens(nn.Module):
             tokens, labels = (functional.pad(each[:, 1:], (0, 1)) for each in (tokens, labels))
             both = [layer.enorm(self.embedding(tokens, None)), layer.hnorm(hidden)]
             hidden, _ = layer.eh_proj(torch.cat(both, dim=-1))
-            hidden, _ = layer.mtp_model_layer(hidden_states=hidden, rotary_pos_emb=rotary)
+            hidden, _ = layer.mtp_model_layer(hidden, rotary_pos_emb=rotary)
             hidden = layer.final_layernorm(hidden)
             sums.append(losses(hidden, labels)[:, :-ahead].sum())
         total: Tensor = torch.stack(sums).sum() * self._factor

@@ -248,7 +248,10 @@ def _with_own_values(small: Definition) -> set[str]:
     return {
         name
         for name, each in tensors.items()
-        if not each.isnan().any() and each.unique().tolist() != [usual_value(name)]
+        # torch fills a table of positions, which megatron-core would draw anew.
+        if not name.startswith("embedding.")
+        and not each.isnan().any()
+        and each.unique().tolist() != [usual_value(name)]
     }
 
 

@@ -127,9 +127,15 @@ def _mamba(config: Any, layer_number: int, pg_collection: Any, **_unused: Any) -
     from megatron.core.ssm.mamba_mixer import MambaMixer, MambaMixerSubmodules
     from megatron.core.tensor_parallel import ColumnParallelLinear, RowParallelLinear
 
-    parts = MambaMixerSubmodules(in_proj=ColumnParallelLinear, out_proj=RowParallelLinear)
+    def unfilled(kind: type) -> type:
+        return builder(lambda *sizes, **named: kind(*sizes, **named | {"config": config}))
+
+    # The mixer has initial values of its own, and its linear layers the usual ones.
+    own = copy(config)
+    own.perform_initialization = True
+    parts = MambaMixerSubmodules(unfilled(ColumnParallelLinear), unfilled(RowParallelLinear))
     mixer: nn.Module = MambaMixer(
-        config, parts, config.hidden_size, layer_number=layer_number, pg_collection=pg_collection
+        own, parts, config.hidden_size, layer_number=layer_number, pg_collection=pg_collection
     )
     mixer.register_forward_pre_hook(lambda _, hidden, _others: (hidden, {}), with_kwargs=True)
     return mixer

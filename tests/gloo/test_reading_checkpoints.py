@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 import torch
+from builders import shape_of
 from harness import Cluster, Mismatch, Rank
 from msgspec.structs import replace
 from saved import numbered, save
@@ -33,7 +34,6 @@ from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.config.job_shape import cluster_devices, job_shape
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.described import described
 from everstep.trainer.step.shard_state import ShardState
 from everstep.trainer.step.training import Training
 from everstep.trainer.step.weights_digest import WeightsDigest
@@ -48,13 +48,13 @@ def saved_by(
     location: Path, config: RunConfig, tensor: int, replicas: int, *lost: SlotRef, stages: int = 1
 ) -> Checkpoint:
     """A checkpoint of the job's model that another layout wrote, with the digest of its weights."""
-    shape = described(config)
-    layout: ParallelLayout = full_layout(shape.counts, tensor, replicas)
+    shape = shape_of(config)
+    layout: ParallelLayout = full_layout(shape.measured.counts, tensor, replicas)
     for slot in lost:
         layout = vacate(layout, slot)
     checkpoint = save(location, shape, layout, stages)
-    whole = full_layout(shape.counts, 1, 1).replicas[0]
-    state = ShardState(shape.tensors, whole, 0, torch.float64, torch.device("cpu"))
+    whole = full_layout(shape.measured.counts, 1, 1).replicas[0]
+    state = ShardState(shape.measured.tensors, whole, 0, torch.float64, torch.device("cpu"))
     for placement in state.shards.placements:
         values = numbered(shape, StateKind.MASTER, placement.spec)
         state.shards.tensor(state.master, placement).copy_(values)
@@ -94,7 +94,7 @@ def restored_on(rank: Rank, config: RunConfig, plan: Plan) -> Training:
 def check_rank(rank: Rank, config: RunConfig, plan: Plan) -> int:
     """Compare all that a slot holds with the numbers that were saved; returns how many bytes."""
     state = restored_on(rank, config, plan).current.state
-    shape = described(config)
+    shape = shape_of(config)
     compared = 0
     for kind, flat in zip(StateKind, state.persistent, strict=True):
         for placement in state.shards.placements:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from builders import DEMO
+from builders import DEMO, shape_of
 from harness import Cluster, Rank
 from saved import numbered, slots
 
@@ -33,7 +33,6 @@ from everstep.trainer.checkpoint.saver import Saver
 from everstep.trainer.checkpoint.staging import new_memory
 from everstep.trainer.checkpoint.writer import Writer
 from everstep.trainer.config.file import load
-from everstep.trainer.model.described import described
 from everstep.trainer.step.shard_state import ShardState
 from everstep.trainer.step.weights_digest import WeightsDigest
 
@@ -49,7 +48,7 @@ def small_job(
     if disk is not None:
         settings.append(f"checkpoint.local.directory={disk}")
     config = load(DEMO, [*SMALL, *settings])
-    return SavedJob(config, "10 bytes, cafe"), described(config)
+    return SavedJob(config, "10 bytes, cafe"), shape_of(config)
 
 
 class Slot:

@@ -109,6 +109,17 @@ def model_shape(**changes: Any) -> ModelShape:
     return replace(shape, **changes)
 
 
+def shape_of(config) -> ModelShape:
+    """The sizes of a job's dense GPT."""
+    model = config.model
+    return ModelShape(
+        *(model.num_layers, model.hidden_size, model.num_attention_heads, model.query_groups),
+        *(model.head_channels, model.ffn_size, config.vocabulary, model.gated_linear_unit),
+        *(model.add_bias_linear, not model.untie_embeddings_and_output_weights),
+        *(model.normalization == "LayerNorm", model.qk_layernorm),
+    )
+
+
 def replica_layout(
     shape: ModelShape, tp_base: int = 1, active: tuple[int, ...] | None = None
 ) -> ReplicaLayout:

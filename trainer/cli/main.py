@@ -459,7 +459,8 @@ def plan(
             svg.write_text(draw(loaded.job, ahead, element), encoding="utf-8")
         except OSError as error:
             refuse(f"--svg {svg} cannot be written: {error}")
-    console().print(render(loaded.job, ahead, element, described(loaded).parameters))
+    console().print(render(loaded.job, ahead, element))
+    typer.echo(f"the model has {described(loaded).parameters:,} parameters")
     if svg is not None:
         typer.echo(f"the drawing is in {svg}")
 

@@ -45,12 +45,11 @@ MODEL = (
 )
 
 
-def render(job: str, forecast: Forecast, element: ElementBytes, parameters: int) -> Group:
+def render(job: str, forecast: Forecast, element: ElementBytes) -> Group:
     """The whole forecast, from top to bottom."""
     return Group(
         Text(f"{job}: {failure_title(forecast)}", style="bold"),
         Text(f"{forecast.after.action}: {forecast.after.reason}"),
-        Text(f"the model has {parameters:,} parameters"),
         *_replicas(forecast, element),
         Text(),
         *_moves(forecast, element),

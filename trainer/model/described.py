@@ -19,7 +19,7 @@ from pathlib import Path
 import msgspec
 from xxhash import xxh3_64_hexdigest
 
-from everstep.ntp.layout.description import Description, ModelRefused
+from everstep.ntp.layout.description import NOT_IN_FLOAT64, Description, ModelRefused
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.request import Request, request_of
 
@@ -70,7 +70,9 @@ def file_digest(path: str | Path) -> str:
 
 
 def _encoded(request: Request) -> bytes:
-    return msgspec.json.encode(request, order="sorted")
+    """Fast paths change no tensor, and are off where a model is measured."""
+    options = {n: v for n, v in request.options.items() if n not in NOT_IN_FLOAT64}
+    return msgspec.json.encode(msgspec.structs.replace(request, options=options), order="sorted")
 
 
 @cache

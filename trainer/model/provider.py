@@ -5,6 +5,7 @@ What would be passed over, or would make a result depend on the layout, is refus
 
 from __future__ import annotations
 
+import math
 import re
 import sys
 import traceback
@@ -37,7 +38,7 @@ _OURS: Final = re.compile(
     r"moe_(layer_freq|ffn_hidden_size|aux_loss_coeff|z_loss_coeff|apply_probs_on_input"
     r"|shared_expert_(intermediate_size|gate)|router_(load_balancing_type|topk|num_groups|group_topk"
     r"|pre_softmax|topk_scaling_factor|score_function|enable_expert_bias|bias_update_rate))"
-    r"|mtp_(num_layers|loss_scaling_factor)"
+    r"|mtp_(num_layers|loss_scaling_factor|normalize_loss_by_main_tokens)"
 )
 """The fields of experts and further predictions that everstep's own modules follow."""
 _RANDOM, _FIXED = "its masks would depend on the layout", "it is bound to groups that may be lost"
@@ -142,7 +143,9 @@ def _configured(options: dict[str, Any]) -> Any:
     # It would ask for the packages of some fast paths, which only workers need.
     names = [f.name for f in fields(kind) if f.name in options and not is_for_speed(f.name)]
     usual = {"hidden_dropout": 0.0, "attention_dropout": 0.0, "moe_grouped_gemm": False}
-    return kind(**usual | {name: options.pop(name) for name in names})
+    config = kind(**usual | {name: options.pop(name) for name in names})
+    _check_draws(config)
+    return config
 
 
 def _provided(name: str) -> Definition:
@@ -169,8 +172,22 @@ def _provided(name: str) -> Definition:
     if hasattr(config, "provide"):
         bridged = _bridge_spec(config)
         spec = spec or bridged
+    _check_draws(config)
     axes = {axis: (f,) if isinstance(f, str) else tuple(f) for axis, f in (axes or {}).items()}
     return Definition(config, spec, axes)
+
+
+def _check_draws(config: Any) -> None:
+    """Weights are drawn by their places (`trainer.step.initial_weights`), and by no function."""
+    usual = config.init_method_std
+    residual = usual / (config.num_layers * (1 if config.is_hybrid_model else 2)) ** 0.5
+    for name, deviation in (("", usual), ("embedding_", usual), ("output_layer_", residual)):
+        given = getattr(getattr(config, f"{name}init_method"), "keywords", {}).get("std", 0.0)
+        if not math.isclose(given, deviation):
+            raise ModelRefused(
+                f"{name}init_method would be passed over: these weights are normal with deviation "
+                f"{deviation:g}; set init_method_std alone, or begin with checkpoint.initial"
+            )
 
 
 def _bridge_spec(provider: Any) -> Any:
@@ -200,6 +217,8 @@ def _problems(model: Definition) -> Iterator[str]:
         value = getattr(config, name, values[0])
         if any(each not in values for each in (value if isinstance(value, list) else [value])):
             yield f"{name} is {value!r}, but {why}; set it to {' or '.join(map(repr, values))}"
+    if config.fp8 and config.fp8_recipe == "delayed":
+        yield "fp8_recipe is delayed, whose scales a failure would lose; set it to tensorwise"
     if config.mtp_num_layers and config.position_embedding_type == "learned_absolute":
         yield "mtp_num_layers needs positions without a table; set position_embedding_type to rope"
     for axis, names in model.own_axes.items():

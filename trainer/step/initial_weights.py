@@ -44,7 +44,7 @@ def initialize(
     state: ShardState,
     seed: int,
     deviation: float,
-    layers: int,
+    layers: float,
     by_counters: bool = True,
     own: Mapping[str, Tensor] | None = None,
 ) -> None:

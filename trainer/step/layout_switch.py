@@ -196,8 +196,10 @@ class LayoutSwitch:
         parts: Mapping[Part | None, ShardState | LayoutChange] = fresh
         match plan.state_source:
             case StateSource.INITIALIZE:
-                seed, layers = self._config.train.seed, self._model.layers
-                deviation = self._definition.config.init_method_std
+                seed, model = self._config.train.seed, self._definition.config
+                # A layer of a hybrid model adds to the residual stream once, not twice.
+                layers = model.num_layers / (2 if model.is_hybrid_model else 1)
+                deviation = model.init_method_std
                 own = own_values(self._definition, self._model.tensors, seed)
                 for state in fresh.values():
                     initialize(state, seed, deviation, layers, plan.draws_by_counters, own)

@@ -111,7 +111,7 @@ def test_what_is_kept_stays_kept_once_the_surplus_is_gone(
 
 
 def test_the_differences_to_another_model_have_both_shapes() -> None:
-    other = saved_tensors(model_shape(vocab=60, layers=1), 1, 1, sequence_parallel=False)
+    other = saved_tensors(model_shape(vocab=60, layers=1).measured, 1, 1, sequence_parallel=False)
     assert differences(MANIFEST.tensors, MANIFEST.tensors) == ()
     lines = differences(MANIFEST.tensors, other)
     assert "(50, 16) in the checkpoint, (60, 16) in the model" in lines[0]

@@ -9,7 +9,7 @@ from tempfile import TemporaryDirectory
 
 import pytest
 import torch
-from builders import DEMO, some_of
+from builders import DEMO, shape_of, some_of
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from saved import manifest, numbered, slots
@@ -33,7 +33,6 @@ from everstep.trainer.checkpoint.saved_job import SavedJob, SlotState
 from everstep.trainer.checkpoint.staging import Staging, drop_up_to, is_dropped, new_memory
 from everstep.trainer.checkpoint.torch_metadata import seal
 from everstep.trainer.config.file import load
-from everstep.trainer.model.described import described
 from everstep.trainer.step.shard_state import ShardState
 from everstep.trainer.step.weights_digest import WeightsDigest
 
@@ -77,7 +76,7 @@ def test_the_writer_finds_each_share_and_their_digests_add_up_to_the_models(
 ) -> None:
     grid = f"parallel.pipeline={stages}", f"cluster.devices_per_node={4 * stages}"
     job = SavedJob(load(DEMO, [*SMALL, *grid]), "10 bytes, cafe")
-    shape = described(job.config)
+    shape = shape_of(job.config)
     tensor, replicas = data.draw(st.integers(1, 4)), data.draw(st.integers(1, 3))
     layout = data.draw(some_of(full_layout(atom_counts(shape), tensor, replicas)))
     total = 0
@@ -107,7 +106,7 @@ def test_the_writer_finds_each_share_and_their_digests_add_up_to_the_models(
 def test_the_state_is_copied_in_parts_each_element_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(staging, "COPY_BYTES", 4000)
     job = SavedJob(load(DEMO, SMALL), "10 bytes, cafe")
-    shape = described(job.config)
+    shape = shape_of(job.config)
     layout = full_layout(atom_counts(shape), 4, 2)
     _, ref, state, _ = next(slots(shape, layout, 1, 1))
     share, regions = job.share_of(
@@ -152,7 +151,7 @@ def held_parts(
 @given(data=st.data())
 def test_a_divided_state_is_saved_as_any_other(data: st.DataObject) -> None:
     job = SavedJob(load(DEMO, SMALL), "10 bytes, cafe")
-    shape = described(job.config)
+    shape = shape_of(job.config)
     with TemporaryDirectory() as location:
         layouts = [
             data.draw(some_of(full_layout(atom_counts(shape), tensor, replicas)))

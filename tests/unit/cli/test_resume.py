@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 import yaml
-from builders import DEMO, job_clock
+from builders import DEMO, job_clock, shape_of
 from click.testing import Result
 from msgspec.structs import replace
 from saved import save
@@ -34,7 +34,6 @@ from everstep.trainer.cli.main import app
 from everstep.trainer.config.file import load
 from everstep.trainer.config.mathematics import mathematics
 from everstep.trainer.data.corpus import load_corpus
-from everstep.trainer.model.described import described
 
 CONFIG = load(DEMO, ["model.num_layers=1", "model.hidden_size=64", "model.ffn_hidden_size=8"])
 SMALL = ("--set", "model.num_layers=1", "--set", "model.hidden_size=64")
@@ -46,8 +45,8 @@ STEPS = CONFIG.train.steps
 
 def checkpoint(location: Path, step: int) -> Checkpoint:
     """A checkpoint of the job; `location` may hold others."""
-    shape = described(CONFIG)
-    saved = save(location, shape, full_layout(shape.counts, 1, 1), step=step)
+    shape = shape_of(CONFIG)
+    saved = save(location, shape, full_layout(shape.measured.counts, 1, 1), step=step)
     return rewritten(saved, settings=SETTINGS)
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 import yaml
-from builders import DEMO
+from builders import DEMO, shape_of
 from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import BaseModel, ValidationError
@@ -20,7 +20,7 @@ from everstep.trainer.config.file import ConfigError, load
 from everstep.trainer.config.job_shape import job_shape
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.schema import all_settings, schema_at
-from everstep.trainer.model.described import described
+from everstep.trainer.model.fit import fitting
 
 LEAST: dict[str, Any] = {
     "model": {"num_layers": 1, "hidden_size": 16, "num_attention_heads": 4},
@@ -48,7 +48,7 @@ def test_the_demo_loads() -> None:
     assert config.cluster.devices == config.parallel.devices == 8
     assert config.train.dtype == "float64"
     assert config.health == HealthConfig()
-    assert described(config) == ModelShape(
+    assert shape_of(config) == ModelShape(
         layers=4,
         hidden=128,
         heads=16,
@@ -65,7 +65,7 @@ def test_the_demo_loads() -> None:
 
 
 def test_model_defaults_are_resolved_as_in_megatron() -> None:
-    shape = described(
+    shape = shape_of(
         load(
             DEMO,
             (
@@ -445,6 +445,6 @@ def test_the_cluster_fits_or_the_remedies_make_it_fit(
 
 
 def test_patterns_of_parameters_have_a_match() -> None:
-    (line,) = problems("train.no_weight_decay=['*norm*', '*embeding*']")
-    assert line.startswith("train.no_weight_decay: '*embeding*' is the name of no parameter")
-    load(DEMO, ["train.no_weight_decay=['*norm*', '*embedding*']"])
+    with pytest.raises(ValueError, match=r"decay: '\*embeding\*' is the name of no parameter"):
+        fitting(load(DEMO, ["train.no_weight_decay=['*norm*', '*embeding*']"]))
+    fitting(load(DEMO, ["train.no_weight_decay=['*norm*', '*embedding*']"]))

@@ -10,7 +10,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from benchmarks.layouts import heal, vacate
-from everstep.ntp.layout.atoms import EXPERT, KV_GROUP, MLP_COLUMN, VOCAB_ROW, AtomCounts, Axis
+from everstep.ntp.layout.atoms import (
+    EXPERT,
+    KV_GROUP,
+    MLP_COLUMN,
+    USUAL_AXES,
+    VOCAB_ROW,
+    AtomCounts,
+    Axis,
+)
 from everstep.ntp.layout.geometry import (
     AxisShards,
     ParallelLayout,
@@ -174,7 +182,7 @@ def test_user_mistakes_are_named() -> None:
 def test_a_model_has_the_axes_on_which_it_has_atoms() -> None:
     dense = full_layout(AtomCounts(4, 10, 11), 4, 2).replicas[0].shards
     sparse = full_layout(AtomCounts(4, 0, 11, 8), 4, 2).replicas[0].shards
-    assert [shards.axis for shards in dense.axes] == [*Axis][:3]
+    assert [shards.axis for shards in dense.axes] == [*USUAL_AXES][:3]
     assert [shards.axis for shards in sparse.axes] == [KV_GROUP, VOCAB_ROW, EXPERT]
     assert sparse.homes[2] == (EXPERT, tuple(Range(i, i + 2) for i in (0, 2, 4, 6)))
     assert sparse.owned(MLP_COLUMN, 3) == ()

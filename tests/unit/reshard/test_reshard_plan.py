@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from reshard_oracle import check_reshard
 
 from benchmarks.layouts import heal, inverse, plan_reshard, vacate
-from everstep.ntp.layout.atoms import KV_GROUP, AtomCounts, AtomSizes, Axis
+from everstep.ntp.layout.atoms import KV_GROUP, USUAL_AXES, AtomCounts, AtomSizes, Axis
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout, with_active
 from everstep.ntp.layout.ranges import Range
 from everstep.ntp.reshard.plan import Move, ReshardPlan, kept_ranges, move_order
@@ -324,7 +324,7 @@ def wrong(plan: ReshardPlan, index: int, *moves: Move) -> ReshardPlan:
 
 def test_planted_faults_are_rejected() -> None:
     plan, source, target, holders = planted_case()
-    assert {move.axis for move in plan.moves} == {None, *Axis}
+    assert {move.axis for move in plan.moves} == {None, *USUAL_AXES}
     surplus = Move(KV_GROUP, Range(0, 1), SlotRef(2, 0), SlotRef(0, 0))
     with pytest.raises(ValueError, match="plan again"):  # to a replica that stays as it is
         check_reshard(ReshardPlan((surplus, *plan.moves)), source, target, holders)
