@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-from everstep.trainer.model import described
+from everstep.trainer.model import apart
 from tests import measuring
 
 # Threads of torch that spin while they wait for each other take the cores of other tests.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 os.environ["XDG_CACHE_HOME"] = str(Path(__file__).parents[1] / "build/cache")
-described._ask = measuring.ask
+apart._ask = measuring.ask
 # How long a case takes says how busy the machine is.
 settings.register_profile(
     "untimed", settings(), deadline=None, suppress_health_check=[HealthCheck.too_slow]

@@ -5,16 +5,18 @@ import sys
 import tempfile
 from pathlib import Path
 
-from everstep.trainer.model import described
+from everstep.trainer.model import apart
 
-in_a_new_process = described._ask
+in_a_new_process = apart._ask
 
 
-def ask(request, check):
+def ask(function, question, _doing):
     from tests.chaos.forked import server
 
     with tempfile.TemporaryDirectory() as folder:
-        child = server().start(_answer, Path(folder, "log"), request, check, Path.cwd(), sys.path)
+        child = server().start(
+            _answer, Path(folder, "log"), function, question, Path.cwd(), sys.path
+        )
         try:
             return child.connection.recv()
         finally:
@@ -23,9 +25,9 @@ def ask(request, check):
             child.connection.close()
 
 
-def _answer(connection, request, check, folder, path):
-    from everstep.trainer.model.examination import answer
+def _answer(connection, function, question, folder, path):
+    from everstep.trainer.model.examination import reply
 
     os.chdir(folder)
     sys.path[:] = path
-    connection.send(answer(request, check))
+    connection.send(reply(function, question))

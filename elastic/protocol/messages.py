@@ -279,6 +279,7 @@ class StepFigures(msgspec.Struct, frozen=True, array_like=True):
     `sample_digest` names the samples of the batch. `valid_loss` is the mean loss on validation data
     with the weights that the step began with; None where it was not measured. `loss_scale` is that
     of the next step, where there is one. `learning_rate` is None from workers of earlier versions.
+    A line has `samples` only where batches grow, and `metrics` where a script has some.
     """
 
     loss: float
@@ -288,6 +289,8 @@ class StepFigures(msgspec.Struct, frozen=True, array_like=True):
     valid_loss: float | None = None
     loss_scale: float | None = None
     learning_rate: float | None = None
+    samples: int | None = None
+    metrics: tuple[tuple[str, float], ...] = ()
 
     @property
     def update_skipped(self) -> bool:

@@ -72,7 +72,8 @@ class StepLine(msgspec.Struct, frozen=True):
         entry: dict[str, Any] = {}
         for name, value in asdict(self).items():
             entry |= asdict(value) if isinstance(value, StepFigures) else {name: value}
-        return entry
+        rare = {"samples": entry.pop("samples"), "metrics": dict(entry.pop("metrics"))}
+        return entry | {name: value for name, value in rare.items() if value}
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,13 +179,14 @@ class StepAssembler:
         first = valid[0]
         digests = _replica_digests(plan, reports)
         seconds = self._seconds(valid)
+        samples = first.figures.samples or sum(plan.batch_split)
         line = StepLine(
             step=step,
             generation=generation,
             figures=first.figures,
             weights_digest=digests[0][1] if digests else None,
             seconds=seconds,
-            samples_per_second=sum(plan.batch_split) / seconds if seconds > 0 else None,
+            samples_per_second=samples / seconds if seconds > 0 else None,
             data_seconds=max(report.data_seconds for report in valid),
             degrees=plan.degrees(),
             at=max(report.at for report in reports),

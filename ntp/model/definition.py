@@ -51,7 +51,18 @@ OWN_OPTIONS: Final[Mapping[str, Any]] = {
 }
 """Further attributes, which some version of megatron-core lacks; docs/models.md has them."""
 
-_FOR_GPUS: Final[Mapping[str, Any]] = {
+UNDIVIDED: Final[Mapping[str, Any]] = {
+    "pipeline_model_parallel_size": 1,
+    "pipeline_model_parallel_layout": None,
+    "virtual_pipeline_model_parallel_size": None,
+    "num_layers_in_first_pipeline_stage": None,
+    "num_layers_in_last_pipeline_stage": None,
+    "account_for_embedding_in_pipeline_split": False,
+    "account_for_loss_in_pipeline_split": False,
+    "expert_model_parallel_size": 1,
+    "context_parallel_size": 1,
+}
+FOR_GPUS: Final[Mapping[str, Any]] = {
     "apply_rope_fusion": False,
     "bias_activation_fusion": False,
     "bias_dropout_fusion": False,
@@ -175,15 +186,7 @@ def slot_config(model: Definition, numerics: ModelNumerics, slot: Slot) -> Any:
     local = model.resized({a: slot.atoms(a) * degree for a in slot.owned if a != EXPERT})
     ours = {
         "tensor_model_parallel_size": degree,
-        "pipeline_model_parallel_size": 1,
-        "pipeline_model_parallel_layout": None,
-        "virtual_pipeline_model_parallel_size": None,
-        "num_layers_in_first_pipeline_stage": None,
-        "num_layers_in_last_pipeline_stage": None,
-        "account_for_embedding_in_pipeline_split": False,
-        "account_for_loss_in_pipeline_split": False,
-        "expert_model_parallel_size": 1,
-        "context_parallel_size": 1,
+        **UNDIVIDED,
         "sequence_parallel": numerics.sequence_parallel and degree > 1,
         "transformer_impl": numerics.implementation,
         "params_dtype": numerics.dtype,
@@ -204,7 +207,7 @@ def slot_config(model: Definition, numerics: ModelNumerics, slot: Slot) -> Any:
         "mtp_num_layers": None,
     }
     if not torch.cuda.is_available():
-        ours |= _FOR_GPUS
+        ours |= FOR_GPUS
     if is_local and not layers._grad_accum_fusion_available:
         ours["gradient_accumulation_fusion"] = False
     return local.changed(ours | (NOT_IN_FLOAT64 if numerics.dtype is torch.float64 else {})).config

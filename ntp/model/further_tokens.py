@@ -47,13 +47,14 @@ class FurtherTokens(nn.Module):
         hidden: Tensor,
         tokens: Tensor,
         labels: Tensor,
+        mask: Tensor | None,
         rotary: Any,
         losses: Callable[[Tensor, Tensor], Tensor],
     ) -> Tensor:
         """The sum of the further losses.
 
         `hidden` is what the decoder made of `tokens` [batch, sequence] with the `rotary` embedding.
-        `losses` gives those of hidden states and labels, without padding.
+        `losses` gives those of hidden states and labels, without padding. `mask` weighs the labels.
         """
         sums = []
         for ahead, layer in enumerate(self.layers, start=1):
@@ -62,6 +63,9 @@ class FurtherTokens(nn.Module):
             hidden, _ = layer.eh_proj(torch.cat(both, dim=-1))
             hidden, _ = layer.mtp_model_layer(hidden, rotary_pos_emb=rotary)
             hidden = layer.final_layernorm(hidden)
-            sums.append(losses(hidden, labels)[:, :-ahead].sum())
+            each = losses(hidden, labels)[:, :-ahead]
+            sums.append(
+                (each if mask is None else each * mask.narrow(1, ahead, each.shape[1])).sum()
+            )
         total: Tensor = torch.stack(sums).sum() * self._factor
         return total

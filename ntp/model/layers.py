@@ -153,7 +153,9 @@ def _gpt_model_class() -> Any:
 
         def _postprocess(self, hidden_states: Tensor, **more: Any) -> Any:
             if self.further is not None and self.training and more["labels"] is not None:
-                given = (more[name] for name in ("input_ids", "labels", "rotary_pos_emb"))
+                given = (
+                    more[name] for name in ("input_ids", "labels", "loss_mask", "rotary_pos_emb")
+                )
                 further = self.further(hidden_states, *given, self._losses)
                 hidden_states = self.slot.with_loss(hidden_states, further)
             return super()._postprocess(hidden_states=hidden_states, **more)

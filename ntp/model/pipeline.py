@@ -36,10 +36,11 @@ TIED_TAG = 10
 
 @dataclass(frozen=True, slots=True)
 class MicroBatch:
-    """Token ids and labels, int64, ``[batch, sequence]``, and a factor for their losses."""
+    """Token ids and labels, int64, ``[batch, sequence]``, and a factor for their losses. Passes
+    with a loss of their own have other inputs."""
 
-    inputs: Tensor
-    labels: Tensor
+    inputs: Any
+    labels: Any
     factor: float = 1.0
 
 
@@ -64,6 +65,9 @@ class ForwardBackward:
         self._pipeline = pipeline
         self._device = device
         self._sent: list[MarkedExchange] = []
+        self.counts: Any = 0.0
+        """What a loss function of the user's has counted in the newest run: its tokens, and then
+        the sum and the count of each metric."""
 
     def run(
         self,
@@ -79,6 +83,7 @@ class ForwardBackward:
         numbers of samples, `length` is that of the sequence. The sum is 0 on all stages but the
         last. It is a float64 on the device, which nobody waits for here.
         """
+        self.counts = 0.0
         while self._sent:
             self._sent.pop(0).send()
         for chunk in self._chunks:
@@ -103,6 +108,7 @@ class ForwardBackward:
 
         When it returns, all stages have received what was sent to them.
         """
+        self.counts = 0.0
         while self._sent:
             self._sent.pop(0).send()
         for chunk in self._chunks:

@@ -14,7 +14,7 @@ import sys
 from pathlib import Path
 
 import everstep.trainer.step.preload
-from everstep.trainer.model import described, examination
+from everstep.trainer.model import apart, examination
 
 HERE = Path(__file__).parent
 
@@ -27,7 +27,7 @@ for path in sorted(HERE.glob("*.py")):
 if "EVERSTEP_STRICT" in os.environ:
     importlib.import_module("strict_nccl").install()
 
-described._ask = examination.answer
+apart._ask = examination.reply
 
 # What is there now stays: a rank that looked through it for garbage would copy every page of it.
 gc.freeze()

@@ -160,7 +160,7 @@ def test_a_job_checks_its_model_first(tmp_path):
 def unsummed_rank(_rank):
     measure._partial = lambda *_: set()
     request = {"options": {"vocab_size": 256}} | FAMILIES["own_module"]
-    return examination.answer(json.dumps(request).encode(), checks=True).refusal
+    return examination.checked(json.dumps(request).encode()).refusal
 
 
 def test_a_partial_gradient_that_is_not_summed_is_named(cluster):

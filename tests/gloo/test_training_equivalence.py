@@ -84,6 +84,10 @@ def run_story(
             )
             for mine in digests.values()
         }
+        if config.train.shard_optimizer:
+            # No replica has all of it: the owners have one copy, and the mirrors another.
+            copies = zip(*((d.sharded_digest, *d.mirror_digests) for d in said), strict=True)
+            wholes = {sum(copy) % 2**64 for copy in copies}
         if len(wholes) != 1:
             raise Mismatch(f"step {step}: replicas differ, digests {wholes}")
         steps.append(said[0])

@@ -74,6 +74,7 @@ from everstep.trainer.config.payload import Payload
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.data.samples import check_vocabulary, copies_of, open_samples, open_validation
 from everstep.trainer.model.described import described, model_digest
+from everstep.trainer.script.job import tried
 from everstep.trainer.step.worker_entry import worker_main
 
 NODE_VARIABLES = ("EVERSTEP_NODE", "JOB_COMPLETION_INDEX")
@@ -219,10 +220,21 @@ def _checked(start: Start, problems: Sequence[str], found: Resumable = NOTHING) 
 def _run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path) -> RunSpec:
     """What every process of the run gets. Raises ValueError or OSError for missing data."""
     config = as_trained(config, run_dir)
-    samples = open_samples(config)
-    copies = copies_of(samples, open_validation(config))
-    check_vocabulary(config.data, config.model.vocab_size)
-    model = described(config, checked=config.model.check and not config.model.is_plain)
+    checked = config.model.check and not config.model.is_plain
+    preload, metrics = (
+        ["everstep.trainer.step.preload", "everstep.trainer.cli.main"],
+        tuple[str, ...](),
+    )
+    if config.script.path:
+        found = tried(config, checked)
+        corpus, metrics = found.data, found.metrics
+        copies = {"data.valid": found.valid} if found.valid else {}
+        preload.append("everstep.trainer.script.preload")
+    else:
+        samples = open_samples(config)
+        corpus, copies = samples.fingerprint, copies_of(samples, open_validation(config))
+        check_vocabulary(config.data, config.model.vocab_size)
+    model = described(config, checked=checked)
     # Workers do not use the store, and how to reach it may differ between hosts.
     checkpoint = config.checkpoint.under(run_dir)
     sent = config.model_copy(
@@ -242,13 +254,13 @@ def _run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path) -> Ru
         faults=faults,
         run_dir=run_dir,
         worker_main=worker_main,
-        preload=("everstep.trainer.step.preload", "everstep.trainer.cli.main"),
+        preload=tuple(preload),
         payload=Payload(
-            config=sent, corpus=samples.fingerprint, copies=copies, model=model_digest(model)
+            config=sent, corpus=corpus, copies=copies, model=model_digest(model), metrics=metrics
         ).model_dump_json(),
         checkpoint=checkpoint,
         rerun=config.rerun,
-        settings=mathematics(config, samples.fingerprint) | {DRAW: "counters"},
+        settings=mathematics(config, corpus) | {DRAW: "counters"},
         metrics=config.metrics,
         kubernetes=config.kubernetes,
         curves=tuple(tool for tool in TOOLS if getattr(config.train, tool)),

@@ -118,14 +118,17 @@ def run(
     before the end, 130 interrupted without that.
     """
     from everstep.trainer.cli.launch import Existing, RunRefused, run_job
+    from everstep.trainer.cli.script import with_arguments
 
     back = [] if from_step is None else [f"checkpoint.from_step={from_step}"]
     loaded, injected = _load(config, [*(overrides or []), *back], faults)
     stamp = time.strftime("%Y%m%d-%H%M%S")
     target = run_dir or Path("runs") / f"{loaded.job}-{stamp}"
-    with _refusing(RunRefused):
+    try:
         existing = Existing.REFUSE if new else Existing.GO_ON
         ended = run_job(loaded, injected, target, loaded.job, existing=existing)
+    except RunRefused as error:
+        refuse(with_arguments(str(error)) if loaded.train.schedule_by_samples else str(error))
     skipped = ended.summary.get("skipped_updates", 0)
     warning = f"; WARNING: {skipped} updates were skipped, as loss or gradients were not finite"
     typer.echo(
@@ -135,6 +138,56 @@ def run(
         without = " and without --new" if new else ""
         typer.echo(f"to go on with it, call the same command with --run-dir {target}{without}")
     raise typer.Exit(ExitCode.of(ended.outcome))
+
+
+@app.command(
+    "script",
+    context_settings={"allow_interspersed_args": False},
+    help="Run a script that calls `everstep.train` as a job; all else is as for `megatron`.",
+)
+@app.command(context_settings={"allow_interspersed_args": False})
+def megatron(
+    script: Annotated[Path, typer.Argument(help="Python file.", show_default=False)],
+    arguments: Annotated[list[str] | None, typer.Argument(help="Those of the script.")] = None,
+    nproc_per_node: Annotated[
+        int,
+        typer.Option(
+            "--nproc-per-node",
+            "--nproc_per_node",
+            min=0,
+            help="Workers of a node; default its GPUs, or else one replica.",
+            show_default=False,
+        ),
+    ] = 0,
+    nnodes: Annotated[int, typer.Option(min=1, help="Nodes of the job.")] = 1,
+    overrides: Overrides = None,
+    faults: FaultsFile = None,
+    run_dir: Annotated[
+        Path | None,
+        typer.Option(help="Where the run's files go; default SAVE/run, or runs/JOB-TIME."),
+    ] = None,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Print the job file, and train nothing.")
+    ] = False,
+) -> None:
+    """Run a script of Megatron-LM or Megatron Bridge, unchanged, as a job on this machine.
+
+    In the place of torchrun: `everstep megatron --nproc-per-node 8 pretrain_gpt.py --num-layers
+    ...`. These options come before the script. The same command goes on with the job. For many
+    hosts, give the job file of `--dry-run` to controllers and agents. Exit codes: those of run.
+    """
+    from everstep.trainer.cli.script import job_file
+
+    own = [each for each in arguments or [] if each != "--dry-run"]
+    with (
+        _refusing(ValueError),
+        job_file(script, own, nproc_per_node, nnodes, overrides or []) as job,
+    ):
+        if dry_run or own != (arguments or []):
+            typer.echo(job.notes + job.path.read_text(), nl=False)
+            return
+        typer.echo(job.notes, nl=False)
+        run(job.path, faults=faults, run_dir=run_dir or job.run_dir)
 
 
 @app.command()
@@ -478,6 +531,7 @@ def check_model(config: ConfigFile, overrides: Overrides = None) -> None:
     from everstep.trainer.cli.model import tensors_by_axis, verdict
     from everstep.trainer.model.described import examine
     from everstep.trainer.model.fit import misfits
+    from everstep.trainer.script.job import tried
 
     loaded, _ = _load(config, overrides or [], None)
     found = examine(loaded)
@@ -490,6 +544,9 @@ def check_model(config: ConfigFile, overrides: Overrides = None) -> None:
     typer.echo(verdict(found.checked))
     if problems := list(misfits(loaded, found.description)):
         refuse("\n".join(problems))
+    if loaded.script.path:
+        with _refusing(ValueError):
+            typer.echo(f"the script's data: {tried(loaded, checked=True).data}")
 
 
 app.add_typer(model, name="model", help="Measure and check a model.")
@@ -538,10 +595,14 @@ def _load(
 ) -> tuple[RunConfig, tuple[Fault, ...]]:
     from everstep.elastic.faults.checks import check_allowed, check_faults
     from everstep.elastic.faults.schema import FaultsError, load_faults
+    from everstep.ntp.layout.description import ModelRefused
     from everstep.trainer.config.file import ConfigError, load
+    from everstep.trainer.script.job import use_checkout
 
-    with _refusing(ConfigError, FaultsError):
+    with _refusing(ConfigError, FaultsError, ModelRefused):
         loaded = load(config, overrides)
+        if loaded.script.path:
+            use_checkout(loaded.script.path)
         injected = load_faults(faults) if faults is not None else ()
         check_allowed(injected, loaded.faults, loaded.store)
         check_faults(

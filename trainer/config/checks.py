@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from everstep.elastic.config.cluster import MOST_DEVICES, ParallelConfig, check_cluster
 from everstep.trainer.config.model import BESIDE_PROVIDER, BYTE_VALUES, SIZES, ModelConfig
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.config.script import SCRIPT_MODEL
 
 ELSEWHERE = {
     "activation_func": "model.activation",
@@ -161,6 +162,13 @@ def _train_problems(config: RunConfig) -> Iterator[str]:
             f" parallel.replicas ({replicas}) at least one; set it to {replicas} or more, or"
             f" parallel.replicas to {train.global_batch_size} or less"
         )
+    if (
+        most := max((part.samples for part in train.batch_ramp), default=0)
+    ) > train.global_batch_size:
+        yield (
+            f"train.batch_ramp: {most} samples are more than train.global_batch_size"
+            f" ({train.global_batch_size}); set that to the largest batch"
+        )
     if train.lr_decay_style == "WSD" and train.wsd_steps > train.schedule_steps:
         yield (
             f"train.lr_wsd_decay_steps: {train.wsd_steps} steps are more than the schedule has"
@@ -191,7 +199,13 @@ def _train_problems(config: RunConfig) -> Iterator[str]:
 
 def _data_problems(config: RunConfig) -> Iterator[str]:
     data, vocabulary = config.data, config.model.vocab_size
-    if data.kind != "megatron" and vocabulary < BYTE_VALUES:
+    is_script = data.kind == "script"
+    if len({is_script, bool(config.script.path), config.model.provider == SCRIPT_MODEL}) > 1:
+        yield (
+            f"script.path: goes with data.kind script and model.provider {SCRIPT_MODEL}; have"
+            " `everstep megatron --dry-run` write the job"
+        )
+    if data.kind != "megatron" and not is_script and vocabulary < BYTE_VALUES:
         yield (
             f"model.vocab_size: {vocabulary} token ids cannot name the {BYTE_VALUES} values"
             f" of a byte; set it to {BYTE_VALUES} or more"
@@ -207,7 +221,7 @@ def _data_problems(config: RunConfig) -> Iterator[str]:
         yield f"data.split: {data.split!r} has no part that is above 0; give training one"
     if data.kind == "megatron" and len(data.weighted_paths) < len(data.blend):
         yield "data.blend: a path is there twice; give it once, with the sum of its weights"
-    if data.kind in ("builtin_text", "mock") and data.path is not None:
+    if data.kind in ("builtin_text", "mock", "script") and data.path is not None:
         yield (
             f"data.path: {data.path!r} would be ignored, as data.kind is {data.kind};"
             " set data.kind to text or megatron, or remove data.path"
@@ -217,7 +231,7 @@ def _data_problems(config: RunConfig) -> Iterator[str]:
             f"data.blend: would be ignored, as data.kind is {data.kind}; set that to megatron, or"
             " remove data.blend"
         )
-    if config.train.valid_every is not None and data.kind != "megatron" and data.valid is None:
+    if config.train.valid_every and data.kind not in ("megatron", "script") and data.valid is None:
         yield (
             f"data.valid: required for train.valid_every where data.kind is {data.kind}; set it to"
             " a file, directory or glob with text"

@@ -52,6 +52,8 @@ RATES = (
 """What the learning rates follow from, in the order of the fields of `Schedule`."""
 MEGATRON = "model.megatron"
 LEAVE_OUT = "data.leave_out"
+_LATER = ("batch_ramp", "parameter_groups", "schedule_by_samples")
+"""Settings that a run does not have if it does not name them."""
 _LOSS_SCALE = ("initial_loss_scale", "min_loss_scale", "loss_scale_window", "hysteresis")
 
 
@@ -79,6 +81,7 @@ def mathematics(config: RunConfig, corpus: str) -> dict[str, Value]:
         sections["model"]["description"] = f"{measured.format}-{model_digest(measured)}"
     constant = train.last_learning_rate == train.learning_rate or train.lr_decay_style == "constant"
     sections["train"] |= {
+        **{name: str(sections["train"][name] or "") or None for name in _LATER},
         "min_learning_rate": train.last_learning_rate,
         "no_weight_decay": ", ".join(sorted(set(train.no_weight_decay))),
         "lr_wsd_decay_steps": train.wsd_steps if train.lr_decay_style == "WSD" else None,
@@ -104,6 +107,7 @@ def changes(
     fields of megatron-core. The description only names what these and the tensors say.
     """
     unset = {name: None for name in (*before, *now) if name.startswith(MEGATRON)}
+    unset |= {f"train.{name}": None for name in _LATER if "train.seed" in before}
     before, now = {**unset, **before}, {**unset, **now}
     return {
         name: (value, now[name])

@@ -26,7 +26,7 @@ def is_for_speed(name: str) -> bool:
         re.search(
             r"fusion|grouped_gemm|dispatcher|deepep|hybridep|overlap|recompute|parallel|pipeline"
             r"|dtype|backend|logging|padding|initialization|persist_layer_norm|transformer_impl"
-            r"|^bf16|^fp16$|scaled_down",
+            r"|^bf16|^fp16$|scaled_down|p2p|_comm_|^inference_|offload|deterministic|per_token_loss",
             name,
         )
     )

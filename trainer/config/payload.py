@@ -13,10 +13,12 @@ class Payload(Settings):
 
     `corpus` is the fingerprint of the data that the launcher read: a worker that reads other data,
     because files changed meanwhile, must not take part. `copies` has a closer digest of each file
-    of tokens, and of the validation text; no run stores it. `model` is the digest of the model.
+    of tokens, and of the validation text; no run stores it. `model` is the digest of the model, and
+    `metrics` name those of a script.
     """
 
     config: RunConfig
     corpus: str
     copies: dict[str, str] = Field(default_factory=dict)
     model: str | None = None
+    metrics: tuple[str, ...] = ()

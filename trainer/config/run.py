@@ -26,6 +26,7 @@ from everstep.elastic.config.metrics import MetricsConfig
 from everstep.elastic.config.numerics import RerunConfig, SdcConfig, SpikeConfig
 from everstep.elastic.config.store import StoreConfig
 from everstep.trainer.config.model import ModelConfig
+from everstep.trainer.config.script import ScriptConfig
 
 MOST_STEPS: Final = 10**9
 MOST_SAMPLES: Final = 10**6
@@ -50,10 +51,10 @@ class BlendPart(Settings):
 class DataConfig(Settings):
     """What the job trains on."""
 
-    kind: Literal["builtin_text", "text", "mock", "megatron"] = "builtin_text"
+    kind: Literal["builtin_text", "text", "mock", "megatron", "script"] = "builtin_text"
     """builtin_text: Python's own sources; text: your files; mock: random bytes; megatron: tokenised
-    documents, as `everstep data build` makes them. Left out: megatron for a blend, and text for a
-    path."""
+    documents, as `everstep data build` makes them; script: those of script.path. Left out: megatron
+    for a blend, and text for a path."""
     path: Text | None = None
     """For text: a file, directory or glob. For megatron: PREFIX of PREFIX.bin and PREFIX.idx."""
     verbatim: bool = False
@@ -97,6 +98,26 @@ class DataConfig(Settings):
         return {part.path: part.weight for part in self.blend}
 
 
+class RampPart(Settings):
+    """Some steps with a smaller batch."""
+
+    samples: int = Field(ge=1, le=MOST_SAMPLES)
+    """Those of each step."""
+    steps: int = Field(ge=1, le=MOST_STEPS)
+    """How many steps take so many."""
+
+
+class ParameterGroup(Settings):
+    """Parameters with learning rates of their own, on the same schedule."""
+
+    parameters: tuple[Text, ...]
+    """Their names in a checkpoint, where * stands for any text."""
+    learning_rate: float = Field(ge=0)
+    """At the peak."""
+    min_learning_rate: float = Field(ge=0)
+    """At the end."""
+
+
 class TrainConfig(Settings):
     """Steps, batch and optimizer."""
 
@@ -104,6 +125,8 @@ class TrainConfig(Settings):
     """Optimizer steps of the whole run, counted from 0."""
     global_batch_size: int = Field(ge=1, le=MOST_SAMPLES)
     """Samples of one step, over all replicas."""
+    batch_ramp: tuple[RampPart, ...] = ()
+    """Smaller batches that the run begins with, one after the other."""
     micro_batch_size: int = Field(ge=1, le=MOST_SAMPLES)
     """Samples of one forward pass in a replica; its last one may have fewer."""
     split_batch_by: Literal["degree", "speed", "equal"] = "degree"
@@ -133,6 +156,11 @@ class TrainConfig(Settings):
     """Last steps of a schedule of style WSD, in which the rate falls; null: a tenth of it."""
     lr_wsd_decay_style: EndStyle = "exponential"
     """How it falls in these."""
+    schedule_by_samples: bool = False
+    """Count the schedule as Megatron-LM does: by the samples before a step, in full batches. A
+    warm-up then begins with a rate of 0."""
+    parameter_groups: tuple[ParameterGroup, ...] = ()
+    """Other learning rates for some parameters; the first group that names one counts."""
     weight_decay: float = Field(default=0.0, ge=0, le=1000)
     """Decoupled weight decay of AdamW."""
     no_weight_decay: tuple[Text, ...] = USUALLY_UNDECAYED
@@ -215,6 +243,8 @@ class RunConfig(Settings):
     """The machines that the job runs on."""
     parallel: ParallelConfig = Field(default_factory=ParallelConfig)
     """The shape of the job at full strength."""
+    script: ScriptConfig = Field(default_factory=ScriptConfig)
+    """A program that gives model, data and loss."""
     model: ModelConfig
     """The model."""
     data: DataConfig = Field(default_factory=DataConfig)

@@ -9,8 +9,9 @@ megatron-core's OptimizerParamScheduler, whose count of steps is 1 in the first 
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
+from everstep.trainer.config.ramp import samples_before
 from everstep.trainer.config.run import DecayStyle, EndStyle, TrainConfig
 
 
@@ -36,19 +37,22 @@ class Schedule:
         """The learning rate of `step`, from 0. Raises ValueError if that is negative."""
         if step < 0:
             raise ValueError(f"step is {step}; steps are counted from 0")
-        number = step + 1
-        if step < self.warmup_steps:
+        return self.at(step + 1)
+
+    def at(self, number: float) -> float:
+        """The learning rate when the schedule has counted `number`."""
+        if self.warmup_steps and number <= self.warmup_steps:
             return self.peak * number / self.warmup_steps
         if self.style == "constant":
             return self.peak
         if number >= self.total_steps:
             return self.minimum
         if self.style == "inverse-square-root":
-            rate = self.peak * math.sqrt(max(self.warmup_steps, 1) / number)
+            rate = self.peak * math.sqrt(max(self.warmup_steps, 1) / max(number, 1))
             return max(self.minimum, rate)
         return self.minimum + (self.peak - self.minimum) * self._height(number)
 
-    def _height(self, number: int) -> float:
+    def _height(self, number: float) -> float:
         """Where between minimum, 0, and peak, 1, the rate is."""
         style = self.style if self.style in ("linear", "cosine") else self.end_style
         begin = self.warmup_steps if style == self.style else self.total_steps - self.end_steps
@@ -78,3 +82,15 @@ def schedule_of(train: TrainConfig) -> Schedule:
         end_steps=train.wsd_steps,
         end_style=train.lr_wsd_decay_style,
     )
+
+
+def rates_of(train: TrainConfig, step: int) -> list[float]:
+    """The learning rate of a step, and then that of each group of parameters."""
+    schedule, batches = schedule_of(train), samples_before(train, step) / train.global_batch_size
+    groups = (
+        replace(schedule, peak=each.learning_rate, minimum=each.min_learning_rate)
+        for each in train.parameter_groups
+    )
+    return [
+        each.at(batches if train.schedule_by_samples else step + 1) for each in (schedule, *groups)
+    ]

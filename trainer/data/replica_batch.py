@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import accumulate, chain, pairwise, starmap
 from math import prod
+from typing import Any
 
 import torch
 
@@ -50,18 +51,26 @@ class ReplicaBatch:
         self._windows = samples.read(step, indices)
         self.sizes = micro_batch_sizes(len(fresh), train.micro_batch_size, stages, chunks)
         self.tokens = len(indices) * train.seq_length
-        # A copy from memory that is not pinned would hold the host up until the device is idle.
-        shape = (2, len(fresh), train.seq_length)
-        tokens = torch.empty(shape, dtype=torch.int64, pin_memory=device.type == "cuda")
-        rows = tokens.numpy()
-        for row, index in enumerate(fresh):
-            rows[0, row], rows[1, row] = self._windows[index][:-1], self._windows[index][1:]
-        inputs, labels = tokens.to(device, non_blocking=True)
+        self._length = train.seq_length
+        parts = list(starmap(slice, pairwise(accumulate(self.sizes, initial=0))))
+        cut = self._cut([self._windows[index] for index in fresh], parts, device)
         factors = bad_samples(step, fresh)
         self._micro_batches = [
-            MicroBatch(inputs[part], labels[part], prod(factors.get(i, 1.0) for i in fresh[part]))
-            for part in starmap(slice, pairwise(accumulate(self.sizes, initial=0)))
+            MicroBatch(each.inputs, each.labels, prod(factors.get(i, 1.0) for i in fresh[part]))
+            for each, part in zip(cut, parts, strict=True)
         ]
+
+    def _cut(
+        self, samples: list[Any], parts: list[slice], device: torch.device
+    ) -> list[MicroBatch]:
+        # A copy from memory that is not pinned would hold the host up until the device is idle.
+        shape = (2, len(samples), self._length)
+        tokens = torch.empty(shape, dtype=torch.int64, pin_memory=device.type == "cuda")
+        rows = tokens.numpy()
+        for row, window in enumerate(samples):
+            rows[0, row], rows[1, row] = window[:-1], window[1:]
+        inputs, labels = tokens.to(device, non_blocking=True)
+        return [MicroBatch(inputs[part], labels[part]) for part in parts]
 
     def __iter__(self) -> Iterator[MicroBatch]:
         return iter(self._micro_batches)

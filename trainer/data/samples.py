@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import accumulate, pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Protocol
@@ -21,6 +22,7 @@ import msgspec
 
 from everstep.elastic.config.paths import located
 from everstep.ntp.layout.ranges import Range
+from everstep.trainer.config.ramp import samples_before
 from everstep.trainer.data.blend import Blend
 from everstep.trainer.data.corpus import ByteCorpus, load_corpus
 from everstep.trainer.data.documents import Documents
@@ -81,13 +83,18 @@ class ByteSamples:
 
 
 class TokenSamples:
-    """Samples of data sets that are blended by weight; each step takes the next `batch` ones."""
+    """Samples of data sets that are blended by weight; each step takes the next ones, from the
+    `first` one of that step on."""
 
     def __init__(
-        self, sets: Sequence[Documents], weights: Sequence[float], batch: int, vocabulary: int
+        self,
+        sets: Sequence[Documents],
+        weights: Sequence[float],
+        first: Callable[[int], int],
+        vocabulary: int,
     ) -> None:
         self._sets, self._blend = sets, Blend(weights)
-        self._batch, self._vocabulary = batch, vocabulary
+        self._first, self._vocabulary = first, vocabulary
         found = hashlib.blake2b(repr(self._blend.parts).encode(), digest_size=8)
         for each in sets:
             found.update(each.fingerprint.encode())
@@ -97,7 +104,8 @@ class TokenSamples:
 
     def read(self, step: int, indices: Sequence[int]) -> dict[int, Tokens]:
         """See `Samples.read`."""
-        return {index: self._sample(step * self._batch + index) for index in indices}
+        first = self._first(step)
+        return {index: self._sample(first + index) for index in indices}
 
     def _sample(self, number: int) -> Tokens:
         place, sample = self._blend.at(number)
@@ -200,8 +208,9 @@ def _tokens(
             raise DataError(_no_part(file, data.split, part == 0))
         key = key_of(train.seed, purpose, number)
         sets.append(Documents(file, documents, train.seq_length, key, cache))
-    batch = train.valid_samples if purpose == VALIDATION else train.global_batch_size
-    return TokenSamples(sets, tuple(weights.values()), batch, config.model.vocab_size)
+    # Validation has one step.
+    first = partial(samples_before, train)
+    return TokenSamples(sets, tuple(weights.values()), first, config.model.vocab_size)
 
 
 def _no_part(file: TokenFile, split: str, for_training: bool) -> str:

@@ -11,21 +11,16 @@ rows has a gradient, unless these belong to other atoms.
 
 from __future__ import annotations
 
-import os
-import pickle
-import signal
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import replace
 from datetime import timedelta
-from multiprocessing.connection import Pipe, wait
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from everstep.elastic.linux.system_calls import end_with
 from everstep.ntp.comm import gloo
 from everstep.ntp.comm.communicator import CPU, GroupSettings
 from everstep.ntp.comm.stable_group import StableGroup
@@ -40,8 +35,9 @@ from everstep.ntp.model.layers import build_chunk
 from everstep.ntp.model.measure import EXACT, Pretended, measure, usual_value
 from everstep.ntp.model.pipeline import ForwardBackward, MicroBatch
 from everstep.ntp.model.slot import Slot
+from everstep.trainer.model.copies import in_copies
 from everstep.trainer.model.described import Checked
-from everstep.trainer.model.provider import definition_of, users_traceback
+from everstep.trainer.model.provider import definition_of
 from everstep.trainer.model.request import Request
 from everstep.trainer.step.held_parts import HeldPart
 from everstep.trainer.step.initial_weights import own_values
@@ -52,7 +48,6 @@ STEPS, SAMPLES, LENGTH = 3, 3, 11
 TOLERANCE: Final = 1e-5
 """Some layers compute in float32 whatever they are given; a wrong cut is off by far more."""
 WAIT_SECONDS: Final = 120.0
-Result = TypeVar("Result")
 
 
 class _Step(NamedTuple):
@@ -75,51 +70,6 @@ def check(request: Request) -> Checked:
         )
     loss, gradient = map(max, zip(*(each for rank in found for each in rank), strict=True))
     return Checked(len(active), STEPS, loss, gradient)
-
-
-def in_copies(count: int, function: Callable[[int], Result]) -> list[Result]:
-    """``function(rank)`` in so many copies of this process. Raises ModelRefused for the first that
-    fails, and ends the others."""
-    parent, copies = os.getpid(), {}
-    try:
-        for rank in range(count):
-            ours, theirs = Pipe()
-            if (pid := os.fork()) == 0:
-                try:
-                    end_with(parent)
-                    theirs.send_bytes(pickle.dumps(_outcome(function, rank)))
-                    # The others may still read from its sockets.
-                    theirs.poll(None)
-                finally:
-                    os._exit(1)
-            theirs.close()
-            copies[ours] = pid
-        results: dict[Any, Result] = {}
-        while waiting := [each for each in copies if each not in results]:
-            ready: Any = wait(waiting)[0]
-            results[ready] = pickle.loads(ready.recv_bytes())
-            if isinstance(error := results[ready], ModelRefused):
-                raise error
-        return [results[each] for each in copies]
-    except EOFError:
-        raise ModelRefused("a process ended without a word while it tried the model") from None
-    finally:
-        for connection, pid in copies.items():
-            os.kill(pid, signal.SIGKILL)
-            os.waitpid(pid, 0)
-            connection.close()
-
-
-def _outcome(function: Callable[[int], Result], rank: int) -> Result | ModelRefused:
-    try:
-        return function(rank)
-    except Exception as error:
-        # megatron-core raises what a module raises again, for each module around it.
-        while isinstance(error.__context__, type(error)) and "when instantiating" in str(error):
-            error = error.__context__
-        if isinstance(error, ModelRefused):
-            return error
-        return ModelRefused(f"the model cannot be built or run:\n{users_traceback(error)}")
 
 
 class _Trial:

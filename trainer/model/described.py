@@ -7,7 +7,6 @@ code that measures. It holds as long as the files that a provider imported are u
 from __future__ import annotations
 
 import os
-import subprocess
 import sys
 import tempfile
 from contextlib import suppress
@@ -21,7 +20,10 @@ from xxhash import xxh3_64_hexdigest
 
 from everstep.ntp.layout.description import NOT_IN_FLOAT64, Description, ModelRefused
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.model.apart import apart
 from everstep.trainer.model.request import Request, request_of
+
+EXAMINATION = "everstep.trainer.model.examination"
 
 
 class Checked(msgspec.Struct, frozen=True):
@@ -53,9 +55,10 @@ def description_of(request: Request, checked: bool = False) -> Description:
     return _described(_encoded(request), checked)
 
 
-def examine(config: RunConfig) -> Answer:
+def examine(config: RunConfig, check: bool = True) -> Answer:
     """Measure and check the model anew."""
-    return _measured(_encoded(request_of(config)), check=True)
+    _described.cache_clear()
+    return _measured(_encoded(request_of(config)), check)
 
 
 def model_digest(model: Description) -> str:
@@ -91,7 +94,11 @@ def _described(request: bytes, check: bool) -> Description:
 
 
 def _measured(request: bytes, check: bool) -> Answer:
-    answer = _ask(request, check)
+    function, doing = ("checked", "checking") if check else ("measured", "measuring")
+    try:
+        answer = apart(f"{EXAMINATION}:{function}", request, Answer, f"{doing} the model")
+    except ModelRefused as error:
+        answer = Answer(refusal=str(error))
     for entry in _entries(request):
         with suppress(OSError):
             entry.parent.mkdir(parents=True, exist_ok=True)
@@ -100,24 +107,6 @@ def _measured(request: bytes, check: bool) -> Answer:
             Path(file.name).replace(entry)
             break
     return answer
-
-
-def _ask(request: bytes, check: bool) -> Answer:
-    what = "measuring and checking" if check else "measuring"
-    print(f"{what} the model, which takes some seconds", file=sys.stderr, flush=True)
-    command = (
-        f"import sys; sys.path[:] = {sys.path!r}; "
-        f"from everstep.elastic.linux.system_calls import end_with; end_with({os.getpid()}); "
-        f"from everstep.trainer.model.examination import main; main({check})"
-    )
-    alone = {"CUDA_VISIBLE_DEVICES": "", "OMP_NUM_THREADS": "1", "TORCHDYNAMO_DISABLE": "1"}
-    ended = subprocess.run(
-        [sys.executable, "-c", command], input=request, capture_output=True, env=os.environ | alone
-    )
-    if ended.returncode:
-        said = ended.stderr.decode(errors="replace")[-2000:]
-        return Answer(refusal=f"{what} the model ended with code {ended.returncode}:\n{said}")
-    return msgspec.json.decode(ended.stdout.splitlines()[-1], type=Answer)
 
 
 def _entries(request: bytes) -> list[Path]:

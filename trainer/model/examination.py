@@ -1,4 +1,4 @@
-"""The process that measures and checks a model: a request in, and an answer as its last line."""
+"""The other side of `trainer.model.apart`, and what it is asked most: to measure a model."""
 
 from __future__ import annotations
 
@@ -6,34 +6,53 @@ import os
 import sys
 from dataclasses import replace
 from pathlib import Path
+from pkgutil import resolve_name
 
 import msgspec
 from msgspec import structs
 
 from everstep.ntp.layout.description import ModelRefused
 from everstep.ntp.model.measure import measure
-from everstep.trainer.model.check import check, in_copies
+from everstep.trainer.model.check import check
+from everstep.trainer.model.copies import in_copies
 from everstep.trainer.model.described import Answer, file_digest
 from everstep.trainer.model.provider import definition_of, settings_of
 from everstep.trainer.model.request import Request
 from everstep.trainer.step.megatron_import import import_megatron
 
 
-def main(checks: bool) -> None:
-    """Answer the request on standard input."""
-    found = answer(sys.stdin.buffer.read(), checks)
-    print(f"\n{msgspec.json.encode(found).decode()}", flush=True)
+def main(function: str) -> None:
+    """Answer the question on standard input, in the last line of the output."""
+    print(f"\n{reply(function, sys.stdin.buffer.read()).decode()}", flush=True)
     # Python takes seconds for its own way out once torch is imported.
     os._exit(0)
 
 
-def answer(encoded: bytes, checks: bool) -> Answer:
-    """Measure a model, and check it if so asked. A provider runs in copies of this process only."""
+def reply(function: str, question: bytes, _doing: str = "") -> bytes:
+    """A refusal and a result, one of which is null."""
     import_megatron()
-    request, found = msgspec.json.decode(encoded, type=Request), Answer()
+    try:
+        return msgspec.json.encode(
+            [None, *in_copies(1, lambda _: resolve_name(function)(question))]
+        )
+    except ModelRefused as error:
+        return msgspec.json.encode([str(error), None])
+
+
+def measured(question: bytes) -> Answer:
+    """Measure the model of a Request."""
+    return _measured(msgspec.json.decode(question, type=Request))
+
+
+def checked(question: bytes) -> Answer:
+    """Measure it, and check it."""
+    request, found = msgspec.json.decode(question, type=Request), Answer()
+    if request.script:
+        # Once for all copies.
+        resolve_name("everstep.trainer.script.preload")
     try:
         (found,) = in_copies(1, lambda _: _measured(request))
-        return structs.replace(found, checked=check(request)) if checks else found
+        return structs.replace(found, checked=check(request))
     except ModelRefused as error:
         return structs.replace(found, refusal=str(error))
 
@@ -54,4 +73,6 @@ def _measured(request: Request) -> Answer:
             or (name not in before and not path.startswith((sys.prefix, sys.base_prefix)))
         )
     }
+    if request.script:
+        files[request.script.path] = file_digest(request.script.path)
     return Answer(replace(description, settings=settings_of(model)), files=files)

@@ -43,9 +43,11 @@ def misfits(config: RunConfig, model: Description) -> Iterator[str]:
             "parallel.sequence_parallel: set it to true. Without it, which gradients are partial "
             f"is found by running the model on a CPU, and that failed:\n{model.not_run}"
         )
-    for pattern in sorted(set(config.train.no_weight_decay) - set(USUALLY_UNDECAYED)):
-        if not fnmatch.filter((spec.parameter for spec in model.tensors), pattern):
+    undecayed = sorted(set(config.train.no_weight_decay) - set(USUALLY_UNDECAYED))
+    named = [("parameter_groups", each.parameters) for each in config.train.parameter_groups]
+    for setting, patterns in [*(("no_weight_decay", (each,)) for each in undecayed), *named]:
+        if not any(fnmatch.fnmatchcase(s.parameter, p) for s in model.tensors for p in patterns):
             yield (
-                f"train.no_weight_decay: {pattern!r} is the name of no parameter; there are,"
+                f"train.{setting}: {', '.join(patterns)!r} is the name of no parameter; there are,"
                 f" for example, {' and '.join(list(shapes)[:2])}"
             )

@@ -8,7 +8,6 @@ from __future__ import annotations
 import math
 import re
 import sys
-import traceback
 from collections.abc import Iterator, Mapping
 from dataclasses import MISSING, fields
 from functools import partial
@@ -24,6 +23,9 @@ from everstep.ntp.model.definition import GPT_OPTIONS, OWN_OPTIONS, Definition
 from everstep.ntp.model.megatron_cpu import prepare
 from everstep.trainer.config.model import is_for_speed
 from everstep.trainer.model.request import Request
+from everstep.trainer.model.tracebacks import users_traceback
+from everstep.trainer.script.megatron_form import is_usual_spec
+from everstep.trainer.script.running import recipe_of
 
 _YARN: Final = {
     "yarn_rotary_scaling_factor": 1.0,
@@ -70,7 +72,7 @@ def definition_of(request: Request) -> Definition:
     options = dict(request.options)
     if "activation_func" in options:
         options["activation_func"] = _activation(options["activation_func"])
-    model = _provided(request.provider) if request.provider else Definition(_configured(options))
+    model = _provided(request) if request.provider else Definition(_configured(options))
     defaults = {**GPT_OPTIONS, **OWN_OPTIONS, "max_sequence_length": request.positions}
     known = vars(model.config)
     if (known | options).get("position_embedding_type") == "yarn":
@@ -109,19 +111,6 @@ def settings_of(model: Definition) -> dict[str, str]:
     }
 
 
-def users_traceback(error: BaseException) -> str:
-    """An error with the frames that are not ours, torch's or Python's."""
-    told = traceback.TracebackException.from_exception(error)
-    others = (str(Path(__file__).parents[2]), str(Path(functional.__file__).parents[1]), "<")
-    python = Path(re.__file__).parents[1]
-    frames = [
-        each
-        for each in told.stack
-        if not each.filename.startswith(others) and python not in Path(each.filename).parents[:2]
-    ]
-    return "".join([*traceback.format_list(frames[-3:]), *told.format_exception_only()]).rstrip()
-
-
 def _activation(name: str) -> Any:
     from megatron.core.activations import quick_gelu, squared_relu
 
@@ -148,14 +137,17 @@ def _configured(options: dict[str, Any]) -> Any:
     return config
 
 
-def _provided(name: str) -> Definition:
+def _provided(request: Request) -> Definition:
     """Call a provider, which may lie in the current directory."""
     from megatron.core.transformer import TransformerConfig
 
     if (here := str(Path.cwd())) not in sys.path:
         sys.path.append(here)
+    name, script = request.provider or "", request.script
     try:
-        given = resolve_name(name)()
+        given = (recipe_of(script)[0].model if script else resolve_name(name))()
+    except ModelRefused:
+        raise
     except (Exception, SystemExit) as error:
         lacks = isinstance(error, ImportError)
         remedy = f"\ninstall it, or put it into {here} or on PYTHONPATH" if lacks else ""
@@ -169,7 +161,7 @@ def _provided(name: str) -> Definition:
             f"model.provider: {name} returned {', '.join(type(each).__name__ for each in parts)}; "
             "return a TransformerConfig, and after it a layer spec and a dict of axes, if any"
         )
-    if hasattr(config, "provide"):
+    if getattr(config, "provide", None):
         bridged = _bridge_spec(config)
         spec = spec or bridged
     _check_draws(config)
@@ -201,9 +193,7 @@ def _bridge_spec(provider: Any) -> Any:
     provider.finalize()
     provider.max_sequence_length = provider.seq_length
     spec = getattr(provider, "transformer_layer_spec", None)
-    # These would choose Transformer Engine, whatever model.transformer_impl is.
-    usual = ("default_layer_spec", "transformer_engine_layer_spec", "get_gpt_decoder_block_spec")
-    return None if getattr(getattr(spec, "func", spec), "__name__", "") in usual else spec
+    return None if is_usual_spec(spec) else spec
 
 
 def _problems(model: Definition) -> Iterator[str]:

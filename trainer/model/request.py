@@ -7,15 +7,18 @@ from typing import Any
 import msgspec
 
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.config.script import Script
 
 
 class Request(msgspec.Struct, frozen=True):
     """`options` are fields of the configuration; with a `provider`, they replace what that sets.
-    `positions`: the length of a table of positions that has none of its own."""
+    `positions`: the length of a table of positions that has none of its own. A `script` is the
+    provider, if there is one."""
 
     options: dict[str, Any]
     provider: str | None = None
     positions: int = 4096
+    script: Script | None = None
 
 
 def request_of(config: RunConfig) -> Request:
@@ -25,4 +28,5 @@ def request_of(config: RunConfig) -> Request:
     if model.provider is None:
         options = model.as_megatron() | options
     has_table = model.provider or options.get("position_embedding_type") == "learned_absolute"
-    return Request(options, model.provider, config.train.seq_length if has_table else 4096)
+    positions = config.train.seq_length if has_table else 4096
+    return Request(options, model.provider, positions, config.script.called)

@@ -73,11 +73,12 @@ class HeldPart:
         learning_rate: float,
         gradient_scale: float,
         between: Callable[[], None] = lambda: None,
+        group_rates: Sequence[float] = (),
     ) -> None:
         """See `trainer.step.optim.Adam.update`."""
         for follow in self._counters:
             follow()
-        self._adam.update(step, learning_rate, gradient_scale, between)
+        self._adam.update(step, learning_rate, gradient_scale, between, group_rates)
         if self._published is not None:
             torch._foreach_copy_(*self._published)
 

@@ -11,8 +11,9 @@ runs the steps on it.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 
 import torch
 import torch.distributed as dist
@@ -52,6 +53,8 @@ from everstep.trainer.model.request import request_of
 from everstep.trainer.rerun.runtime import Reruns
 from everstep.trainer.rerun.spike import SpikeDetector
 from everstep.trainer.rerun.state_check import HeldState, StateCheck
+from everstep.trainer.script.running import recipe_of
+from everstep.trainer.script.whole_model import ScriptPasses
 from everstep.trainer.step.held_parts import HeldPart
 from everstep.trainer.step.initial_weights import initialize, own_values
 from everstep.trainer.step.loss_scale import LossScale, initial_scale
@@ -115,12 +118,17 @@ class NextState:
 class LayoutSwitch:
     """What a slot has under the present plan, and what it has received for the next one.
 
-    `token` is that of the job. `spikes` knows the newest steps, and `sums` the run of the step in
-    flight.
+    `token` is that of the job, and `metrics` name those of its script. `spikes` knows the newest
+    steps, and `sums` the run of the step in flight.
     """
 
     def __init__(
-        self, config: RunConfig, groups: ProcessGroups, device: torch.device, token: str
+        self,
+        config: RunConfig,
+        groups: ProcessGroups,
+        device: torch.device,
+        token: str,
+        metrics: tuple[str, ...] = (),
     ) -> None:
         self._config = config
         self._groups = groups
@@ -128,6 +136,12 @@ class LayoutSwitch:
         self._model = described(config)
         self._definition = definition_of(request_of(config))
         self._numerics = model_numerics(config)
+        self._metrics = metrics
+        self._recipe = recipe_of(script)[0] if (script := config.script.called) else None
+        self._passes: Callable[..., ForwardBackward] = ForwardBackward
+        if self._recipe is not None:
+            whole, length = self._definition.config, config.train.seq_length
+            self._passes = partial(ScriptPasses, self._recipe.loss, whole, length, metrics)
         self._resharding = Resharding(
             groups,
             TransferLimits(
@@ -359,7 +373,7 @@ class LayoutSwitch:
             state=state,
             held=held,
             chunks=chunks,
-            passes=ForwardBackward(
+            passes=self._passes(
                 chunks,
                 self._groups.tensor,
                 self._groups.pipeline,

@@ -42,6 +42,7 @@ from everstep.trainer.checkpoint.staging import new_memory
 from everstep.trainer.checkpoint.strikes import SaveStrikes
 from everstep.trainer.checkpoint.writer import Writer
 from everstep.trainer.config.payload import Payload
+from everstep.trainer.config.ramp import thinned
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.data.read_ahead import ReadAhead
 from everstep.trainer.data.replica_batch import ReplicaBatch, indices_of
@@ -50,6 +51,8 @@ from everstep.trainer.data.sampling import combine
 from everstep.trainer.model.described import described, model_digest
 from everstep.trainer.rerun.machine import Finding, Next, Ruling
 from everstep.trainer.rerun.results import ShareResult, StepResult
+from everstep.trainer.script.running import recipe_of
+from everstep.trainer.script.samples import ScriptBatch, open_script_data
 from everstep.trainer.step.device import take_device
 from everstep.trainer.step.layout_switch import DTYPES
 from everstep.trainer.step.megatron_import import import_megatron
@@ -110,7 +113,7 @@ def run_worker(connection: Connection, spec: WorkerSpec) -> None:
         job = SavedJob(config, payload.corpus)
         strikes = SaveStrikes(faults, worker.machine, spec.clock)
         saver = Saver(job, writer, spec.member, agent.send, strikes)
-    steps = StepLoop(config, worker, spec, device, faults, saver)
+    steps = StepLoop(config, worker, spec, device, faults, saver, payload.metrics)
     if steps.data.fingerprint != payload.corpus:
         raise DataChanged(
             f"the data is now {steps.data.fingerprint}, but was {payload.corpus} when the job "
@@ -158,13 +161,24 @@ class StepLoop:
         device: torch.device,
         faults: FaultHook,
         saver: Saver | None,
+        metrics: tuple[str, ...] = (),
     ) -> None:
         train = config.train
         self._train, self._rerun, self._sdc = train, config.rerun, config.sdc
         self._worker = worker
         self._clock = spec.clock
         self._device = device
-        samples, self._valid = open_samples(config), open_validation(config)
+        self._batch: type[ReplicaBatch] = ReplicaBatch
+        # How many numbers a script counts with its loss.
+        self._counted = 0
+        data: tuple[Samples, Samples | None]
+        if script := config.script.called:
+            data = open_script_data(recipe_of(script)[0], train)
+            self._batch, self._counted = ScriptBatch, 1 + 2 * len(metrics)
+        else:
+            data = open_samples(config), open_validation(config)
+        samples, self._valid = data
+        self._metric_sums: list[float] = []
         self.data = ReadAhead(samples)
         self.copies = copies_of(samples, self._valid)
         self._faults = faults
@@ -181,6 +195,7 @@ class StepLoop:
             saver=saver,
             token=spec.token,
             data_seconds=self.data.take_seconds,
+            metrics=metrics,
         )
         worker.attach(self.training, at=self.strike)
 
@@ -222,7 +237,8 @@ class StepLoop:
         self._report(ruling, found)
         if ruling.next is Next.SKIP:
             vote = vote._replace(skipped=1.0)
-        worker.commit(vote, pause=vote.pause > 0, save=vote.saves, writing=int(vote.writing))
+        numbers = (*vote, *self._metric_sums)
+        worker.commit(numbers, pause=vote.pause > 0, save=vote.saves, writing=int(vote.writing))
 
     def _validate(self) -> None:
         """Measure the loss on validation data, if that is due; it travels in the vote of the step.
@@ -231,6 +247,7 @@ class StepLoop:
         replicas by their shares of the batch, and ends between two of them if others are to stop.
         """
         self._valid_loss: Tensor | float = 0.0
+        self._valid_counts: Tensor | float = 0.0
         self._valid_tokens = 0.0
         every, step = self._train.valid_every, self._worker.machine.session.step
         if self._valid is None or every is None:
@@ -254,6 +271,7 @@ class StepLoop:
                     partial(iter, batch), batch.sizes, self._train.seq_length
                 )
             self._valid_tokens += batch.tokens
+            self._valid_counts += current.passes.counts
 
     def _batch_of(
         self,
@@ -264,7 +282,7 @@ class StepLoop:
     ) -> ReplicaBatch:
         current = self.training.current
         stages, chunks = current.plan.stages, len(current.chunks)
-        return ReplicaBatch(
+        return self._batch(
             self._train, samples, share, step, stages, chunks, self._device, bad_samples
         )
 
@@ -273,7 +291,9 @@ class StepLoop:
         current, requests = self.training.current, []
         for later in range(step + 1, min(step + 1 + READ_AHEAD_STEPS, self._train.steps)):
             number = data_step(later, current.plan.left_out)
-            requests.append((number, indices_of(current.share(later))))
+            requests.append(
+                (number, indices_of(thinned(current.share(later), self._train, number)))
+            )
         self.data.expect(requests)
 
     def _run_share(self, again: bool = False) -> tuple[Vote, Ruling]:
@@ -347,6 +367,7 @@ class StepLoop:
         else:
             self.training.begin_gradients(step)
         number = data_step(step, current.plan.left_out)
+        share = thinned(share, self._train, number)
         batch = self._batch_of(self.data, share, number, self._faults.factors)
         self._read_ahead(step)
         held = (lambda: True) if again else worker.stop_requested
@@ -358,6 +379,7 @@ class StepLoop:
                 lambda: iter(batch), batch.sizes, self._train.seq_length, scale
             )
         state.loss_sum += loss * self._wrong_numbers.loss_factor
+        state.counts += current.passes.counts
         self.training.sums.gave(state.loss_sum)
         self.training.sum_tied_gradients()
         return batch
@@ -372,7 +394,9 @@ class StepLoop:
         # A replica may have nothing to compute in a step that goes on without lost workers.
         tokens = max(1, batch.tokens)
         if current.gives_loss:
-            row[0] = current.state.loss_sum / tokens
+            counts = current.state.counts
+            own = counts[0].clamp(min=1) if isinstance(counts, Tensor) else tokens
+            row[0] = current.state.loss_sum / own
         if with_norm:
             state = current.state
             row[1] = square_norm(state.counted(state.gradients[: state.shards.sharded]))
@@ -425,13 +449,22 @@ class StepLoop:
         if current.gives_loss:
             fixed[Vote._fields.index("loss_sum")] = state.loss_sum
             fixed[Vote._fields.index("valid_loss_sum")] = self._valid_loss
-        given = torch.cat((fixed, numbers.flatten()))
+        counts = fixed.new_zeros(2, self._counted)
+        if self._counted and current.gives_loss:
+            counts[0], counts[1] = state.counts, self._valid_counts
+        given = torch.cat((fixed, counts.flatten(), numbers.flatten()))
         dist.all_reduce(given, group=self._worker.groups.world)
         # One copy to the host for all.
         values = self._worker.groups.world.read_together(given)
-        fields = values[: len(own)].tolist()
+        fixed, counts, numbers = values.split([len(own), counts.numel(), numbers.numel()])
+        fields = fixed.tolist()
         current.check.hear(fields[len(mine) :])
-        return Vote(*fields[: len(mine)]), share_results(values[len(own) :].view(-1, 2))
+        vote = Vote.of(fields)
+        if self._counted:
+            (tokens, *sums), (valid_tokens, *valid_sums) = counts.view(2, -1).tolist()
+            vote = vote._replace(tokens=tokens, valid_tokens=valid_tokens)
+            self._metric_sums = sums + valid_sums
+        return vote, share_results(numbers.view(-1, 2))
 
     def _report(self, ruling: Ruling, found: int) -> int:
         """Report what was found out of a step that goes on; returns how many anomalies it were."""

@@ -14,10 +14,13 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
+from itertools import groupby
+from math import prod
 
 import torch
 
 from everstep.ntp.layout.atoms import Update
+from everstep.ntp.model.local_shards import Placement
 from everstep.trainer.config.run import USUALLY_UNDECAYED, TrainConfig
 from everstep.trainer.step.shard_state import WINDOW, ShardState
 
@@ -25,7 +28,8 @@ from everstep.trainer.step.shard_state import WINDOW, ShardState
 @dataclass(frozen=True, slots=True)
 class AdamSettings:
     """Coefficients of Adam; `weight_decay` applies to all parameters but those whose names match a
-    pattern of `undecayed`, in which * stands for any text. Expert biases move by `bias_rate`."""
+    pattern of `undecayed`, in which * stands for any text. Expert biases move by `bias_rate`.
+    `groups` have the patterns of parameters with other learning rates."""
 
     beta1: float
     beta2: float
@@ -33,6 +37,7 @@ class AdamSettings:
     weight_decay: float
     undecayed: tuple[str, ...] = USUALLY_UNDECAYED
     bias_rate: float = 1e-3
+    groups: tuple[tuple[str, ...], ...] = ()
 
 
 def adam_settings(train: TrainConfig) -> AdamSettings:
@@ -43,6 +48,7 @@ def adam_settings(train: TrainConfig) -> AdamSettings:
         train.adam_epsilon,
         train.weight_decay,
         train.no_weight_decay,
+        groups=tuple(each.parameters for each in train.parameter_groups),
     )
 
 
@@ -68,6 +74,7 @@ class Adam:
         self._gradients = gradients or state.gradients.__getitem__
         longest = max((window.stop - window.start for window in self._windows), default=0)
         self._scratch = state.master.new_empty(2, longest)
+        self._grouped = _grouped(state, settings)
         self._decayed = _decayed(state, settings) if settings.weight_decay else None
 
     def update(
@@ -76,6 +83,7 @@ class Adam:
         learning_rate: float,
         gradient_scale: float,
         between: Callable[[], None] = lambda: None,
+        group_rates: Sequence[float] = (),
     ) -> None:
         """Apply the gradients of `step` (from 0), times `gradient_scale`, to parameters and
         moments.
@@ -86,7 +94,7 @@ class Adam:
             self._update_moments(window, gradient_scale)
         between()
         for window in self._windows:
-            self._update_master(window, step, learning_rate)
+            self._update_master(window, step, (learning_rate, *group_rates))
         self._state.publish()
 
     def _update_moments(self, window: slice, gradient_scale: float) -> None:
@@ -99,7 +107,7 @@ class Adam:
         scratch.mul_(1.0 - settings.beta2)
         state.second_moment[window].mul_(settings.beta2).add_(scratch)
 
-    def _update_master(self, window: slice, step: int, learning_rate: float) -> None:
+    def _update_master(self, window: slice, step: int, rates: Sequence[float]) -> None:
         state, settings = self._state, self._settings
         update, scratch = self._scratch_for(window)
         torch.div(state.second_moment[window], 1.0 - settings.beta2 ** (step + 1), out=scratch)
@@ -110,11 +118,25 @@ class Adam:
         if self._decayed is not None:
             torch.mul(master, settings.weight_decay, out=scratch)
             update.add_(scratch.mul_(self._decayed[window]))
-        master.sub_(update.mul_(learning_rate))
+        for start, stop, group in self._grouped:
+            if start < window.stop and window.start < stop:
+                update[max(0, start - window.start) : stop - window.start].mul_(rates[group])
+        master.sub_(update)
 
     def _scratch_for(self, window: slice) -> tuple[torch.Tensor, torch.Tensor]:
         first, second = self._scratch[:, : window.stop - window.start]
         return first, second
+
+
+def _grouped(state: ShardState, settings: AdamSettings) -> list[tuple[int, int, int]]:
+    """Runs of elements with their group of parameters, from 1; 0: none."""
+
+    def group(placement: Placement) -> int:
+        name, groups = placement.spec.parameter, enumerate(settings.groups, start=1)
+        return next((n for n, some in groups if any(fnmatchcase(name, each) for each in some)), 0)
+
+    runs = ((number, list(run)) for number, run in groupby(state.shards.placements, group))
+    return [(run[0].offset, run[-1].offset + prod(run[-1].shape), number) for number, run in runs]
 
 
 def _decayed(state: ShardState, settings: AdamSettings) -> torch.Tensor:

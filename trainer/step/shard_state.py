@@ -41,9 +41,10 @@ class SlotBuffers:
 
     `gradients` have the precision of the optimizer, `parameters`, which are those of a subclass,
     that of the model. All have ``shards.total`` elements, and begin as zeros. `loss_sum` is the sum
-    of the token losses whose gradients these are, where the loss is computed. `copied` are the
-    elements of a tensor, named in `copies`, that another stage holds too and counts in norms and
-    digests. With a `part`, there is only that part of the atoms, and no gradients.
+    of the token losses whose gradients these are, where the loss is computed, and `counts` is what
+    a script counted with it. `copied` are the elements of a tensor, named in `copies`, that another
+    stage holds too and counts in norms and digests. With a `part`, there is only that part of the
+    atoms, and no gradients.
     """
 
     parameters: torch.Tensor
@@ -66,6 +67,7 @@ class SlotBuffers:
         size = self.shards.total if part is None else 0
         self.gradients = torch.zeros(size, dtype=dtype, device=device)
         self.loss_sum: torch.Tensor | float = 0.0
+        self.counts: torch.Tensor | float = 0.0
         self.copied = slice(0, 0)
         for placement in self.shards.placements:
             if placement.spec.name in copies:
@@ -80,7 +82,7 @@ class SlotBuffers:
     def clear_gradients(self) -> None:
         """Set the gradients and the loss sum to zero."""
         self.gradients.zero_()
-        self.loss_sum = 0.0
+        self.loss_sum = self.counts = 0.0
 
     def counted(self, flat: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         """The elements of `flat`, or of its beginning, that are not `copied`, as two views."""

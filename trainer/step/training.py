@@ -9,9 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import torch
+from msgspec.structs import asdict
 from torch import Tensor
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
+from everstep.elastic.protocol.data_order import data_step
 from everstep.elastic.protocol.messages import Seal, StepFigures
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.worker.trainable import StepOutcome
@@ -20,8 +22,9 @@ from everstep.ntp.layout.description import EMBEDDING
 from everstep.ntp.layout.parts import Part
 from everstep.trainer.checkpoint.saved_job import SlotState
 from everstep.trainer.checkpoint.saver import Saver
+from everstep.trainer.config.ramp import batch_size
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.config.schedule import schedule_of
+from everstep.trainer.config.schedule import rates_of
 from everstep.trainer.data.sampling import format_digest
 from everstep.trainer.step.held_parts import weights_digests
 from everstep.trainer.step.layout_switch import LayoutSwitch
@@ -48,8 +51,9 @@ class Training(LayoutSwitch):
         saver: Saver | None = None,
         token: str = "",
         data_seconds: Callable[[], float] = lambda: 0.0,
+        metrics: tuple[str, ...] = (),
     ) -> None:
-        super().__init__(config, groups, device, token)
+        super().__init__(config, groups, device, token, metrics)
         self._data_seconds = data_seconds
         self._saver = saver
         self._in_optimizer = in_optimizer
@@ -69,7 +73,7 @@ class Training(LayoutSwitch):
     def apply(self, step: int, vote: tuple[float, ...]) -> None:
         """Clip and apply the summed gradients of `step`; nothing where they are not finite, or the
         vote says so."""
-        fields = Vote(*vote)
+        fields = Vote.of(vote)
         if fields.is_finite and not fields.skipped:
             self._update(step, fields)
         self.current.check.updated(step)
@@ -91,14 +95,14 @@ class Training(LayoutSwitch):
             self._saver.wait_for_copy()
         train = self._config.train
         clip = min(1.0, train.clip_grad / (fields.grad_norm + 1e-6)) if train.clip_grad else 1.0
-        rate = schedule_of(train).rate(step)
-        scale = clip / fields.tokens / self.loss_factor
+        rate, *others = rates_of(train, step)
+        scale = clip / (fields.tokens or 1) / self.loss_factor
         for number, each in enumerate(self.current.held):
-            each.update(step, rate, scale, (lambda: None) if number else self._in_optimizer)
+            each.update(step, rate, scale, (lambda: None) if number else self._in_optimizer, others)
 
     def describe(self, step: int, vote: tuple[float, ...]) -> StepOutcome:
         """Describe `step`, which was just applied."""
-        fields = Vote(*vote)
+        fields = Vote.of(vote)
         every = self._config.train.weights_digest_every
         digests: list[int] = []
         replicated = None
@@ -107,6 +111,8 @@ class Training(LayoutSwitch):
             current = self.current
             holders, replica = current.plan.holders, current.place.replica
             digests, replicated = weights_digests(current.held, holders, replica)
+        train, plan, sums = self._config.train, self.current.plan, vote[len(fields) :]
+        names = [*self._metrics, *(f"valid {name}" for name in self._metrics)]
         figures = StepFigures(
             loss=fields.loss,
             grad_norm=fields.grad_norm,
@@ -114,8 +120,17 @@ class Training(LayoutSwitch):
             sample_digest=format_digest(int(fields.digest_upper), int(fields.digest_lower)),
             valid_loss=fields.valid_loss,
             loss_scale=self.loss_scale.value if self._has_loss_scale else None,
-            learning_rate=schedule_of(self._config.train).rate(step),
+            learning_rate=rates_of(train, step)[0],
+            samples=batch_size(train, data_step(step, plan.left_out)) if train.batch_ramp else None,
+            metrics=tuple(
+                (name, total / count)
+                for name, total, count in zip(names, sums[::2], sums[1::2], strict=True)
+                if count
+            ),
         )
+        on_step = self._recipe and self._recipe.on_step
+        if on_step and self.current.place == plan.placement[0].coordinate:
+            on_step({"step": step, **asdict(figures), "metrics": dict(figures.metrics)})
         return StepOutcome(
             figures,
             digests[0] if digests else None,

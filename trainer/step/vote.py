@@ -6,6 +6,7 @@ Workers of two versions vote together in a rolling upgrade, so the fields keep t
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from everstep.elastic.checkpoint.manifest import Tier
@@ -42,6 +43,11 @@ class Vote(NamedTuple):
     valid_tokens: float = 0.0
     skipped: float = 0.0
 
+    @classmethod
+    def of(cls, numbers: Sequence[float]) -> Vote:
+        """The fields of a vote; the sums of a script's metrics may follow them."""
+        return cls(*numbers[: len(cls._fields)])
+
     @property
     def bounds(self) -> Bounds | None:
         """What is believed of the step; None where no rank knows."""
@@ -57,7 +63,7 @@ class Vote(NamedTuple):
     @property
     def loss(self) -> float:
         """The mean loss."""
-        return self.loss_sum / self.tokens
+        return self.loss_sum / (self.tokens or 1)
 
     @property
     def valid_loss(self) -> float | None:
@@ -73,7 +79,7 @@ class Vote(NamedTuple):
     @property
     def grad_norm(self) -> float:
         """Norm of the gradient of the mean loss."""
-        return math.sqrt(self.square_norm) / self.tokens if self.is_finite else math.nan
+        return math.sqrt(self.square_norm) / (self.tokens or 1) if self.is_finite else math.nan
 
     @property
     def is_finite(self) -> bool:

@@ -8,6 +8,7 @@ from builders import DEMO
 
 from everstep.trainer.config.file import load
 from everstep.trainer.config.mathematics import changes, mathematics
+from everstep.trainer.model import apart
 from everstep.trainer.model import described as cache
 from tests import measuring
 
@@ -26,8 +27,8 @@ def asked(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     monkeypatch.setattr(cache, "_described", cache._described.__wrapped__)
-    monkeypatch.setattr(cache, "_ask", Mock(wraps=cache._ask))
-    return cache._ask
+    monkeypatch.setattr(apart, "_ask", Mock(wraps=apart._ask))
+    return apart._ask
 
 
 def test_a_provider_is_measured_again_when_a_file_that_it_imports_changes(

@@ -1,0 +1,24 @@
+"""Runs ``everstep megatron`` with the imports done."""
+
+import json
+
+from tests.chaos.forked import run_everstep
+from tests.chaos.launcher import Run
+
+
+def run_script(folder, *line, faults=()):
+    """`line`: options, script and arguments, of which each text may have several."""
+    folder.mkdir(exist_ok=True)
+    words = [word for part in line for word in str(part).split()]
+    if faults:
+        (folder / "faults.yaml").write_text(json.dumps(faults))
+        words = ["--faults", str(folder / "faults.yaml"), *words]
+    (log := folder / "everstep.log").unlink(missing_ok=True)
+    patient = ("--set", "health.quiesce_timeout_seconds=20")
+    code, left = run_everstep(["megatron", "--run-dir", str(folder / "run"), *patient, *words], log)
+    return Run(folder / "run", code, log.read_text(), left)
+
+
+def kill(step, phase, replica, slot, **more):
+    target = {"replica": replica, "slot": slot}
+    return {"at_step": step, "phase": phase, "kind": "sigkill", "target": target, **more}

@@ -1,0 +1,37 @@
+"""Batches that are smaller at the begin of a run.
+
+Plans always deal the places of a full batch. A smaller one has its samples spread evenly over these
+places. So whatever is dealt or kept of a step still has each sample once, and replicas keep their
+proportions; one may get none.
+"""
+
+from __future__ import annotations
+
+from everstep.elastic.protocol.salvage import StepShare
+from everstep.ntp.layout.ranges import Range
+from everstep.trainer.config.run import TrainConfig
+
+
+def samples_before(train: TrainConfig, step: int) -> int:
+    """How many samples the steps before `step` take."""
+    samples = 0
+    for part in train.batch_ramp:
+        steps = min(step, part.steps)
+        samples, step = samples + steps * part.samples, step - steps
+    return samples + step * train.global_batch_size
+
+
+def batch_size(train: TrainConfig, step: int) -> int:
+    """How many samples a step takes."""
+    return samples_before(train, step + 1) - samples_before(train, step)
+
+
+def thinned(share: StepShare, train: TrainConfig, step: int) -> StepShare:
+    """The samples of `step` that lie in a share of the places."""
+    size, full = batch_size(train, step), train.global_batch_size
+
+    def samples(places: tuple[Range, ...]) -> tuple[Range, ...]:
+        bounds = ((each.start * size // full, each.stop * size // full) for each in places)
+        return tuple(Range(start, stop) for start, stop in bounds if start < stop)
+
+    return share if size == full else StepShare(samples(share.kept), samples(share.fresh))

@@ -1,0 +1,63 @@
+"""Runs a user's code in copies of this process, which so stays as it is. What it prints is
+dropped."""
+
+from __future__ import annotations
+
+import os
+import pickle
+import signal
+from collections.abc import Callable
+from multiprocessing.connection import Pipe, wait
+from typing import Any, TypeVar
+
+from everstep.elastic.linux.system_calls import end_with
+from everstep.ntp.layout.description import ModelRefused
+from everstep.trainer.model.tracebacks import users_traceback
+
+Result = TypeVar("Result")
+
+
+def in_copies(count: int, function: Callable[[int], Result]) -> list[Result]:
+    """``function(rank)`` in so many copies of this process. Raises ModelRefused for the first that
+    fails, and ends the others."""
+    parent, copies = os.getpid(), {}
+    try:
+        for rank in range(count):
+            ours, theirs = Pipe()
+            if (pid := os.fork()) == 0:
+                try:
+                    end_with(parent)
+                    os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
+                    theirs.send_bytes(pickle.dumps(_outcome(function, rank)))
+                    # The others may still read from its sockets.
+                    theirs.poll(None)
+                finally:
+                    os._exit(1)
+            theirs.close()
+            copies[ours] = pid
+        results: dict[Any, Result] = {}
+        while waiting := [each for each in copies if each not in results]:
+            ready: Any = wait(waiting)[0]
+            results[ready] = pickle.loads(ready.recv_bytes())
+            if isinstance(error := results[ready], ModelRefused):
+                raise error
+        return [results[each] for each in copies]
+    except EOFError:
+        raise ModelRefused("a process ended without a word while it tried the model") from None
+    finally:
+        for connection, pid in copies.items():
+            os.kill(pid, signal.SIGKILL)
+            os.waitpid(pid, 0)
+            connection.close()
+
+
+def _outcome(function: Callable[[int], Result], rank: int) -> Result | ModelRefused:
+    try:
+        return function(rank)
+    except Exception as error:
+        # megatron-core raises what a module raises again, for each module around it.
+        while isinstance(error.__context__, type(error)) and "when instantiating" in str(error):
+            error = error.__context__
+        if isinstance(error, ModelRefused):
+            return error
+        return ModelRefused(f"the model, its data or its loss raised:\n{users_traceback(error)}")

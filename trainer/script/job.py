@@ -1,0 +1,83 @@
+"""What the launcher learns of a script, without loading torch."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from contextlib import suppress
+from importlib.metadata import version
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from everstep.ntp.layout.description import ModelRefused
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.config.script import SCRIPT_MODEL, Script
+from everstep.trainer.model.apart import apart
+from everstep.trainer.model.described import described, examine
+
+READING = "everstep.trainer.script.reading"
+
+
+class Read(msgspec.Struct, frozen=True):
+    """The sections of a job file, and what has another meaning here or none."""
+
+    settings: dict[str, Any]
+    notes: list[str]
+
+
+class Tried(msgspec.Struct, frozen=True):
+    """Fingerprints of the data, names of the metrics, and settings of the model."""
+
+    data: str
+    valid: str | None
+    metrics: tuple[str, ...]
+    model: dict[str, str]
+
+
+def job_of(script: Script, nodes: int) -> Read:
+    """The job that a script amounts to. Raises ModelRefused."""
+    if not Path(script.path).is_file():
+        raise ModelRefused(f"{script.path} is no file; give the path of a Python script")
+    use_checkout(script.path)
+    found = apart(f"{READING}:read", msgspec.json.encode(script), Read, f"reading {script.path}")
+    name = re.sub("[^a-z0-9]+", "-", Path(script.path).stem.lower())[:63].strip("-")
+    settings = {"job": name or "script", "script": msgspec.to_builtins(script)} | found.settings
+    settings["model"]["provider"] = SCRIPT_MODEL
+    settings.setdefault("data", {})["kind"] = "script"
+    if script.world_size:
+        places = {"nodes": nodes, "devices_per_node": script.world_size // nodes}
+        settings["cluster"] = places | settings.get("cluster", {})
+    return Read(settings, found.notes)
+
+
+def tried(config: RunConfig, checked: bool) -> Tried:
+    """Try the data and the loss of a job's script. Raises ModelRefused."""
+    question = config.model_dump_json(include={"script", "model", "train", "data", "parallel"})
+    found = apart(f"{READING}:trial", question.encode(), Tried, "opening the script's data")
+    # A script may make its model of what the cache cannot see, such as the environment.
+    if found.model != described(config, checked=checked).settings:
+        examine(config, checked)
+    return found
+
+
+def use_checkout(script: str) -> None:
+    """Have all processes import the Megatron that lies beside a script, as Python would.
+
+    Raises ModelRefused if that is another version than the installed one.
+    """
+    folder = Path(script).resolve().parent
+    info = folder / "megatron/core/package_info.py"
+    chosen = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
+    if not info.is_file() or folder in (Path(each).resolve() for each in chosen):
+        return
+    theirs = ".".join(re.findall(r"^(?:MAJOR|MINOR|PATCH) = (\d+)", info.read_text(), re.M))
+    with suppress(ImportError):
+        if not (installed := version("megatron-core")).startswith(theirs):
+            raise ModelRefused(
+                f"{folder} has Megatron {theirs}, and megatron-core {installed} is installed; "
+                f"install {theirs}, or choose the checkout's with PYTHONPATH={folder}"
+            )
+    sys.path.insert(0, str(folder))

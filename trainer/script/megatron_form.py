@@ -1,0 +1,206 @@
+"""What Megatron-LM's and Megatron Bridge's `pretrain` both get, as arguments of
+`everstep.train`."""
+
+from __future__ import annotations
+
+import inspect
+import os
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from copy import copy
+from functools import cache
+from importlib.util import find_spec
+from types import SimpleNamespace
+from typing import Any, Final
+from unittest.mock import patch
+
+import torch
+from torch.utils._pytree import tree_leaves
+
+from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.model.definition import FOR_GPUS, GPT_OPTIONS, UNDIVIDED
+from everstep.trainer.script.whole_model import alone
+
+EVENTS: Final = ("on_train_step_end", "on_eval_end", "on_train_end")
+_ONE_RANK: Final = {
+    **UNDIVIDED,
+    "tensor_model_parallel_size": 1,
+    "tensor_parallel_num_weight_shards": 1,
+    "expert_tensor_parallel_size": 1,
+    "expert_tensor_parallel_num_weight_shards": 1,
+    "microbatch_group_size_per_vp_stage": 1,
+    "sequence_parallel": False,
+    "overlap_p2p_comm": False,
+}
+
+
+def assign(target: Any, values: Mapping[str, Any]) -> None:
+    """Set those attributes that the target has."""
+    for name, value in values.items():
+        if hasattr(target, name):
+            setattr(target, name, value)
+
+
+def fit_to_packages(given: Any, notes: list[str]) -> None:
+    """Make arguments, or a configuration, do without Transformer Engine if it is not installed."""
+    if find_spec("transformer_engine") is not None:
+        return
+    if given.fp8:
+        raise ModelRefused("--fp8-format: needs Transformer Engine; install it, or leave this out")
+    if given.transformer_impl != "local":
+        notes.append("Transformer Engine is not installed: megatron-core's own layers compute")
+    local = {"transformer_impl": "local", "gradient_accumulation_fusion": False}
+    assign(given, {**FOR_GPUS, **local, "no_persist_layer_norm": True})
+
+
+def world_size(replica: int) -> int:
+    """The workers of a job whose replicas have so many; from now on torch says the same."""
+    size = int(os.environ["WORLD_SIZE"]) or replica
+    if size % replica:
+        raise ModelRefused(
+            f"--nproc-per-node x --nnodes is {size}, but a replica has {replica} workers (tensor x "
+            "pipeline); give a multiple of that"
+        )
+    os.environ["WORLD_SIZE"] = str(size)
+    return size
+
+
+def is_usual_spec(spec: Any) -> bool:
+    """Whether it is one of Megatron Bridge's that take Transformer Engine whatever is asked for."""
+    usual = ("default_layer_spec", "transformer_engine_layer_spec", "get_gpt_decoder_block_spec")
+    return getattr(getattr(spec, "func", spec), "__name__", "") in usual
+
+
+def provider_of(build: Callable[[], Any], *sources: Any) -> Callable[[], Any]:
+    """A provider for the model that `build` makes of these arguments and configurations, which
+    know of one rank only from now on."""
+    # The vocabulary is padded for the degree.
+    vocabulary = _arguments_of(build)["vocab_size"]
+    for each in sources:
+        assign(each, _ONE_RANK)
+
+    @cache
+    def arguments(implementation: str) -> dict[str, Any]:
+        with ExitStack() as stack:
+            for each in sources:
+                stack.enter_context(patch.dict(vars(each), transformer_impl=implementation))
+            return _arguments_of(build)
+
+    def spec(config: Any) -> Any:
+        return arguments(config.transformer_impl).get("transformer_layer_spec")
+
+    def provide() -> Any:
+        given = arguments("local")
+        config = copy(given["config"])
+        names = given.keys() & {*GPT_OPTIONS, "hybrid_layer_pattern"}
+        vars(config).update({name: given[name] for name in names}, vocab_size=vocabulary)
+        # Of Megatron Bridge's providers: it was called already.
+        config.provide = None
+        return config, spec, getattr(config, "everstep_axes", None)
+
+    return provide
+
+
+def _arguments_of(build: Callable[[], Any]) -> dict[str, Any]:
+    """With what `build` calls GPTModel or HybridModel; nothing is built."""
+    from megatron.core.models.gpt import GPTModel
+    from megatron.core.models.hybrid.hybrid_model import HybridModel
+
+    found: dict[str, Any] = {}
+    signatures = {kind: inspect.signature(kind) for kind in (GPTModel, HybridModel)}
+
+    def refuse(model: Any, *_: Any) -> Any:
+        raise ModelRefused(
+            f"the script's model is a {type(model).__name__} with changes of its own, which would "
+            "be passed over; return a GPTModel as it is built, with your modules in its layer spec"
+        )
+
+    def note(model: Any, *some: Any, **named: Any) -> None:
+        bound = (signatures.get(type(model)) or refuse(model)).bind(*some, **named)
+        bound.apply_defaults()
+        found.update(bound.arguments)
+
+    with ExitStack() as stack, alone():
+        for kind in signatures:
+            stack.enter_context(
+                patch.multiple(kind, __init__=note, __getattr__=refuse, __setattr__=refuse)
+            )
+        if type(model := build()) not in signatures:
+            refuse(model)
+    if stack_spec := found.get("hybrid_stack_spec"):
+        from megatron.core.models.hybrid import hybrid_layer_specs
+
+        # megatron-core's own need Transformer Engine, and are what a pattern means without one.
+        if stack_spec != hybrid_layer_specs.hybrid_stack_spec:
+            found["transformer_layer_spec"] = stack_spec
+    return found
+
+
+def builder_of(model: Any, groups: Any) -> Callable[[], Any]:
+    """What builds the model of Megatron's ModelConfig."""
+    if model.pre_wrap_hooks or model.post_wrap_hooks:
+        raise ModelRefused("the model's wrap hooks would be passed over; use a layer spec")
+    return lambda: model.get_builder_cls()(model).build_model(groups, True, True, 0)
+
+
+def data_of(provider: Callable[[list[int]], Any], train: Any, settings: Any) -> dict[str, Any]:
+    """`data` and `valid`, of a provider that is asked for as many samples as Megatron asks for."""
+    steps, valid = settings["train"]["steps"], settings["train"].get("valid_samples", 0)
+    samples = train.train_samples or steps * settings["train"]["global_batch_size"]
+    times = steps // settings["train"].get("valid_every", 1) + 1
+    sets = cache(lambda: provider([samples, times * valid, valid]))
+    return {"data": lambda: sets()[0], "valid": lambda: sets()[1]}
+
+
+def loss_of(forward_step: Callable[[Any, Any], Any], sizes: Any) -> Callable[[Any, Any], Any]:
+    """The loss of a forward step; `sizes` learns the micro_batch_size of each batch."""
+    from megatron.core.rerun_state_machine import RerunStateMachine
+
+    # It would end the worker; everstep finds out first whose fault a wrong number is.
+    RerunStateMachine.validate_result = lambda *_, **__: None
+
+    def loss(model: Any, batch: Any) -> Any:
+        sizes.micro_batch_size = len(tree_leaves(batch)[0])
+        output, function = forward_step(iter([batch]), model)
+        total, *counted, report = function(output)
+        tokens = counted[0] if counted else output.shape[:2].numel()
+        # Megatron takes two numbers for a sum and a count, and one for a mean.
+        metrics = {
+            name: each if isinstance(each, tuple) or each.numel() == 2 else (each * tokens, tokens)
+            for name, each in report.items()
+        }
+        return total if counted else total * tokens, tokens, metrics
+
+    return loss
+
+
+def on_step_of(callbacks: Any, steps: int) -> Callable[[Mapping[str, Any]], None] | None:
+    """What calls the callbacks of Megatron's CallbackManager that need only figures."""
+    if callbacks is None:
+        return None
+    if others := sorted(filter(callbacks.has_callbacks, callbacks.events - {*EVENTS})):
+        raise ModelRefused(
+            f"callbacks for {', '.join(others)} cannot be kept, as workers come and go; use "
+            f"{', '.join(EVENTS)}"
+        )
+
+    def on_step(figures: Mapping[str, Any]) -> None:
+        metrics = {name: torch.tensor(each) for name, each in figures["metrics"].items()}
+        valid = {n.removeprefix("valid "): metrics.pop(n) for n in [*metrics] if n[:6] == "valid "}
+        done = figures["step"] + 1
+        state = SimpleNamespace(iteration=done, step=done)
+        context = SimpleNamespace(
+            user_state=callbacks.user_state,
+            train_state=state,
+            state=SimpleNamespace(train_state=state),
+            loss_dict=metrics,
+            total_loss_dict=valid,
+            grad_norm=figures["grad_norm"],
+            skipped_iter=not figures["grad_norm"] < torch.inf,
+        )
+        due = (True, figures["valid_loss"] is not None, done == steps)
+        for event, is_due in zip(EVENTS, due, strict=True):
+            for callback in callbacks.list_callbacks(event) if is_due else ():
+                callback(context)
+
+    return on_step

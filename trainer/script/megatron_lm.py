@@ -1,0 +1,126 @@
+"""Our `pretrain` in the place of Megatron-LM's.
+
+Megatron's own parser reads the arguments. They are judged before it validates them, as it derives
+others from them, and as those without a meaning here may ask for packages that are not there.
+"""
+
+from __future__ import annotations
+
+import argparse
+import inspect
+import os
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import fields
+from functools import partial
+from importlib import import_module
+from importlib.metadata import distribution
+from typing import Any, NoReturn
+from unittest.mock import patch
+
+from everstep.ntp.layout.description import ModelRefused
+from everstep.trainer.script import megatron_form as form
+from everstep.trainer.script.arguments import judge
+from everstep.trainer.script.container import settings_of, start_calculator
+from everstep.trainer.script.recipe import train
+from everstep.trainer.script.whole_model import lone_groups
+
+UNDERSTOOD = frozenset(
+    {"cfg_container", "train_valid_test_dataset_provider", "forward_step_func", "model_provider"}
+    | {"model_type", "get_embedding_ranks", "get_position_embedding_ranks", "store"}
+    | {"callbacks", "build_tokenizer"}
+)
+"""The arguments of `pretrain` that are followed, or only say how Megatron makes its groups."""
+
+
+def intercept(notes: list[str]) -> None:
+    """Replace Megatron's `pretrain`, before a script imports it."""
+    from megatron import training
+    from megatron.core import datasets
+    from megatron.training import arguments
+
+    # A checkout has the compiled part of the data sets only once Megatron has trained with it.
+    with suppress(ImportError):
+        installed = distribution("megatron-core").locate_file("megatron/core/datasets")
+        datasets.__path__.append(str(installed))
+    curves: dict[str, bool] = {}
+    arguments.validate_args = partial(_validate, arguments.validate_args, curves, notes)
+    ours = partial(_pretrain, inspect.signature(training.pretrain), curves, notes)
+    training.pretrain = training.training.pretrain = ours
+
+
+def _validate(
+    validate: Callable[..., Any], curves: dict[str, bool], notes: list[str], args: Any, *more: Any
+) -> Any:
+    from megatron.core.transformer import MLATransformerConfig
+    from megatron.training.arguments import add_megatron_arguments
+
+    # What this parser lacks is the script's own.
+    parser = add_megatron_arguments(argparse.ArgumentParser())
+    usual = vars(parser.parse_args([]))
+    typed = {each.partition("=")[0] for each in sys.argv}
+    flags = {a.dest: flag for a in parser._actions for flag in a.option_strings if flag in typed}
+    given = [name for name, value in usual.items() if getattr(args, name, value) != value]
+    of_model = {each.name for each in fields(MLATransformerConfig)}
+    idle = judge(given, of_model, lambda name: flags.get(name, name), notes)
+    curves.update(tensorboard=bool(args.tensorboard_dir), wandb=bool(args.wandb_project))
+    vars(args).update({name: usual[name] for name in (*idle, "tensorboard_dir", "wandb_project")})
+    args.enable_one_logger = False
+    form.fit_to_packages(args, notes)
+    replica = args.tensor_model_parallel_size * args.pipeline_model_parallel_size
+    args.world_size = form.world_size(replica)
+    with patch.dict(os.environ, CUDA_DEVICE_MAX_CONNECTIONS="1"):
+        return validate(args, *more)
+
+
+def _pretrain(
+    signature: inspect.Signature,
+    curves: dict[str, bool],
+    notes: list[str],
+    *some: Any,
+    **named: Any,
+) -> NoReturn:
+    from megatron.core import package_info
+    from megatron.training import arguments, global_vars
+
+    if (package_info.MAJOR, package_info.MINOR) < (0, 19):
+        raise ModelRefused(f"megatron-core is {package_info.__version__}; install 0.19 or newer")
+    given = signature.bind(*some, **named).arguments
+    if others := [name for name, value in given.items() if value and name not in UNDERSTOOD]:
+        raise ModelRefused(
+            f"pretrain is called with {', '.join(others)}, which everstep's own loop would pass "
+            "over; leave it out, and report metrics from the loss function"
+        )
+    args, container = global_vars.get_args(), given["cfg_container"]
+    if args.dataloader_type not in (None, "single"):
+        raise ModelRefused(
+            f"--dataloader-type {args.dataloader_type}: its order depends on the layout; use single"
+        )
+    # Up to 0.20 the parser has started them.
+    if hasattr(global_vars, "initialize_runtime_services"):
+        if not global_vars.is_run_config_initialized():
+            global_vars.set_run_config(container)
+        # Counting the steps of batches that grow needs it, and the services start it anew.
+        sizes = start_calculator(container.train, args.data_parallel_size, args.seq_length)
+        container.finalize()
+        sizes.destroy_num_microbatches_calculator()
+        has_tokenizer = given.get("build_tokenizer", True)
+        global_vars.initialize_runtime_services(args, build_tokenizer=has_tokenizer, training=True)
+    model = getattr(container.model, "transformer", None)
+    model = model or arguments.core_transformer_config_from_args(args)
+    settings = settings_of(container, model, args.seq_length, notes)
+    settings["train"] |= curves
+    if provider := given.get("model_provider"):
+        build: Callable[[], Any] = partial(provider, pre_process=True, post_process=True)
+    else:
+        build = form.builder_of(container.model, lone_groups())
+    if callbacks := given.get("callbacks") or None:
+        callbacks = import_module("megatron.training.callbacks").normalize_callbacks(callbacks)
+    train(
+        model=form.provider_of(build, args, model),
+        loss=form.loss_of(given["forward_step_func"], args),
+        config=settings,
+        on_step=form.on_step_of(callbacks, settings["train"]["steps"]),
+        **form.data_of(given["train_valid_test_dataset_provider"], container.train, settings),
+    )

@@ -1,0 +1,95 @@
+"""What runs a script for the launcher, in a process of its own (`trainer.script.job`)."""
+
+from __future__ import annotations
+
+from fnmatch import fnmatchcase
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+import torch
+from torch import Tensor
+
+from everstep.ntp.comm.communicator import CPU
+from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.layout.stages import Chunk
+from everstep.ntp.model.binding import tensors_of
+from everstep.ntp.model.layers import build_chunk
+from everstep.ntp.model.measure import EXACT, Pretended, whole_slot
+from everstep.ntp.model.pipeline import MicroBatch
+from everstep.ntp.model.slot import Slot
+from everstep.trainer.config.run import USUALLY_UNDECAYED, RunConfig
+from everstep.trainer.config.script import SCRIPT_MODEL, Script
+from everstep.trainer.model.provider import definition_of, settings_of
+from everstep.trainer.model.request import Request, request_of
+from everstep.trainer.script.job import Read, Tried
+from everstep.trainer.script.running import recipe_of
+from everstep.trainer.script.samples import open_script_data, stacked
+from everstep.trainer.script.whole_model import ScriptPasses
+
+
+def read(question: bytes) -> Read:
+    """The settings that a Script amounts to. Its data are not opened."""
+    script = msgspec.json.decode(question, type=Script)
+    recipe, notes = recipe_of(script)
+    settings = {"model": {}, "train": {}} | msgspec.to_builtins(recipe.config, enc_hook=str)
+    provided = recipe.model()
+    config = provided[0] if isinstance(provided, tuple) else provided
+    size = settings["model"].setdefault("vocab_size", getattr(config, "vocab_size", None) or 256)
+    model = definition_of(Request({"vocab_size": size}, SCRIPT_MODEL, script=script))
+    with torch.device("meta"):
+        built = build_chunk(model, EXACT, whole_slot(model))
+    # Megatron decays no vector.
+    vectors = {
+        ".".join(["*", *name.split(".")[-2:]])
+        for name, each in tensors_of(built).items()
+        if each.ndim == 1
+        and each.requires_grad
+        and not any(fnmatchcase(name, pattern) for pattern in USUALLY_UNDECAYED)
+    }
+    if vectors:
+        settings["train"].setdefault("no_weight_decay", [*USUALLY_UNDECAYED, *sorted(vectors)])
+    return Read(settings, notes)
+
+
+def trial(question: bytes) -> Tried:
+    """Open the data of a job's script, and compute its loss of one sample."""
+    config = RunConfig.model_validate_json(question)
+    assert config.script.called is not None
+    recipe, _ = recipe_of(config.script.called)
+    model = definition_of(request_of(config))
+    samples, valid = open_script_data(recipe, config.train)
+    sample = samples.read(0, [0])[0]
+    chunk, length = _Blank(config.vocabulary), config.train.seq_length
+    passes = ScriptPasses(recipe.loss, model.config, length, (), [chunk], Pretended(), None, CPU)
+    batches = [MicroBatch(partial(stacked, [sample], CPU), None)]
+    if len({repr(float(passes.run(batches.__iter__, [1], length))) for _ in range(2)}) > 1:
+        raise ModelRefused(
+            "the loss function gives another result each time for the same batch, so the slots of "
+            "a replica would differ; draw random numbers in the data set, seeded by the sample"
+        )
+    (mask,) = passes.model.calls
+    if mask is not None and (mask.bool() != torch.ones_like(mask).bool().triu(1)).any():
+        raise ModelRefused("the model is called with a mask that is not causal; give it None")
+    return Tried(
+        samples.fingerprint, valid and valid.fingerprint, passes.reported, settings_of(model)
+    )
+
+
+class _Blank:
+    """Stands for the model, which may need GPUs: its results only have the right shapes."""
+
+    def __init__(self, vocabulary: int) -> None:
+        self.local_rows, self.training = torch.arange(vocabulary), True
+        self.slot, self.chunk = Slot({}, Pretended()), Chunk(0, 1, True, True)
+        self.config = SimpleNamespace(sequence_parallel=False)
+
+    def __call__(self, tokens: Tensor, *_: Any, labels: Tensor | None, **__: Any) -> Tensor:
+        if (largest := int(tokens.max())) >= len(self.local_rows):
+            raise ModelRefused(
+                f"the data have token {largest}, but model.vocab_size is {len(self.local_rows)}; "
+                "set it to what their tokenizer has"
+            )
+        values = tokens.float().cos().requires_grad_()
+        return values + 2 if labels is not None else values.unsqueeze(-1) * self.local_rows.cos()

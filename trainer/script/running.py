@@ -1,0 +1,114 @@
+"""Runs a user's script up to its call of `everstep.train`, or of a `pretrain` that stands for that.
+
+Nothing behind the call ever runs: it would do so in every worker, before anything is trained.
+"""
+
+from __future__ import annotations
+
+import ast
+import os
+import runpy
+import sys
+from contextlib import suppress
+from functools import cache
+from importlib.metadata import version
+from importlib.util import find_spec
+from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import patch
+
+import torch
+
+from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.model.megatron_cpu import prepare
+from everstep.trainer.config.script import Script
+from everstep.trainer.model.tracebacks import users_frames, users_traceback
+from everstep.trainer.script import bridge, megatron_lm
+from everstep.trainer.script.recipe import RUNNING, Called, Recipe
+from everstep.trainer.script.whole_model import alone
+
+
+@cache
+def recipe_of(script: Script) -> tuple[Recipe, list[str]]:
+    """What a script hands over, and notes on its arguments. Raises ModelRefused."""
+    prepare()
+    _stand_in_for_a_gpu()
+    notes: list[str] = []
+    if has_training := find_spec("megatron.training") is not None:
+        megatron_lm.intercept(notes)
+    bridge.intercept(notes)
+    sys.argv = [script.path, *script.arguments]
+    sys.path.insert(0, str(Path(script.path).resolve().parent))
+    # Megatron checks its arguments against these.
+    first = {RUNNING: "1", "RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": str(script.world_size)}
+    before = {name: os.environ.get(name) for name in first}
+    os.environ.update(first)
+    try:
+        with (
+            alone(),
+            patch("torch.distributed.get_world_size", lambda *_: int(os.environ["WORLD_SIZE"])),
+            patch("argparse.ArgumentParser.error", lambda _, message: sys.exit(message)),
+        ):
+            runpy.run_path(script.path, run_name="__main__")
+        problem = "ended without a call of pretrain or everstep.train; it needs one"
+    except Called as called:
+        if (again := _second_call(called)) is None:
+            return called.args[0], notes
+        problem = f"would train a second time, in {again}; make a job of each training"
+    except ModelRefused:
+        raise
+    except SystemExit as exit:
+        problem = f"exited before it began to train: {exit.code or 0}"
+    except Exception as error:
+        problem = f"raised:\n{users_traceback(error)}"
+        if "megatron.training" in str(error) and not has_training:
+            problem += (
+                f"\nmegatron-core is {version('megatron-core')}; such scripts need 0.19 or newer, "
+                "and so Python 3.12"
+            )
+    finally:
+        for name, value in before.items():
+            del os.environ[name]
+            os.environ.update({} if value is None else {name: value})
+    raise ModelRefused(f"{script.path} {problem}")
+
+
+def _stand_in_for_a_gpu() -> None:
+    """What scripts ask of one while they check arguments and fetch a batch."""
+    if not torch.cuda.is_available():
+        card = SimpleNamespace(major=10, minor=0, name="cpu", total_memory=0)
+        vars(torch.cuda).update(
+            get_device_properties=lambda *_: card,
+            get_device_capability=lambda *_: (card.major, card.minor),
+            synchronize=lambda *_: None,
+        )
+        torch.Tensor.cuda = lambda self, *_, **__: self  # type: ignore[method-assign]
+
+
+def _second_call(called: Called) -> str | None:
+    """Where the text of the script makes one of the calls again that led to `called`."""
+    for frame in users_frames(called):
+        with suppress(OSError, SyntaxError):
+            if line := _repeated(ast.parse(Path(frame.filename).read_bytes()), frame.lineno or 0):
+                return f"line {line} of {frame.filename}"
+    return None
+
+
+def _repeated(tree: ast.AST, line: int) -> int | None:
+    """The line of a loop around the call in `line`, or of the same call in a later statement."""
+    calls = [node for node in ast.walk(tree) if isinstance(node, ast.Call) and node.lineno == line]
+    for node in ast.walk(tree) if calls else ():
+        body = getattr(node, "body", None)
+        for place, statement in enumerate(body if isinstance(body, list) else ()):
+            is_around = statement.lineno <= line <= statement.end_lineno
+            if not is_around or isinstance(statement, ast.FunctionDef | ast.ClassDef):
+                continue
+            if isinstance(statement, ast.For):
+                return statement.lineno
+            for later in body[place + 1 :] if isinstance(statement, ast.Expr) else ():  # type: ignore[index]
+                for call in ast.walk(later):
+                    if isinstance(call, ast.Call) and ast.dump(call.func) == ast.dump(
+                        calls[0].func
+                    ):
+                        return call.lineno
+    return None

@@ -1,0 +1,173 @@
+"""Runs a script's loss function on the chunks of a slot, which it takes for a whole model.
+
+Scripts are written for a layout that never changes: the first rank of a group reads a batch and
+broadcasts it, with fixed sizes, and only some stages do. Here every rank reads the batch, and
+megatron-core's `parallel_state` tells the script that it is alone. Only within the model it has the
+slot's group. So the same code is right at any degree, and in any stage.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from functools import cache
+from typing import Any
+
+import torch
+import torch.nn.functional as functional
+from torch import Tensor, nn
+
+from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.model.measure import Pretended
+from everstep.ntp.model.pipeline import ForwardBackward, MicroBatch
+
+
+class _Lone(Pretended):
+    """A group of one that torch takes for one of its own."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        torch.distributed.distributed_c10d._world.pg_group_ranks[self] = {0: 0}
+
+    def broadcast(self, *_: Any) -> Any:  # type: ignore[override]
+        return self
+
+
+@cache
+def lone_groups() -> Any:
+    """Make all groups of `parallel_state` ones of this rank alone; returns their collection."""
+    from megatron.core import parallel_state
+    from megatron.core.process_groups_config import ProcessGroupCollection
+
+    lone = _Lone()
+    for name, value in vars(parallel_state).items():
+        if value is None and "GTP" not in name and "GROUPS" not in name:
+            if "_GROUP" in name:
+                setattr(parallel_state, name, lone)
+            elif "_GLOBAL_RANKS" in name:
+                setattr(parallel_state, name, [0])
+    axes = ("tp", "pp", "cp", "dp", "dp_cp", "tp_cp", "mp", "ep", "embd")
+    return ProcessGroupCollection(**dict.fromkeys(axes, lone))
+
+
+@contextmanager
+def alone(group: Any = None) -> Iterator[None]:
+    """Within it `parallel_state` knows no other rank, or those of this tensor-parallel `group`."""
+    from megatron.core import parallel_state
+
+    lone = lone_groups().tp
+    before = parallel_state._TENSOR_MODEL_PARALLEL_GROUP
+    parallel_state._TENSOR_MODEL_PARALLEL_GROUP = lone if group is None else group
+    parallel_state._DATA_PARALLEL_GROUP = parallel_state._PIPELINE_MODEL_PARALLEL_GROUP = lone
+    try:
+        yield
+    finally:
+        parallel_state._TENSOR_MODEL_PARALLEL_GROUP = before
+
+
+class _Hidden(BaseException):
+    """Ends the loss function in a chunk that has no output layer, with its hidden states."""
+
+
+class WholeModel:
+    """What the loss function gets for a `chunk`. It has no parameters: those are cut."""
+
+    vp_stage = None
+    pre_process = post_process = True
+
+    def __init__(self, chunk: Any, config: Any, length: int, padded: int) -> None:
+        self.config, self.training, self.pg_collection = config, chunk.training, lone_groups()
+        self._chunk, self._length, self._padding = chunk, length, padded - length
+        self.calls: list[Tensor | None] = []
+        """The attention mask of each."""
+
+    def __call__(
+        self,
+        input_ids: Tensor,
+        position_ids: Tensor | None = None,
+        attention_mask: Tensor | None = None,
+        *,
+        labels: Tensor | None = None,
+        loss_mask: Tensor | None = None,
+        **others: Any,
+    ) -> Tensor:
+        """As GPTModel, with causal attention."""
+        from megatron.core.tensor_parallel import reduce_from_tensor_model_parallel_region
+
+        self._check(input_ids, labels, others)
+        self.calls.append(attention_mask)
+        chunk = self._chunk
+        tokens, positions, targets, mask = (
+            each if each is None or not self._padding else functional.pad(each, (0, self._padding))
+            for each in (input_ids, position_ids, labels, loss_mask)
+        )
+        with alone(chunk.slot.group):
+            output: Tensor = chunk(tokens, positions, None, labels=targets, loss_mask=mask)
+        if not chunk.chunk.has_output:
+            raise _Hidden(output)
+        output = output[:, : self._length].contiguous()
+        if labels is not None:
+            return output
+        rows = chunk.local_rows
+        own = output.index_select(-1, rows.clamp(min=0)).masked_fill(rows < 0, 0)
+        return reduce_from_tensor_model_parallel_region(own, group=chunk.slot.group)  # type: ignore[no-any-return]
+
+    forward = __call__
+
+    def _check(self, tokens: Tensor, labels: Tensor | None, others: Mapping[str, Any]) -> None:
+        if self.calls:
+            raise ModelRefused(
+                "the loss function calls the model twice; a pipeline can do one call"
+            )
+        if tokens.ndim != 2 or tokens.shape[1] != self._length:
+            raise ModelRefused(
+                f"the model is called with tokens of shape {list(tokens.shape)}, but "
+                f"train.seq_length is {self._length}; give it [batch, {self._length}]"
+            )
+        if labels is None and self.config.mtp_num_layers:
+            raise ModelRefused("mtp_num_layers needs the labels; call the model with them")
+        for name, value in others.items():
+            if value is not None and name != "runtime_gather_output":
+                raise ModelRefused(
+                    f"the model is called with {name}, which everstep cannot follow; leave it out"
+                )
+
+
+class ScriptPasses(ForwardBackward):
+    """Passes whose microbatches have, as their `inputs`, what a script's `loss` takes.
+
+    `config` is that of the whole model, `length` that of a sequence, and `metrics` are the names of
+    those that are kept. `model` and `reported` are of the newest call.
+    """
+
+    def __init__(
+        self,
+        loss: Callable[[Any, Any], tuple[Any, ...]],
+        config: Any,
+        length: int,
+        metrics: tuple[str, ...],
+        *others: Any,
+    ) -> None:
+        super().__init__(*others)
+        self._loss, self._config, self._length, self._metrics = loss, config, length, metrics
+
+    def _forward(self, model: nn.Module, batch: MicroBatch) -> Tensor:
+        self.model = WholeModel(model, self._config, self._length, self._padded(self._length))
+        try:
+            with alone():
+                given = self._loss(self.model, batch.inputs())
+        except _Hidden as hidden:
+            return hidden.args[0]  # type: ignore[no-any-return]
+        match given:
+            case (Tensor() as total, tokens, *rest) if total.numel() == 1 and self.model.calls:
+                self.reported = tuple(metrics := rest[0] if rest else {})
+            case _:
+                raise ModelRefused(
+                    f"the loss function returned {type(given).__name__}; call the model, and "
+                    "return the sum of the losses and the number of tokens"
+                )
+        numbers = [tokens, *(each for name in self._metrics for each in metrics.get(name, (0, 0)))]
+        zero = total.new_zeros((), dtype=torch.float64)
+        with torch.no_grad():
+            self.counts += torch.stack([(zero + each).sum() for each in numbers])
+        return total.view(1, 1) * batch.factor
