@@ -79,6 +79,9 @@ class CurveLog(threading.Thread):
                 for name in ("loss", "grad_norm", "valid_loss", "loss_scale", "learning_rate"):
                     if (value := fields.get(name)) is not None:
                         yield f"training/{name}", value
+                for name, value in (fields.get("metrics") or {}).items():
+                    if value is not None:
+                        yield f"script/{name}", value
                 yield "speed/seconds_waiting_for_data", fields["data_seconds"]
                 if seconds := fields["seconds"]:
                     yield "speed/tokens_per_second", fields["tokens"] / seconds

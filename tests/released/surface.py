@@ -7,6 +7,7 @@ keeps it for a commit that is released; from then on `test_released.py` looks fo
 
 from __future__ import annotations
 
+import inspect
 import json
 import runpy
 from collections.abc import Iterator, Mapping
@@ -16,6 +17,7 @@ from typing import Any
 import typer
 import yaml
 
+import everstep
 from everstep.ntp.layout import compat
 from everstep.trainer.cli.exit_codes import ExitCode
 from everstep.trainer.cli.main import app
@@ -31,6 +33,7 @@ def surface() -> dict[str, list[str]]:
         "metrics": sorted(_metrics()),
         "values of the chart": sorted(_keys(chart, "")),
         "exit codes": [f"{code.value} {code.name}" for code in ExitCode],
+        "arguments of train": [*inspect.signature(everstep.train).parameters],
         "python": [
             f"{compat.__name__}.{name}"
             for name, value in sorted(vars(compat).items())

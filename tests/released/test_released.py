@@ -55,6 +55,17 @@ def test_no_name_that_was_offered_is_gone(release: Path, tmp_path: Path) -> None
     subprocess.run([sys.executable, "-c", find, *names], cwd=tmp_path, check=True)
 
 
+def test_train_keeps_its_arguments() -> None:
+    assert {*surface()["arguments of train"]} >= {
+        "model",
+        "data",
+        "loss",
+        "config",
+        "valid",
+        "on_step",
+    }
+
+
 @pytest.mark.parametrize("job", JOBS, ids=lambda path: path.stem)
 def test_a_stored_job_goes_on_as_it_did_then(job: Path, tmp_path: Path) -> None:
     folder, run = Path(shutil.copytree(job.parent, tmp_path / "release")), f"runs/{job.stem}"

@@ -1,6 +1,7 @@
 """Scripts of Megatron-LM as jobs. They need its package, which `make conda-test` has."""
 
 import json
+import re
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -115,7 +116,7 @@ TAKEN = {
 }
 REFUSED = {
     "--enable-ft-package --inprocess-restart --exit-duration-in-mins 230": "health.*",
-    "--use-megatron-fsdp --data-parallel-sharding-strategy optim": "--use-distributed-optimizer",
+    "--use-megatron-fsdp --use-torch-fsdp2": "--use-distributed-optimizer",
     "--expert-model-parallel-size 8 --context-parallel-size 2": "--tensor-model-parallel-size",
     "--optimizer sgd --hidden-dropout 0.1": "use adam",
     "--muon-momentum 0.5 --reset-attention-mask --img-h 3": "knows nothing that does the same",
@@ -128,7 +129,7 @@ REFUSED = {
 def test_a_launch_line_becomes_a_job(tmp_path, name):
     line, settings, note = TAKEN[name]
     run = run_script(tmp_path, "--nproc-per-node 8", SCRIPT, BASE, STEPS, line, "--dry-run")
-    assert run.exit_code == 0 and f"# {note}" in run.output, run.output
+    assert run.exit_code == 0 and re.search(note.replace(":", ".*:"), run.output), run.output
     job = yaml.safe_load(run.output[run.output.index("\njob: ") :])
     assert {key: job[key.split(".")[0]][key.split(".")[1]] for key in settings} == settings
     assert not run.directory.exists()

@@ -6,6 +6,7 @@ of the model's configuration, which `trainer.model.provider` judges.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
 from enum import StrEnum
 from fnmatch import fnmatchcase
@@ -24,6 +25,7 @@ class Fate(StrEnum):
 
 
 TAKEN, OTHER, NONE, REFUSED = Fate
+UNKNOWN: Final = "everstep knows nothing that does the same; leave it out"
 TABLE: Final = (
     (
         REFUSED,
@@ -33,7 +35,7 @@ TABLE: Final = (
     (REFUSED, "fault_injector_* error_injection_*", "--faults FILE injects failures"),
     (
         REFUSED,
-        "*fsdp* *sharding_strategy *_shards gtp_*",
+        "*fsdp* *_shards gtp_*",
         "each replica holds all weights; --use-distributed-optimizer divides the optimizer's state",
     ),
     (
@@ -93,7 +95,7 @@ TABLE: Final = (
     ),
     (
         NONE,
-        "overlap_* align_* ddp_* bucket_size average_in_collective grad_reduce_in_* "
+        "overlap_* align_* ddp_* bucket_size average_in_collective grad_reduce_in_* *sharding_strategy "
         "accumulate_allreduce_* distributed_* nccl_* use_sharp use_gloo_* local_rank "
         "use_tp_pp_dp_mapping microbatch_group_* defer_embedding_* wgrad_deferral_* delay_wgrad_*",
         "everstep makes the groups, and sums gradients in float32 beside the backward pass",
@@ -150,19 +152,15 @@ def judge(
     given: Iterable[str], of_model: Collection[str], spelt: Callable[[str], str], notes: list[str]
 ) -> list[str]:
     """Add notes on the `given` names; returns those without a meaning. Raises ModelRefused."""
-    refusals, idle = [], []
+    found: defaultdict[tuple[Fate, str], list[str]] = defaultdict(list)
     for name in given:
-        usual = (
-            TAKEN if name in of_model else REFUSED,
-            "everstep knows nothing that does the same",
-        )
-        rows = (r for r in TABLE if any(fnmatchcase(name, each) for each in r[1].split()))
-        fate, why = next(((row[0], row[2]) for row in rows), usual)
-        if fate is REFUSED:
-            refusals.append(f"{spelt(name)}: cannot be kept; leave it out: {why}")
-        elif fate is not TAKEN:
-            notes.append(f"{spelt(name)}: {fate}: {why}")
-            idle += [name] if fate is NONE else []
-    if refusals:
-        raise ModelRefused("\n".join(refusals))
-    return idle
+        rows = (row for row in TABLE if any(fnmatchcase(name, each) for each in row[1].split()))
+        fate, _, why = next(rows, (TAKEN if name in of_model else REFUSED, name, UNKNOWN))
+        found[fate, why].append(name)
+    said = [(fate, ", ".join(map(spelt, names)), why) for (fate, why), names in found.items()]
+    if refused := [
+        f"{names}: cannot be kept: {why}" for fate, names, why in said if fate is REFUSED
+    ]:
+        raise ModelRefused("\n".join(refused))
+    notes += [f"{names}: {fate}: {why}" for fate, names, why in said if fate is not TAKEN]
+    return [name for (fate, _), names in found.items() if fate is NONE for name in names]

@@ -90,6 +90,9 @@ def _judge(config: Any, model: Any, notes: list[str]) -> None:
     for name, why in REFUSED.items():
         if getattr(config, name, None) is not None:
             raise ModelRefused(f"config.{name}: cannot be kept; set it to None: {why}")
+    overrides = type(config.optimizer_config_override_provider).__name__
+    if overrides != "OptimizerConfigOverrideProvider":
+        raise ModelRefused(f"{overrides} would be passed over; use --set train.parameter_groups")
     notes += [f"config.{name}: no meaning" for name in LEFT_OUT if getattr(config, name, None)]
     form.assign(config, dict.fromkeys(LEFT_OUT))
     if (order := getattr(config.dataset, "dataloader_type", None)) not in (None, "single"):
