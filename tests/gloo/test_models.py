@@ -1,6 +1,7 @@
 """Models of each family: whole jobs against one process, and what `everstep model check` finds."""
 
 import json
+import pickle
 import re
 from pathlib import Path
 
@@ -17,8 +18,9 @@ from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.model import measure
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model import examination
+from everstep.trainer.model import check, examination
 from everstep.trainer.model.described import examine
+from everstep.trainer.model.request import request_of
 from tests.chaos.checks import check_like_calm
 from tests.chaos.launcher import ONE_PIECE, run_job
 
@@ -125,6 +127,7 @@ MIXER = "decoder.layers.1.self_attention"
         ("misspelt_axis", 2, "axis gate: mixer_head is None"),
         ("a_module", 2, "returned Linear; return a TransformerConfig"),
         ("raises", 2, r'raised:\n  File "\S*providers.py".*KeyError'),
+        ("dies", 2, "ended with SIGKILL"),
         ("dropout", 2, "hidden_dropout is 0.1, but its masks would depend on the layout"),
     ],
 )
@@ -165,6 +168,15 @@ def unsummed_rank(_rank):
 
 def test_a_partial_gradient_that_is_not_summed_is_named(cluster):
     assert f"the gradient of {MIXER}.norm.weight is off" in cluster.run(unsummed_rank, 1)[0]
+
+
+def pickled_rank(_rank):
+    model, steps = check._in_one_piece(request_of(job(FAMILIES["llama_3_1"])))
+    return len(pickle.dumps(steps[0].gradients)) / (8 * model.parameters)
+
+
+def test_the_gradients_of_a_check_travel_once(cluster):
+    assert cluster.run(pickled_rank, 1)[0] < 2
 
 
 def test_the_page_has_the_example_and_what_is_printed(tmp_path):

@@ -1,6 +1,7 @@
 """Providers of models, most of them with a mistake that a user may make."""
 
 import json
+import os
 from dataclasses import dataclass
 
 import torch
@@ -123,6 +124,10 @@ def a_module():
 
 def raises():
     return {}["size"]
+
+
+def dies():
+    os.kill(os.getpid(), 9)
 
 
 def dropout():

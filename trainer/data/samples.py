@@ -121,6 +121,7 @@ def open_samples(config: RunConfig) -> Samples:
     data, train = config.data, config.train
     if data.kind == "megatron":
         return _tokens(config, data.weighted_paths, part=0, purpose=0)
+    assert data.kind != "script", "trainer.script.samples opens those"
     corpus = load_corpus(
         data.kind, data.path, seq_length=train.seq_length, seed=train.seed, verbatim=data.verbatim
     )

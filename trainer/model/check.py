@@ -128,7 +128,9 @@ class _Trial:
             if spec.partial_gradient:
                 dist.all_reduce(gradients[spec.name], group=self._group)
         self._optimizer.update(number, 0.01, 1.0)
-        return _Step(float(loss), self._named(state.gradients.clone()), self._outputs)
+        # A view would be pickled with all of its buffer.
+        copies = {name: each.clone() for name, each in gradients.items()}
+        return _Step(float(loss), copies, self._outputs)
 
     def _keep(self, module: Any, _inputs: Any, output: Any) -> None:
         if isinstance(output, tuple):

@@ -43,7 +43,9 @@ def in_copies(count: int, function: Callable[[int], Result]) -> list[Result]:
                 raise error
         return [results[each] for each in copies]
     except EOFError:
-        raise ModelRefused("a process ended without a word while it tried the model") from None
+        code = os.waitstatus_to_exitcode(os.waitpid(copies.pop(ready), 0)[1])
+        how = f"code {code}" if code >= 0 else signal.Signals(-code).name
+        raise ModelRefused(f"a process that tried the model ended with {how}") from None
     finally:
         for connection, pid in copies.items():
             os.kill(pid, signal.SIGKILL)

@@ -95,8 +95,9 @@ TABLE: Final = (
     ),
     (
         NONE,
-        "overlap_* align_* ddp_* bucket_size average_in_collective grad_reduce_in_* *sharding_strategy "
+        "overlap_* align_* ddp_* bucket_size average_in_collective grad_reduce_in_* "
         "accumulate_allreduce_* distributed_* nccl_* use_sharp use_gloo_* local_rank "
+        "*sharding_strategy "
         "use_tp_pp_dp_mapping microbatch_group_* defer_embedding_* wgrad_deferral_* delay_wgrad_*",
         "everstep makes the groups, and sums gradients in float32 beside the backward pass",
     ),

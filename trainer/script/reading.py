@@ -73,7 +73,10 @@ def trial(question: bytes) -> Tried:
     if mask is not None and (mask.bool() != torch.ones_like(mask).bool().triu(1)).any():
         raise ModelRefused("the model is called with a mask that is not causal; give it None")
     return Tried(
-        samples.fingerprint, valid and valid.fingerprint, passes.reported, settings_of(model)
+        samples.fingerprint,
+        valid.fingerprint if valid else None,
+        passes.reported,
+        settings_of(model),
     )
 
 

@@ -29,7 +29,7 @@ class _Lone(Pretended):
         super().__init__()
         torch.distributed.distributed_c10d._world.pg_group_ranks[self] = {0: 0}
 
-    def broadcast(self, *_: Any) -> Any:  # type: ignore[override]
+    def broadcast(self, *_: Any) -> Any:
         return self
 
 

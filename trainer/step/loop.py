@@ -171,13 +171,13 @@ class StepLoop:
         self._batch: type[ReplicaBatch] = ReplicaBatch
         # How many numbers a script counts with its loss.
         self._counted = 0
-        data: tuple[Samples, Samples | None]
+        samples: Samples
+        self._valid: Samples | None
         if script := config.script.called:
-            data = open_script_data(recipe_of(script)[0], train)
+            samples, self._valid = open_script_data(recipe_of(script)[0], train)
             self._batch, self._counted = ScriptBatch, 1 + 2 * len(metrics)
         else:
-            data = open_samples(config), open_validation(config)
-        samples, self._valid = data
+            samples, self._valid = open_samples(config), open_validation(config)
         self._metric_sums: list[float] = []
         self.data = ReadAhead(samples)
         self.copies = copies_of(samples, self._valid)
