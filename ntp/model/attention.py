@@ -17,6 +17,8 @@ import torch.nn.functional as functional
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
+from everstep.ntp.layout.description import ModelRefused
+
 QUERIES = 512
 """Whose scores are there at one time."""
 
@@ -35,11 +37,14 @@ class CausalAttention(nn.Module):
         softmax_scale: float | None = None,
         k_channels: int | None = None,
         v_channels: int | None = None,
+        attn_mask_type: Any = None,
         **_unused: Any,
     ) -> None:
         from megatron.core.transformer.utils import is_layer_window_attention
 
         super().__init__()
+        if getattr(attn_mask_type, "name", "") in ("no_mask", "arbitrary"):
+            raise ModelRefused(f"attention is causal here, and the layer spec has {attn_mask_type}")
         heads = config.num_attention_heads // config.tensor_model_parallel_size
         keys = k_channels or config.kv_channels
         self.channels = heads * (keys + (v_channels or keys)) // 2

@@ -106,6 +106,8 @@ class Definition:
         }
         if "M" in (config.hybrid_layer_pattern or ""):
             axes["state_group"] = ("mamba_num_groups", "mamba_num_heads")
+        if config.experimental_attention_variant == "gated_delta_net":
+            axes["linear_head"] = ("linear_num_key_heads", "linear_num_value_heads")
         for number, block in enumerate(getattr(config, "per_block_parameters", ())):
             path = f"per_block_parameters.{number}"
             if block.attention.num_query_groups:
@@ -167,7 +169,8 @@ class ModelNumerics:
 
     ``recompute``: None, "selective" (the attention's core) or "full" (whole layers) is computed
     again in the backward pass rather than kept. ``implementation``: "local", megatron-core's own
-    layers, or "transformer_engine". ``sums_shared_keys``: see `ntp.model.latent`.
+    layers, or "transformer_engine". ``sums_shared_keys``: see `ntp.model.latent`. ``fills``:
+    modules give their parameters initial values.
     """
 
     dtype: torch.dtype
@@ -175,6 +178,7 @@ class ModelNumerics:
     recompute: str | None = None
     implementation: str = "local"
     sums_shared_keys: bool = False
+    fills: bool = False
 
 
 def slot_config(model: Definition, numerics: ModelNumerics, slot: Slot) -> Any:
@@ -195,7 +199,10 @@ def slot_config(model: Definition, numerics: ModelNumerics, slot: Slot) -> Any:
         "fp16": numerics.dtype is torch.float16,
         # The schedule divides nothing: gradients are sums over tokens.
         "calculate_per_token_loss": True,
-        "perform_initialization": False,
+        "perform_initialization": numerics.fills,
+        # Else Transformer Engine keeps its FP8 weights, and overwrites gradients, by what it takes
+        # for the first microbatch of a step.
+        "disable_parameter_transpose_cache": True,
         # Parameters get their place on the device when they are bound to their values. Transformer
         # Engine's would be filled here, whole.
         "use_cpu_initialization": is_local,

@@ -78,10 +78,9 @@ def measure(model: Definition) -> Description:
     base = _sizes(whole)
     cuts = _cuts(model, base)
     _check_division(model, base, cuts)
-    partial, own, not_run = set[str](), set[str](), None
+    partial, own, not_run = set[str](), _with_own_values(model.small()), None
     sums_shared_keys = False
     try:
-        own = _with_own_values(model.small())
         partial = _partial(model.small(), EXACT, cuts)
         if sums_shared_keys := any(KEYS_DOWN in name for name in partial):
             partial = _partial(model.small(), replace(EXACT, sums_shared_keys=True), cuts)
@@ -117,6 +116,23 @@ def usual_value(name: str) -> float | None:
     if "norm" in name and name.endswith("weight"):
         return 1.0
     return 0.0 if name.endswith(("bias", Update.EXPERT_SHARES)) else None
+
+
+def filled(model: Definition, slot: Slot, seed: int) -> nn.Module:
+    """The model with the values that its modules give it. Linear layers with the usual
+    `init_method` stay untouched, and so take no memory."""
+    from megatron.core.tensor_parallel import layers
+
+    methods = ("init_method", "output_layer_init_method", "embedding_init_method")
+    usual = {repr(None), *(repr(getattr(model.config, each)) for each in methods)}
+
+    def fill(weight: Tensor, *sizes_and_method: Any, **_: Any) -> None:
+        if repr(method := sizes_and_method[4]) not in usual:
+            method(weight.data)
+
+    torch.manual_seed(seed)
+    with patch.object(layers, "_initialize_affine_weight_cpu", fill):
+        return build_chunk(model, ModelNumerics(torch.float32, fills=True), slot)
 
 
 def _on_meta(model: Definition, slot: Slot) -> nn.Module:
@@ -243,8 +259,22 @@ def _with_own_values(small: Definition) -> set[str]:
         made.data.fill_(torch.nan if made.is_floating_point() else 0)
         return made
 
-    with patch.object(torch, "empty", unfilled):
-        tensors = tensors_of(build_chunk(small, EXACT, whole_slot(small)))
+    try:
+        with patch.object(torch, "empty", unfilled):
+            one, other = (filled(small, whole_slot(small), seed) for seed in (0, 1))
+    except Exception as error:
+        raise ModelRefused(
+            f"a narrow copy of the model cannot be built ({error}); give the sizes that it needs "
+            "in model.megatron.scaled_down"
+        ) from None
+    tensors = tensors_of(one)
+    saved = set(map(id, tensors.values()))
+    for (name, buffer), again in zip(one.named_buffers(), other.buffers(), strict=True):
+        if id(buffer) not in saved and not torch.equal(buffer.nan_to_num(), again.nan_to_num()):
+            raise ModelRefused(
+                f"{name} is random and is not saved, so each worker would have another one; draw "
+                "it from a generator with a fixed seed"
+            )
     return {
         name
         for name, each in tensors.items()

@@ -94,6 +94,11 @@ class _ZeroCentered(nn.Module):
 def _usual_block(config: Any) -> Any:
     from megatron.core.models.gpt.gpt_layer_specs import get_gpt_decoder_block_spec
 
+    if variant := config.experimental_attention_variant:
+        raise ModelRefused(
+            f"experimental_attention_variant is {variant}, for which megatron-core has no local "
+            "layer spec; have a provider return one with that module in the place of attention"
+        )
     has_engine = config.transformer_impl == "transformer_engine"
     if config.heterogeneous_block_specs:
         from megatron.core.models.gpt.heterogeneous import heterogeneous_layer_specs as specs
@@ -127,15 +132,9 @@ def _mamba(config: Any, layer_number: int, pg_collection: Any, **_unused: Any) -
     from megatron.core.ssm.mamba_mixer import MambaMixer, MambaMixerSubmodules
     from megatron.core.tensor_parallel import ColumnParallelLinear, RowParallelLinear
 
-    def unfilled(kind: type) -> type:
-        return builder(lambda *sizes, **named: kind(*sizes, **named | {"config": config}))
-
-    # The mixer has initial values of its own, and its linear layers the usual ones.
-    own = copy(config)
-    own.perform_initialization = True
-    parts = MambaMixerSubmodules(unfilled(ColumnParallelLinear), unfilled(RowParallelLinear))
+    parts = MambaMixerSubmodules(in_proj=ColumnParallelLinear, out_proj=RowParallelLinear)
     mixer: nn.Module = MambaMixer(
-        own, parts, config.hidden_size, layer_number=layer_number, pg_collection=pg_collection
+        config, parts, config.hidden_size, layer_number=layer_number, pg_collection=pg_collection
     )
     mixer.register_forward_pre_hook(lambda _, hidden, _others: (hidden, {}), with_kwargs=True)
     return mixer

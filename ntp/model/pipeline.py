@@ -65,6 +65,8 @@ class ForwardBackward:
         self._pipeline = pipeline
         self._device = device
         self._sent: list[MarkedExchange] = []
+        self.position = 0, 0
+        """The step, and the samples before it, for a loss function of the user's."""
         self.counts: Any = 0.0
         """What a loss function of the user's has counted in the newest run: its tokens, and then
         the sum and the count of each metric."""

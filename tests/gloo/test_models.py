@@ -6,6 +6,7 @@ import re
 from pathlib import Path
 
 import pytest
+import torch
 from families import FAMILIES, OTHERS
 from harness import Mismatch
 from story import Turn, story, story_of
@@ -20,7 +21,9 @@ from everstep.trainer.cli.main import app
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model import check, examination
 from everstep.trainer.model.described import examine
+from everstep.trainer.model.provider import definition_of
 from everstep.trainer.model.request import request_of
+from everstep.trainer.step.initial_weights import own_values
 from tests.chaos.checks import check_like_calm
 from tests.chaos.launcher import ONE_PIECE, run_job
 
@@ -127,6 +130,7 @@ MIXER = "decoder.layers.1.self_attention"
         ("misspelt_axis", 2, "axis gate: mixer_head is None"),
         ("a_module", 2, "returned Linear; return a TransformerConfig"),
         ("raises", 2, r'raised:\n  File "\S*providers.py".*KeyError'),
+        ("random_buffer", 2, f"{MIXER}.order is random and is not saved"),
         ("dies", 2, "ended with SIGKILL"),
         ("dropout", 2, "hidden_dropout is 0.1, but its masks would depend on the layout"),
     ],
@@ -146,6 +150,12 @@ def test_a_mistake_is_named(tmp_path, provider, code, words):
         ("hybrid", "model.megatron.bf16=true", "use train.dtype"),
         ("hybrid", "model.megatron.moe_input_jitter_eps=0.1", "set it to None"),
         ("hybrid", "model.megatron.columns_per_atom=4", "ffn_hidden_size is 26, which is no"),
+        ("own_module", "model.megatron.num_attention_heads=10", "other fields follow from it"),
+        (
+            "llama_3_1",
+            "model.megatron={fp8: hybrid, fp8_recipe: tensorwise}",
+            "need transformer_engine",
+        ),
         ("hybrid", "model.num_layers=5", "4 layers, and num_layers is 5"),
         ("hybrid", "train.no_weight_decay=[x]", "'x' is the name of no parameter"),
     ],
@@ -168,6 +178,17 @@ def unsummed_rank(_rank):
 
 def test_a_partial_gradient_that_is_not_summed_is_named(cluster):
     assert f"the gradient of {MIXER}.norm.weight is off" in cluster.run(unsummed_rank, 1)[0]
+
+
+def own_values_rank(_rank):
+    model = definition_of(request_of(job({"provider": "providers:starts_silent"})))
+    return own_values(model, measure.measure(model).tensors, 0)
+
+
+def test_values_that_a_module_gives_are_kept(cluster):
+    (own,) = cluster.run(own_values_rank, 1)
+    assert not own.pop(f"{MIXER}.leave.weight").any()
+    assert own.pop(f"{MIXER}.gain").flatten().equal(torch.linspace(0.5, 1.5, 10)) and not own
 
 
 def pickled_rank(_rank):

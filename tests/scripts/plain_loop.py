@@ -68,6 +68,7 @@ def _steps(description, config, datasets, _kind, forward_step):
     samples, used = args.train_samples or args.train_iters * args.global_batch_size, 0
     data = iter(torch.utils.data.DataLoader(datasets([samples, 8, 8])[0], args.micro_batch_size))
     while used + (size := sizes.get_current_global_batch_size()) <= samples:
+        args.curr_iteration = getattr(args, "curr_iteration", -1) + 1
         adam.zero_grad()
         reports = get_forward_backward_func()(
             forward_step_func=forward_step,

@@ -64,7 +64,8 @@ def get_batch(iterator):
 def focal_loss(labels, mask, logits):
     logits = tensor_parallel.gather_from_tensor_model_parallel_region(logits)
     chosen = logits.log_softmax(-1).gather(-1, labels.unsqueeze(-1)).squeeze(-1)
-    loss = (-chosen * (1 - chosen.exp()) ** get_args().focus * mask).sum()
+    focus = get_args().focus * (1 + get_args().curr_iteration / 10)
+    loss = (-chosen * (1 - chosen.exp()) ** focus * mask).sum()
     tokens = mask.sum().int()
     right = ((logits.argmax(-1) == labels) * mask).sum()
     report = {

@@ -99,11 +99,12 @@ TAKEN = {
     ),
     "deepseek": (
         f"""{MOE} --multi-latent-attention --q-lora-rank 16 --kv-lora-rank 16 --qk-head-dim 8
-        --qk-pos-emb-head-dim 4 --v-head-dim 8 --qk-layernorm --moe-layer-freq [0]+[1]*3
+        --qk-pos-emb-head-dim 4 --v-head-dim 8 --qk-layernorm --moe-layer-freq [0]+[1]*4
         --moe-shared-expert-intermediate-size 16 --moe-router-score-function sigmoid
         --moe-router-enable-expert-bias --moe-router-load-balancing-type seq_aux_loss
         --moe-router-dtype fp32 --moe-permute-fusion --mtp-num-layers 1
-        --recompute-granularity full --recompute-method uniform --recompute-num-layers 1""",
+        --recompute-granularity full --recompute-method uniform --recompute-num-layers 1
+        --pipeline-model-parallel-size 2 --num-layers 5 --decoder-last-pipeline-num-layers 2""",
         {"model.recompute_granularity": "full"},
         "--moe-permute-fusion: no meaning",
     ),
@@ -120,6 +121,7 @@ REFUSED = {
     "--expert-model-parallel-size 8 --context-parallel-size 2": "--tensor-model-parallel-size",
     "--optimizer sgd --hidden-dropout 0.1": "use adam",
     "--muon-momentum 0.5 --reset-attention-mask --img-h 3": "knows nothing that does the same",
+    "--rampup-batch-size 2 2 64": "--step-batch-size-schedule",
     "--no-such-thing": "unrecognized arguments",
     f"--load {SCRIPT.parent}": "Add --finetune",
 }

@@ -106,6 +106,21 @@ def needs_a_gpu():
     return _with(lambda mixer, _: mixer.register_forward_hook(kernel))
 
 
+def random_buffer():
+    return _with(lambda mixer, _: mixer.register_buffer("order", torch.randperm(99)))
+
+
+def starts_silent():
+    def change(mixer, config):
+        sizes = mixer.leave.input_size, config.hidden_size
+        named = {"bias": False, "input_is_parallel": True, "skip_bias_add": True}
+        mixer.leave = type(mixer.leave)(
+            *sizes, config=config, init_method=torch.nn.init.zeros_, **named
+        )
+
+    return _with(change)
+
+
 def no_axis():
     return provider()[:2]
 

@@ -22,6 +22,7 @@ ARGUMENTS = {
     "train.warmup_steps": "--lr-warmup-iters",
     "train.learning_rate": "--lr",
     "train.min_learning_rate": "--min-lr",
+    "model.vocab_size": "--padded-vocab-size",
     "checkpoint.location": "--save",
     "the same data": "Megatron shuffles them by --seed and --train-iters",
 }

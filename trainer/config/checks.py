@@ -18,6 +18,7 @@ ELSEWHERE = {
     "expert_model_parallel_size": "parallel.tensor",
     "pipeline_model_parallel_size": "parallel.pipeline",
     "virtual_pipeline_model_parallel_size": "parallel.virtual_pipeline",
+    **dict.fromkeys(("recompute_method", "recompute_num_layers"), "model.recompute_granularity"),
     "sequence_parallel": "parallel.sequence_parallel",
     **dict.fromkeys(("params_dtype", "bf16", "fp16"), "train.dtype"),
 }
@@ -59,8 +60,7 @@ def _source_problems(model: ModelConfig, parallel: ParallelConfig) -> Iterator[s
     if model.provider:
         for name in sorted(model.model_dump(exclude_defaults=True).keys() - BESIDE_PROVIDER):
             yield (
-                f"model.{name}: would be ignored, as model.provider gives the model; set it there,"
-                " or under model.megatron"
+                f"model.{name}: would be ignored, as model.provider gives the model; set it there"
             )
     elif missing := [f"model.{name}" for name in SIZES if getattr(model, name) is None]:
         for name in missing:

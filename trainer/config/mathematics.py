@@ -76,8 +76,10 @@ def mathematics(config: RunConfig, corpus: str) -> dict[str, Value]:
     }
     if not model.is_plain:
         measured = described(config)
-        fields = {name: str(each) for name, each in model.megatron.items()} | measured.settings
-        sections[MEGATRON] = {name: each for name, each in fields.items() if not is_for_speed(name)}
+        fields = {
+            name: str(each) for name, each in model.megatron.items() if not is_for_speed(name)
+        }
+        sections[MEGATRON] = fields | measured.settings
         sections["model"]["description"] = f"{measured.format}-{model_digest(measured)}"
     constant = train.last_learning_rate == train.learning_rate or train.lr_decay_style == "constant"
     sections["train"] |= {

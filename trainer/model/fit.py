@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fnmatch
 from collections.abc import Iterator
+from importlib.metadata import version
 
 from everstep.ntp.layout.description import Description, ModelRefused
 from everstep.ntp.reshard.senders import atom_name
@@ -43,6 +44,7 @@ def misfits(config: RunConfig, model: Description) -> Iterator[str]:
             "parallel.sequence_parallel: set it to true. Without it, which gradients are partial "
             f"is found by running the model on a CPU, and that failed:\n{model.not_run}"
         )
+    yield from _engine_misfits(config, model)
     undecayed = sorted(set(config.train.no_weight_decay) - set(USUALLY_UNDECAYED))
     named = [("parameter_groups", each.parameters) for each in config.train.parameter_groups]
     for setting, patterns in [*(("no_weight_decay", (each,)) for each in undecayed), *named]:
@@ -51,3 +53,23 @@ def misfits(config: RunConfig, model: Description) -> Iterator[str]:
                 f"train.{setting}: {', '.join(patterns)!r} is the name of no parameter; there are,"
                 f" for example, {' and '.join(list(shapes)[:2])}"
             )
+
+
+def _engine_misfits(config: RunConfig, model: Description) -> Iterator[str]:
+    fields, has_engine = (
+        model.settings | config.model.megatron,
+        config.model.transformer_impl != "local",
+    )
+    if has_engine and fields.get("attn_logit_softcapping") and version("megatron-core") < "0.21":
+        yield (
+            "model.transformer_impl: this megatron-core does not pass attn_logit_softcapping to "
+            "Transformer Engine; set it to local, or install 0.21"
+        )
+    if not (fields.get("fp8") or fields.get("fp4")):
+        return
+    if not has_engine:
+        yield "model.transformer_impl: fp8 and fp4 need transformer_engine; set it to that"
+    if config.model.recompute_granularity == "full":
+        yield "model.recompute_granularity: full would compute without fp8; use selective"
+    if config.parallel.tensor > 2 and int(fields.get("columns_per_atom", 1)) % 16:
+        yield "model.megatron.columns_per_atom: fp8 needs multiples of 16; set it to 128"

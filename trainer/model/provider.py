@@ -43,6 +43,10 @@ _OURS: Final = re.compile(
     r"|mtp_(num_layers|loss_scaling_factor|normalize_loss_by_main_tokens)"
 )
 """The fields of experts and further predictions that everstep's own modules follow."""
+_DERIVED_FROM: Final = re.compile(
+    r"num_(attention_heads|moe_experts)|(ffn_)?hidden_size|.*init_method.*|no_rope_freq"
+    r"|multi_latent_attention"
+)
 _RANDOM, _FIXED = "its masks would depend on the layout", "it is bound to groups that may be lost"
 _UNKNOWN = "everstep does not compute that"
 _ALLOWED: Final[Mapping[str, tuple[tuple[Any, ...], str]]] = {
@@ -54,6 +58,7 @@ _ALLOWED: Final[Mapping[str, tuple[tuple[Any, ...], str]]] = {
     "fp32_residual_connection": ((False,), "all activations have train.dtype"),
     "defer_embedding_wgrad_compute": ((False,), _UNKNOWN),
     "delay_wgrad_compute": ((False,), _UNKNOWN),
+    "context_parallel_size": ((1,), "a replica has whole sequences"),
     "qk_clip": ((False,), _UNKNOWN),
     "use_mup": ((False,), _UNKNOWN),
     "activation_func_tanh_clamp_scale": ((None,), _UNKNOWN),
@@ -83,6 +88,11 @@ def definition_of(request: Request) -> Definition:
             f"model.megatron.{name}: {type(model.config).__name__} has no such field; "
             + (f"did you mean {meant}?" if meant else "see docs/models.md")
         )
+    for name in sorted(filter(_DERIVED_FROM.fullmatch, options)):
+        raise ModelRefused(
+            f"model.megatron.{name}: other fields follow from it as the configuration is made; set "
+            f"it in {request.provider}"
+        )
     if (known.get("vocab_size") or 0) > options["vocab_size"]:
         raise ModelRefused(
             f"model.vocab_size: {options['vocab_size']}, but {request.provider} has "
@@ -106,7 +116,7 @@ def settings_of(model: Definition) -> dict[str, str]:
         name: re.sub(" at 0x[0-9a-f]+", "", getattr(value, "__name__", None) or str(value))
         for name, value in sorted(vars(model.config).items())
         if value != usual.get(name)
-        and not is_for_speed(name)
+        and not (name in usual and is_for_speed(name))
         and not re.search("^_|init_method$|spec$|max_sequence_length", name)
     }
 
@@ -132,6 +142,7 @@ def _configured(options: dict[str, Any]) -> Any:
     # It would ask for the packages of some fast paths, which only workers need.
     names = [f.name for f in fields(kind) if f.name in options and not is_for_speed(f.name)]
     usual = {"hidden_dropout": 0.0, "attention_dropout": 0.0, "moe_grouped_gemm": False}
+    usual["is_hybrid_model"] = bool(options.get("hybrid_layer_pattern"))
     config = kind(**usual | {name: options.pop(name) for name in names})
     _check_draws(config)
     return config
@@ -207,6 +218,10 @@ def _problems(model: Definition) -> Iterator[str]:
         value = getattr(config, name, values[0])
         if any(each not in values for each in (value if isinstance(value, list) else [value])):
             yield f"{name} is {value!r}, but {why}; set it to {' or '.join(map(repr, values))}"
+    if config.mtp_num_layers and config.hybrid_layer_pattern:
+        yield f"mtp_num_layers with hybrid_layer_pattern: {_UNKNOWN}; leave one of them out"
+    if config.moe_shared_expert_intermediate_size and config.add_bias_linear:
+        yield "shared experts have no biases; set add_bias_linear to false"
     if config.fp8 and config.fp8_recipe == "delayed":
         yield "fp8_recipe is delayed, whose scales a failure would lose; set it to tensorwise"
     if config.mtp_num_layers and config.position_embedding_type == "learned_absolute":

@@ -41,7 +41,7 @@ TABLE: Final = (
     (
         REFUSED,
         "expert_model_parallel_size",
-        "experts are spread over the tensor-parallel slots; raise --tensor-model-parallel-size",
+        "experts are spread over the --tensor-model-parallel-size slots, at most one a KV group",
     ),
     (
         REFUSED,
@@ -78,7 +78,7 @@ TABLE: Final = (
     (OTHER, "recompute_*", "selective: the core of attention; full: every layer"),
     (OTHER, "seed", "orders the data as in Megatron; initial weights are drawn in another way"),
     (
-        NONE,
+        OTHER,
         "decoder_*_pipeline_num_layers pipeline_model_parallel_layout account_for_*",
         "layers are dealt evenly to the stages",
     ),
@@ -126,7 +126,8 @@ TABLE: Final = (
     (
         TAKEN,
         "train_iters train_samples micro_batch_size global_batch_size rampup_batch_size "
-        "step_batch_size_schedule lr min_lr lr_* decoupled_*lr adam_* *weight_decay* clip_grad "
+        "step_batch_size_schedule lr min_lr lr_* decoupled_*lr adam_* clip_grad "
+        "weight_decay* start_weight_decay end_weight_decay "
         "optimizer *_loss_scale loss_scale_window hysteresis eval_interval save_interval "
         "save_retain_interval num_*_per_virtual_pipeline_stage num_virtual_stages_*",
         "settings of the job",

@@ -59,13 +59,20 @@ def _pretrain(
     state.cfg = config
     if "tokenizer" in inspect.signature(sets).parameters:
         sets = partial(sets, tokenizer=tokenizer)
+    loss = form.loss_of(prepare_forward_step_func(forward_step_func, state), config.train)
+
+    def stepped(whole: Any, batch: Any) -> Any:
+        counts = {"step": whole.step, "consumed_train_samples": whole.samples_before}
+        form.assign(state.train_state, counts)
+        return loss(whole, batch)
+
     is_provider = model is config.model
     build = (
         partial(_provided, model) if is_provider else form.builder_of(config.model, lone_groups())
     )
     train(
         model=form.provider_of(build, model),
-        loss=form.loss_of(prepare_forward_step_func(forward_step_func, state), config.train),
+        loss=stepped,
         config=settings,
         on_step=form.on_step_of(normalize_callbacks(callbacks), settings["train"]["steps"]),
         **form.data_of(lambda sizes: sets(sizes, config.dataset), config.train, settings),

@@ -66,6 +66,8 @@ def _problems(container: Any, model: Any) -> Iterator[str]:
         yield f"--optimizer {name}: everstep has Adam with weight decay, and no other; use adam"
     if scheduler.start_weight_decay != scheduler.end_weight_decay:
         yield "--start-weight-decay: weight decay is constant here; give --weight-decay alone"
+    if not container.optimizer.decoupled_weight_decay:
+        yield "decoupled_weight_decay: it is always decoupled here; leave it True"
     if scheduler.lr_warmup_init:
         yield "--lr-warmup-init: the warm-up begins at 0 here; leave it out"
     if not (container.train.train_iters or container.train.train_samples):
@@ -110,6 +112,10 @@ def _batches(train: Any, replicas: int, length: int) -> dict[str, Any]:
             ramp.append({"samples": size, "steps": 0})
         ramp[-1]["steps"] += 1
         samples, steps = samples + size, steps + 1
+    if train.rampup_batch_size and not ramp:
+        raise ModelRefused(
+            "--rampup-batch-size: this Megatron passes it over; use --step-batch-size-schedule"
+        )
     if train.train_samples:
         steps += max(0, train.train_samples - samples) // full
     return {
@@ -158,6 +164,9 @@ def _schedule(container: Any, train: dict[str, Any], notes: list[str]) -> dict[s
 
 def _checkpoints(given: Any, notes: list[str]) -> dict[str, Any]:
     found: dict[str, Any] = {}
+    for each in filter(None, (given.save, given.load, given.pretrained_checkpoint)):
+        if "://" in str(each):
+            raise ModelRefused(f"{each}: give a folder, or a URL with --set checkpoint.location")
     if given.save:
         found = {"location": str(Path(given.save).absolute()), "every_steps": given.save_interval}
         # Megatron removes none unless it is told to.

@@ -29,6 +29,8 @@ _ONE_RANK: Final = {
     "expert_tensor_parallel_size": 1,
     "expert_tensor_parallel_num_weight_shards": 1,
     "microbatch_group_size_per_vp_stage": 1,
+    "decoder_first_pipeline_num_layers": None,
+    "decoder_last_pipeline_num_layers": None,
     "sequence_parallel": False,
     "overlap_p2p_comm": False,
 }
@@ -140,6 +142,8 @@ def builder_of(model: Any, groups: Any) -> Callable[[], Any]:
     """What builds the model of Megatron's ModelConfig."""
     if model.pre_wrap_hooks or model.post_wrap_hooks:
         raise ModelRefused("the model's wrap hooks would be passed over; use a layer spec")
+    if getattr(model, "mtp_layer_spec", None):
+        raise ModelRefused("mtp_layer_spec would be passed over: the last layer is repeated")
     return lambda: model.get_builder_cls()(model).build_model(groups, True, True, 0)
 
 
@@ -152,15 +156,21 @@ def data_of(provider: Callable[[list[int]], Any], train: Any, settings: Any) -> 
     return {"data": lambda: sets()[0], "valid": lambda: sets()[1]}
 
 
-def loss_of(forward_step: Callable[[Any, Any], Any], sizes: Any) -> Callable[[Any, Any], Any]:
-    """The loss of a forward step; `sizes` learns the micro_batch_size of each batch."""
+def loss_of(forward_step: Callable[[Any, Any], Any], *told: Any) -> Callable[[Any, Any], Any]:
+    """The loss of a forward step; all that are `told` learn the step and the size of a batch."""
     from megatron.core.rerun_state_machine import RerunStateMachine
 
     # It would end the worker; everstep finds out first whose fault a wrong number is.
     RerunStateMachine.validate_result = lambda *_, **__: None
 
     def loss(model: Any, batch: Any) -> Any:
-        sizes.micro_batch_size = len(tree_leaves(batch)[0])
+        for each in filter(None, told):
+            vars(each).update(
+                iteration=model.step,
+                curr_iteration=model.step,
+                consumed_train_samples=model.samples_before,
+                micro_batch_size=len(tree_leaves(batch)[0]),
+            )
         output, function = forward_step(iter([batch]), model)
         total, *counted, report = function(output)
         tokens = counted[0] if counted else output.shape[:2].numel()

@@ -67,6 +67,8 @@ def _validate(
     curves.update(tensorboard=bool(args.tensorboard_dir), wandb=bool(args.wandb_project))
     vars(args).update({name: usual[name] for name in (*idle, "tensorboard_dir", "wandb_project")})
     args.enable_one_logger = False
+    if args.create_attention_mask_in_dataloader and (args.seq_length or 0) > 1024:
+        notes.append("add --no-create-attention-mask-in-dataloader: masks are large, and not used")
     form.fit_to_packages(args, notes)
     replica = args.tensor_model_parallel_size * args.pipeline_model_parallel_size
     args.world_size = form.world_size(replica)
@@ -117,9 +119,10 @@ def _pretrain(
         build = form.builder_of(container.model, lone_groups())
     if callbacks := given.get("callbacks") or None:
         callbacks = import_module("megatron.training.callbacks").normalize_callbacks(callbacks)
+    state = getattr(global_vars, "_GLOBAL_TRAIN_STATE", None)
     train(
         model=form.provider_of(build, args, model),
-        loss=form.loss_of(given["forward_step_func"], args),
+        loss=form.loss_of(given["forward_step_func"], args, state),
         config=settings,
         on_step=form.on_step_of(callbacks, settings["train"]["steps"]),
         **form.data_of(given["train_valid_test_dataset_provider"], container.train, settings),

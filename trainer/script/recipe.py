@@ -52,9 +52,10 @@ def train(
 
     ``loss(model, batch)`` gets a microbatch, stacked and on the device, and calls the model once,
     as if it were whole: ``model(tokens, labels=labels)`` gives the loss of each token, ``[batch,
-    sequence]``, and ``model(tokens)`` all logits. It returns the sum of the losses, the number of
-    tokens that count, and if it likes a dict of metrics, each a sum and a count. It draws no random
-    numbers. In all pipeline stages but the last, its call of the model does not return.
+    sequence]``, and ``model(tokens)`` all logits; ``model.step`` counts from 0. It returns the sum
+    of the losses, the number of tokens that count, and if it likes a dict of metrics, each a sum
+    and a count. It draws no random numbers. In all pipeline stages but the last, its call of the
+    model does not return.
 
     ``on_step(figures)`` is called in one worker behind each commit, with ``step``, ``loss``,
     ``grad_norm``, ``tokens``, ``learning_rate``, ``valid_loss`` and ``metrics``. A call is missed

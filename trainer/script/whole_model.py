@@ -72,6 +72,7 @@ class _Hidden(BaseException):
 class WholeModel:
     """What the loss function gets for a `chunk`. It has no parameters: those are cut."""
 
+    step = samples_before = 0
     vp_stage = None
     pre_process = post_process = True
 
@@ -153,6 +154,7 @@ class ScriptPasses(ForwardBackward):
 
     def _forward(self, model: nn.Module, batch: MicroBatch) -> Tensor:
         self.model = WholeModel(model, self._config, self._length, self._padded(self._length))
+        self.model.step, self.model.samples_before = self.position
         try:
             with alone():
                 given = self._loss(self.model, batch.inputs())

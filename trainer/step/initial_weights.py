@@ -24,9 +24,8 @@ from xxhash import xxh3_64_intdigest
 from everstep.ntp.layout.atoms import EXPERT, TensorSpec
 from everstep.ntp.layout.ranges import Range
 from everstep.ntp.model.binding import tensors_of
-from everstep.ntp.model.definition import Definition, ModelNumerics
-from everstep.ntp.model.layers import build_chunk
-from everstep.ntp.model.measure import usual_value, whole_slot
+from everstep.ntp.model.definition import Definition
+from everstep.ntp.model.measure import filled, usual_value, whole_slot
 from everstep.ntp.model.windows import window_on
 from everstep.trainer.step.shard_state import ShardState
 
@@ -78,14 +77,13 @@ def initialize(
 
 def own_values(model: Definition, specs: Sequence[TensorSpec], seed: int) -> dict[str, Tensor]:
     """Those of `specs` that their modules fill, whole: as in the model at degree 1, built from
-    `seed`. Its other tensors are never touched, and so take no memory."""
+    `seed`."""
     wanted = [spec for spec in specs if spec.own_values]
     if not wanted:
         return {}
     slot = whole_slot(model)
     slot.owned = {**slot.owned, EXPERT: (Range(0, 1),)}
-    torch.manual_seed(seed)
-    built = tensors_of(build_chunk(model, ModelNumerics(torch.float32), slot))
+    built = tensors_of(filled(model, slot, seed))
     found = {}
     for spec in wanted:
         values = built[spec.parameter].detach().flatten()

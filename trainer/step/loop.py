@@ -42,7 +42,7 @@ from everstep.trainer.checkpoint.staging import new_memory
 from everstep.trainer.checkpoint.strikes import SaveStrikes
 from everstep.trainer.checkpoint.writer import Writer
 from everstep.trainer.config.payload import Payload
-from everstep.trainer.config.ramp import thinned
+from everstep.trainer.config.ramp import samples_before, thinned
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.data.read_ahead import ReadAhead
 from everstep.trainer.data.replica_batch import ReplicaBatch, indices_of
@@ -208,6 +208,8 @@ class StepLoop:
     def _step(self) -> None:
         worker = self._worker
         worker.begin_step()
+        step = worker.machine.session.step
+        self.training.current.passes.position = step, samples_before(self._train, step)
         self._run = 1
         self.strike(FaultPhase.GATHER)
         self.training.gather_parameters()

@@ -6,6 +6,7 @@ from unittest.mock import Mock
 import pytest
 from builders import DEMO
 
+from everstep.elastic.config.differences import differing
 from everstep.trainer.config.file import load
 from everstep.trainer.config.mathematics import changes, mathematics
 from everstep.trainer.model import apart
@@ -68,3 +69,8 @@ def test_fast_paths_may_change_in_a_run_and_other_fields_may_not():
     )
     assert fast == plain
     assert changes(plain, other) == {"model.megatron.window_size": (None, "[4, 0]")}
+
+
+def test_hosts_differ_in_a_field_that_only_one_of_them_sets():
+    there, here = ({"model": {"megatron": each}} for each in ({}, {"softmax_scale": 1.0}))
+    assert dict(differing(there, here)) == {"model.megatron.softmax_scale": (None, 1.0)}
