@@ -6,6 +6,7 @@ be. For a setting that does not exist the line names the one that was probably m
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -22,6 +23,10 @@ from everstep.elastic.config.yaml_file import (
     read_yaml,
     shown,
 )
+from everstep.ntp.layout.description import ModelRefused
+from everstep.trainer.config.hf import settings_of
+from everstep.trainer.config.hub import model_file
+from everstep.trainer.config.model import ModelConfig
 from everstep.trainer.config.other_names import OTHER_NAMES
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.schema import all_settings, allowed, is_secret, schema_at, types_at
@@ -45,12 +50,38 @@ def load(path: Path, overrides: Sequence[str] = ()) -> RunConfig:
     for override in overrides:
         _apply(tree, override)
     try:
-        return RunConfig.model_validate(_meant(tree, ()))
+        return RunConfig.model_validate(_with_hf(_meant(tree, ())))
     except ValidationError as error:
         lines = [line for detail in error.errors() for line in _explain(detail)]
         # A setting that may be of several types has an error for each of them.
         lines = list(dict.fromkeys([f"{path} cannot be used:", *lines]))
         raise ConfigError("\n".join(lines)) from None
+
+
+def _with_hf(tree: dict[str, Any]) -> dict[str, Any]:
+    """The tree with the settings that model.hf gives, where it has none of its own."""
+    own, train = tree.get("model"), tree.get("train")
+    if not isinstance(own, dict) or not isinstance(name := own.get("hf"), str):
+        return tree
+    if own.get("provider"):
+        raise ConfigError("model.hf and model.provider both name a model; leave one of them out")
+    length = train.get("seq_length") if isinstance(train, dict) else None
+    # What is no number is refused with all other settings.
+    layers, length = (n if isinstance(n, int) else 0 for n in (own.get("num_layers"), length))
+    try:
+        if not (text := own.get("hf_config")):
+            if (file := model_file(name, "config.json")) is None:
+                raise ModelRefused("it has no config.json; give the folder that has one")
+            text = json.dumps(json.loads(file.read_bytes()))
+        fields = settings_of(json.loads(text), layers, length)
+    except ModelRefused as error:
+        raise ConfigError(f"model.hf: {name}: {error}") from None
+    except (OSError, ValueError, TypeError, LookupError, AttributeError) as error:
+        raise ConfigError(f"model.hf: {name}: its config.json cannot be used: {error!r}") from None
+    model = {key: fields.pop(key) for key in ModelConfig.model_fields if key in fields} | own
+    if isinstance(further := own.get("megatron", {}), dict):
+        model["megatron"] = fields | further
+    return tree | {"model": model | {"hf_config": text}}
 
 
 def _read(path: Path) -> dict[str, Any]:

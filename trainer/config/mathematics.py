@@ -24,6 +24,8 @@ _INDIFFERENT = frozenset(
     {
         "model.make_vocab_size_divisible_by",  # what it leads to is in model.vocab_size
         "model.check",
+        "model.hf",  # the settings that it gives count
+        "model.hf_config",
         "model.megatron",  # each of its fields counts
         "model.peak_flops",
         "model.provider",  # as does each that it sets

@@ -7,7 +7,7 @@ from typing import Annotated, Any, Final, Literal
 
 from pydantic import Field
 
-from everstep.elastic.config.base import Settings
+from everstep.elastic.config.base import Settings, Text
 
 BYTE_VALUES: Final = 256
 """Tokens are bytes: the smallest vocabulary that can name them all."""
@@ -47,6 +47,11 @@ class ModelConfig(Settings):
     ) = None
     """Function that returns a TransformerConfig, and if needed a layer spec and axes, in the place
     of the sizes and options here (docs/models.md)."""
+    hf: Text | None = None
+    """Name or folder of a Hugging Face model, whose config.json gives all settings that are left
+    out here (docs/weights.md). Its weights are for checkpoint.initial to name."""
+    hf_config: str | None = None
+    """That config.json as text; null: it is read. A run keeps it, and needs no hub to go on."""
     megatron: dict[str, Any] = {}  # noqa: RUF012
     """Further fields of megatron-core's TransformerConfig, and arguments of its GPTModel."""
     check: bool = True
