@@ -109,7 +109,7 @@ test: $(STAMP) $(KUBE) ## Run the tests, with a sample of killed workers
 	$(BIN)/python -m pytest -q -n auto \
 		tests/unit tests/sim tests/store tests/shells tests/chart tests/images
 	$(BIN)/python -m pytest -q -n 2 --dist loadfile \
-		tests/gloo tests/observe tests/released tests/chaos
+		tests/gloo tests/weights tests/observe tests/released tests/chaos
 
 kube-test: $(STAMP) $(KUBE) ## Run the tests on a real control plane, which EVERSTEP_KUBE names
 	PATH="$(abspath $(BIN)):$$PATH" $(BIN)/python -m pytest -q tests/kube

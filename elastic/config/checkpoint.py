@@ -55,6 +55,12 @@ class CheckpointConfig(Settings):
     )
     """Where checkpoints go, one folder each: a path, relative to the run's directory, or a URL that
     fsspec knows. All nodes must reach it."""
+    initial: Text | None = None
+    """Weights that a new run begins with: hf:NAME_OR_FOLDER, megatron:FOLDER, or the directory of a
+    run or of a checkpoint. All nodes must reach them. null: drawn from the seed."""
+    initial_may_differ: tuple[Text, ...] = ()
+    """Patterns, such as lm_head.*, of tensors that may be missing there, left over, or of another
+    shape. The model's are drawn from the seed then."""
     every_steps: int | None = Field(default=None, ge=1, le=10**9)
     """Save after each multiple of this many steps; null: not by steps."""
     every_seconds: Seconds | Literal["auto"] | None = "auto"

@@ -25,6 +25,7 @@ from xxhash import xxh3_64_hexdigest
 
 from everstep.elastic.agent.events import Departure
 from everstep.elastic.agent.fork_server import leave_signals_to_parent
+from everstep.elastic.checkpoint.folder import list_checkpoints
 from everstep.elastic.checkpoint.owner import FolderTaken, Owner
 from everstep.elastic.config.kubernetes import KubernetesConfig
 from everstep.elastic.config.metrics import MetricsConfig
@@ -73,6 +74,7 @@ from everstep.trainer.config.mathematics import mathematics
 from everstep.trainer.config.payload import Payload
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.data.samples import check_vocabulary, copies_of, open_samples, open_validation
+from everstep.trainer.model.apart import apart
 from everstep.trainer.model.described import described, model_digest
 from everstep.trainer.script.job import tried
 from everstep.trainer.step.worker_entry import worker_main
@@ -210,11 +212,22 @@ def _checked(start: Start, problems: Sequence[str], found: Resumable = NOTHING) 
     try:
         run = _run_spec(start.config, start.faults, start.run_dir)
         problems += hindrances(found, start.config, run.settings, start.run_dir)
+        if start.config.checkpoint.initial and not problems:
+            _check_initial(start.config, run, found)
     except (ValueError, OSError) as error:
         problems.append(str(error))
     if problems:
         raise RunRefused("\n".join(problems))
     return run
+
+
+def _check_initial(config: RunConfig, run: RunSpec, found: Resumable) -> None:
+    """Raises ModelRefused if the run needs its initial weights, and cannot use them."""
+    if found.newest or list_checkpoints(run.checkpoint.location):
+        return
+    question = msgspec.json.encode((config.model_dump_json(), described(config).tensors))
+    function = "everstep.trainer.weights.initial:examined"
+    apart(function, question, type(None), f"fetching and checking {config.checkpoint.initial}")
 
 
 def _run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path) -> RunSpec:

@@ -1,7 +1,7 @@
 """The command line: ``everstep init | run | demo | plan | controller | agent | stop | ...``.
 
 `trainer.cli.exit_codes` lists the exit codes. Commands import what they need when they run, so that
-``--help`` stays quick; nothing on this side ever loads torch.
+``--help`` stays quick; only `trainer.cli.weights` ever loads torch.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from everstep.trainer.cli.console import console
 from everstep.trainer.cli.data import app as data
 from everstep.trainer.cli.exit_codes import ExitCode, refuse
 from everstep.trainer.cli.health import app as health
+from everstep.trainer.cli.weights import export, sample
 
 if TYPE_CHECKING:
     from everstep.elastic.faults.schema import Fault
@@ -549,10 +550,12 @@ def check_model(config: ConfigFile, overrides: Overrides = None) -> None:
             typer.echo(f"the script's data: {tried(loaded, checked=True).data}")
 
 
+app.command()(sample)
+checkpoint.command()(export)
 app.add_typer(model, name="model", help="Measure and check a model.")
 app.add_typer(data, name="data", help="Make data sets from text, and look into them.")
 app.add_typer(health, name="health", help="Check the devices of this host.")
-app.add_typer(checkpoint, name="checkpoint", help="List, verify and remove checkpoints.")
+app.add_typer(checkpoint, name="checkpoint", help="List, verify, export and remove checkpoints.")
 
 
 @app.command("config")

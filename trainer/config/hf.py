@@ -182,7 +182,7 @@ def _deepseek(keys: _Keys, ours: _Ours) -> _Ours:
     return found | {
         "multi_latent_attention": True,
         "qk_layernorm": True,
-        "kv_channels": keys["v_head_dim"],
+        "kv_channels": keys["qk_rope_head_dim"],
         "q_lora_rank": keys.pop("q_lora_rank", 1536),
         "kv_lora_rank": keys.take("kv_lora_rank"),
         "qk_head_dim": keys.take("qk_nope_head_dim"),

@@ -62,6 +62,7 @@ from everstep.trainer.step.optim import adam_settings
 from everstep.trainer.step.resharding import Resharding
 from everstep.trainer.step.restoring import Restoring
 from everstep.trainer.step.shard_state import ModelBuffers, ShardState, SlotBuffers, state_dtype
+from everstep.trainer.weights.initial import read_initial
 
 DTYPES = {
     "float64": torch.float64,
@@ -217,6 +218,9 @@ class LayoutSwitch:
                 own = own_values(self._definition, self._model.tensors, seed)
                 for state in fresh.values():
                     initialize(state, seed, deviation, layers, plan.draws_by_counters, own)
+                if self._config.checkpoint.initial:
+                    given = self._config, self._model.tensors, tuple(fresh.values())
+                    self._restoring.read_initial(plan, place, partial(read_initial, *given))
             case StateSource.CHECKPOINT:
                 manifest = self._restoring.read(plan, place, tuple(fresh.values()))
                 known = manifest is not None and manifest.loss_scale

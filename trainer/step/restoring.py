@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 import torch
@@ -50,6 +50,9 @@ ROUND_SECONDS = 1.0
 """How long ranks wait at most, in one round, for those that still read."""
 NAMED = 10
 """Parameters that are named where those of the model are not those of the checkpoint."""
+
+_Read = Callable[[Callable[[], None]], int]
+"""Reads, calls its argument as it advances, and returns a digest."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +97,22 @@ class Restoring:
                 f"had {saved}"
             )
         return manifest
+
+    def read_initial(self, plan: Plan, place: Coordinate, read: _Read) -> None:
+        """Have every rank `read` the initial weights; return when all have. Raises ValueError, as
+        there is nothing older to go back to."""
+        reading = _InitialReading(self, plan, place, read)
+        reading.start()
+        try:
+            total = self._meet(reading)
+        except CheckpointUnusable as error:
+            raise ValueError(str(error)) from None
+        finally:
+            reading.abandoned = True
+        if int(total, 16) != reading.digest * self.groups.meeting.size():
+            raise ValueError(
+                "checkpoint.initial differs between nodes; name one checkpoint's folder"
+            )
 
     def _meet(self, reading: _Reading | None) -> str:
         """Wait until nobody reads any more; returns the digest of all that was read."""
@@ -220,3 +239,14 @@ class _Reading(threading.Thread):
         self.advanced_at = time.monotonic()
         if self.abandoned:
             raise _Abandoned
+
+
+class _InitialReading(_Reading):
+    """Reads what checkpoint.initial names."""
+
+    def __init__(self, job: Restoring, plan: Plan, place: Coordinate, read: _Read) -> None:
+        super().__init__(job, plan, place, ())
+        self.source, self._read_initial = "checkpoint.initial", read
+
+    def _read(self) -> None:
+        self.digest = self._read_initial(self._advance)

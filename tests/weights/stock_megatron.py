@@ -1,0 +1,37 @@
+"""JOB FROM TO: megatron-core's own GPTModel at TP2 loads a checkpoint, and saves it again."""
+
+import os
+import sys
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from megatron.core import dist_checkpointing, parallel_state
+from megatron.core.models.gpt import GPTModel
+from megatron.core.models.gpt.gpt_layer_specs import get_gpt_decoder_block_spec
+
+from everstep.trainer.config.file import load
+from everstep.trainer.model.provider import definition_of
+from everstep.trainer.model.request import request_of
+
+job, source, target = sys.argv[1:]
+Path(target).mkdir()
+child = os.fork()
+dist.init_process_group("gloo", f"file://{target}.store", rank=int(not child), world_size=2)
+parallel_state.initialize_model_parallel(2)
+config = definition_of(request_of(load(Path(job)))).config
+config.tensor_model_parallel_size = config.expert_tensor_parallel_size = 2
+config.use_cpu_initialization, config.params_dtype = True, torch.float64
+torch.cuda.synchronize = torch.cuda.Stream = lambda *_, **__: None
+model = GPTModel(
+    config,
+    get_gpt_decoder_block_spec(config, False, normalization="RMSNorm"),
+    config.vocab_size,
+    16,
+    position_embedding_type="rope",
+    share_embeddings_and_output_weights=config.share_embeddings_and_output_weights,
+).double()
+model.load_state_dict(dist_checkpointing.load(model.sharded_state_dict(), source))
+dist_checkpointing.save(model.sharded_state_dict(), target)
+if child:
+    sys.exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))

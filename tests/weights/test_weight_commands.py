@@ -1,0 +1,132 @@
+"""Export, sample and checkpoint.initial on a small run, and what bad input gets."""
+
+import json
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+import torch
+
+from everstep.ntp.layout.description import ModelRefused
+from everstep.trainer.config.file import ConfigError, load
+from everstep.trainer.model.described import described
+from everstep.trainer.weights import commands, hf_export
+from everstep.trainer.weights.initial import open_initial
+
+JOB = """
+model: {num_layers: 2, hidden_size: 16, num_attention_heads: 4, num_query_groups: 2}
+cluster: {nodes: 1, devices_per_node: 2}
+parallel: {tensor: 2, replicas: 1}
+data: {kind: mock}
+train: {steps: 1, global_batch_size: 2, micro_batch_size: 1, seq_length: 8, dtype: float64}
+"""
+
+
+def train(run, *settings):
+    (job := run.with_suffix(".yaml")).write_text(JOB)
+    command = [sys.executable, "-m", "everstep", "run", job, "--run-dir", run]
+    subprocess.run([*command, *(f"--set={each}" for each in settings)], check=True)
+    return run
+
+
+def weights(run, initial, *settings):
+    config = load(run / "config.yaml", [f"checkpoint.initial={initial}", *settings])
+    specs = described(config).tensors
+    source = open_initial(config, specs)
+    return torch.cat([source.read(spec, torch.float64).flatten() for spec in specs])
+
+
+@pytest.fixture(scope="module")
+def run(tmp_path_factory):
+    return train(tmp_path_factory.mktemp("weights") / "run")
+
+
+@pytest.fixture
+def out(run, tmp_path):
+    commands.export(run, tmp_path / "out", "hf", None, None)
+    return tmp_path / "out"
+
+
+def test_an_export_has_the_weights_of_the_run(run, out):
+    assert torch.equal(weights(run, f"hf:{out}"), weights(run, run))
+
+
+def test_torn_and_missing_shards_are_named(run, out):
+    (shard,) = out.glob("*.safetensors")
+    shard.write_bytes(shard.read_bytes()[:-1])
+    with pytest.raises(ModelRefused, match=f"{shard.name} is torn"):
+        weights(run, f"hf:{out}")
+    shard.unlink()
+    with pytest.raises(ModelRefused, match=f"lacks {shard.name}"):
+        weights(run, f"hf:{out}")
+
+
+def test_what_is_left_over_is_refused_unless_allowed(run):
+    config = load(run / "config.yaml", [f"checkpoint.initial={run}"])
+    *specs, last = described(config).tensors
+    with pytest.raises(ModelRefused, match=f"{last.name} is left over"):
+        open_initial(config, specs)
+    allowed = [f"checkpoint.initial={run}", f"checkpoint.initial_may_differ=[{last.name}]"]
+    assert last.name in open_initial(load(run / "config.yaml", allowed), specs).shapes
+
+
+@pytest.mark.parametrize(
+    ("change", "said"),
+    [
+        ({"model_type": "gemma3"}, "the nearest is gemma"),
+        ({"attention_dropout": 0.1}, "attention_dropout, which would be passed over"),
+        ({"rope_scaling": {"type": "dynamic"}}, "has type 'dynamic'"),
+    ],
+)
+def test_what_is_not_computed_is_refused(run, out, change, said):
+    file = out / "config.json"
+    file.write_text(json.dumps(json.loads(file.read_text()) | change))
+    with pytest.raises(ConfigError, match=said):
+        load(run / "config.yaml", [f"model.hf={out}"])
+
+
+def test_own_settings_win_and_a_stored_configuration_needs_no_folder(run, out, tmp_path):
+    config = load(run / "config.yaml", [f"model={{hf: {out}, num_layers: 1}}"])
+    assert (config.model.num_layers, config.model.hidden_size) == (1, 16)
+    shutil.rmtree(out)
+    (stored := tmp_path / "config.yaml").write_text(config.model_dump_json())
+    assert load(stored).model == config.model
+
+
+def test_an_export_that_fails_leaves_nothing(run, tmp_path, monkeypatch):
+    monkeypatch.setattr(hf_export, "save_file", Mock(side_effect=KeyboardInterrupt))
+    with pytest.raises(KeyboardInterrupt):
+        commands.export(run, tmp_path / "out", "hf", None, None)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: Mock(free=5))
+    with pytest.raises(ModelRefused, match="has 5; make room"):
+        commands.export(run, tmp_path / "out", "hf", None, None)
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_sample_follows_from_its_seed(run, capsys):
+    texts = []
+    for seed in (1, 1, 2):
+        commands.sample(run, ["def "], 12, 1.0, seed, None)
+        texts.append(capsys.readouterr().out)
+    assert texts[0].startswith("def ")
+    assert texts[0] == texts[1] != texts[2]
+
+
+@pytest.mark.chaos
+def test_through_megatron_into_a_run_that_outlives_its_source(run, tmp_path):
+    ours, theirs = tmp_path / "ours", tmp_path / "theirs"
+    commands.export(run, ours, "torch_dist", None, None)
+    script = Path(__file__).with_name("stock_megatron.py")
+    subprocess.run(
+        [sys.executable, script, run / "config.yaml", ours / "release", theirs], check=True
+    )
+    assert torch.equal(weights(run, f"megatron:{theirs}"), weights(run, run))
+    settings = [f"checkpoint.initial=megatron:{theirs}", "train.seed=7", "train.learning_rate=1e-9"]
+    settings += ["parallel.tensor=1", "parallel.pipeline=2"]
+    new = train(tmp_path / "new", *settings)
+    shutil.rmtree(theirs)
+    train(new, *settings, "train.steps=2")
+    assert (weights(new, new) - weights(run, run)).abs().max() < 1e-8

@@ -1,0 +1,56 @@
+"""``everstep checkpoint export`` and ``everstep sample``. They launch nothing, and load torch."""
+
+from __future__ import annotations
+
+import signal
+from enum import StrEnum
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from everstep.trainer.cli.exit_codes import refuse
+
+Format = StrEnum("Format", ["hf", "torch_dist"])
+Precision = StrEnum("Precision", ["bfloat16", "float16", "float32", "float64"])
+RunDir = Annotated[Path, typer.Argument(help="Directory of a run.")]
+Tokenizer = Annotated[
+    str | None, typer.Option(help="byte, tiktoken:FILE or hf:FILE; by default that of the data.")
+]
+
+
+def export(
+    run_dir: RunDir,
+    out: Annotated[Path, typer.Argument(help="The folder to make.")],
+    to: Annotated[Format, typer.Option(help="For Hugging Face, or for Megatron.")],
+    dtype: Annotated[Precision | None, typer.Option(help="By default train.dtype.")] = None,
+    tokenizer: Tokenizer = None,
+) -> None:
+    """Write the weights of the newest checkpoint for other programs."""
+    from everstep.trainer.weights import commands
+
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        commands.export(run_dir, out, to, dtype, tokenizer)
+    except (ValueError, OSError) as error:
+        refuse(str(error))
+
+
+def sample(
+    run_dir: RunDir,
+    prompt: Annotated[str, typer.Argument(help="Text to continue.")] = "",
+    prompts: Annotated[Path | None, typer.Option(help="File with a prompt in each line.")] = None,
+    tokens: Annotated[int, typer.Option(min=1, help="Most tokens to add.")] = 64,
+    temperature: Annotated[float, typer.Option(min=0, help="0: the likeliest token.")] = 0.8,
+    seed: Annotated[int, typer.Option(min=0, max=2**32, help="Of the draws.")] = 0,
+    tokenizer: Tokenizer = None,
+) -> None:
+    """Continue a text with the newest checkpoint, on the CPU."""
+    from everstep.trainer.weights import commands
+
+    try:
+        lines = prompts.read_text("utf-8-sig").splitlines() if prompts else []
+        texts = [each for each in (prompt, *lines) if each]
+        commands.sample(run_dir, texts, tokens, temperature, seed, tokenizer)
+    except (ValueError, OSError) as error:
+        refuse(str(error))

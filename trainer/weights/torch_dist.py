@@ -1,0 +1,176 @@
+"""Megatron's checkpoints of format torch_dist, read and written without a process group."""
+
+from __future__ import annotations
+
+import json
+import pickle
+import re
+from collections.abc import Callable, Iterable, Sequence
+from io import BytesIO
+from math import prod
+from pathlib import Path
+from typing import Any, Final
+
+import torch
+from torch import Tensor
+from torch.distributed.checkpoint import metadata as records
+from torch.distributed.checkpoint.filesystem import FileSystemReader, _StorageInfo
+
+from everstep.ntp.layout.atoms import EXPERT, VOCAB_ROW, TensorSpec, Update
+from everstep.ntp.layout.description import ModelRefused
+from everstep.trainer.config.model import ModelConfig
+from everstep.trainer.weights.hf_names import Cut
+from everstep.trainer.weights.places import LATEST
+from everstep.trainer.weights.sources import Saved, Source
+
+_LAYERS: Final = "decoder.layers."
+_FUSED_NORMS: Final = {
+    "input_layernorm.": "self_attention.linear_qkv.layer_norm_",
+    "pre_mlp_layernorm.": "mlp.linear_fc1.layer_norm_",
+}
+_LATENT_NORMS: Final = {f"{x}_layernorm.": f"linear_{x}_up_proj.layer_norm_" for x in ("q", "kv")}
+
+
+def _cut(spec: TensorSpec, whole: Tensor) -> Cut:
+    """One of our tensors as Megatron has it, but for fused norms and stacked layers."""
+    name = re.sub(r"experts\.weight(\d)", r"experts.experts.linear_fc\1.weight", spec.name)
+    name = re.sub(r"experts\.fc(\d)_bias", r"experts.experts.linear_fc\1.bias", name)
+    lead = int(spec.axis == EXPERT)
+    shape = spec.shape[lead:]
+    if spec.axis and (len(shape) == 1 or not name.endswith("weight")):
+        shape = (prod(shape),)
+    elif spec.axis and spec.atom_dim and "fc1" not in name:
+        shape = (shape[0], prod(shape[1:]))
+    elif spec.axis:
+        shape = (prod(shape[:-1]), shape[-1])
+    return Cut(name, whole, (*spec.shape[:lead], *shape))
+
+
+class Megatron(Source):
+    """The model in the folder of an iteration. Its description is a pickle."""
+
+    def __init__(self, folder: Path, vocabulary: int) -> None:
+        if not (folder / ".metadata").is_file():
+            raise ModelRefused(f"{folder} lacks .metadata; save with --ckpt-format torch_dist")
+        self._folder, self._vocabulary, self.version = folder, vocabulary, folder.name
+        self._metadata: Any = FileSystemReader(folder).read_metadata()
+        for place in self._metadata.storage_data.values():
+            if (file := folder / place.relative_path).stat().st_size < place.offset + place.length:
+                raise ModelRefused(f"{file} is torn; copy it again")
+        self.shapes, self._keys = {}, dict[str, tuple[str, tuple[int, ...]]]()
+        for key, stored in self._metadata.state_dict_metadata.items():
+            if not hasattr(stored, "size") or re.search(r"optimizer\.|_extra_state", key):
+                continue
+            name, size = key, tuple(stored.size)
+            for ours, fused in (_FUSED_NORMS | _LATENT_NORMS).items():
+                name = name.replace(fused, ours)
+            if re.match(rf"{_LAYERS}\D", name):
+                for layer in range(size[0]):
+                    each = name.replace(_LAYERS, f"{_LAYERS}{layer}.")
+                    self.shapes[each], self._keys[each] = size[1:], (key, (layer,))
+            else:
+                self.shapes[name], self._keys[name] = size, (key, ())
+
+    def cuts(self, spec: TensorSpec, whole: Tensor) -> Iterable[Cut]:
+        """See `Source.cuts`. The vocabulary may be padded in another way."""
+        cut = _cut(spec, whole)
+        rows = self.shapes.get(cut.name, (0,))[0]
+        is_padded = spec.axis == VOCAB_ROW and rows >= self._vocabulary
+        shape = (rows, *cut.shape[1:]) if is_padded else cut.shape
+        return [Cut(cut.name, whole.view(cut.shape), shape)]
+
+    def fill(self, cut: Cut) -> None:
+        """See `Source.fill`."""
+        key, layer = self._keys[cut.name]
+        for chunk in self._metadata.state_dict_metadata[key].chunks:
+            bounds = [slice(at, at + n) for at, n in zip(chunk.offsets, chunk.sizes, strict=True)]
+            if layer and not bounds[0].start <= layer[0] < bounds[0].stop:
+                continue
+            place = self._metadata.storage_data[records.MetadataIndex(key, chunk.offsets)]
+            with (self._folder / place.relative_path).open("rb") as file:
+                file.seek(place.offset)
+                data = BytesIO(file.read(place.length))
+            values = torch.load(data, "cpu", weights_only=True).detach().reshape(chunk.sizes)
+            if layer:
+                values = values[layer[0] - bounds.pop(0).start]
+            target = cut.view[tuple(bounds)]
+            target.copy_(values[: len(target)])
+
+
+def write_torch_dist(
+    source: Saved,
+    specs: Sequence[TensorSpec],
+    model: ModelConfig,
+    dtype: torch.dtype,
+    out: Path,
+    advanced: Callable[[], None],
+) -> None:
+    """Write the weights as a release, which is what Megatron-LM's --load begins a run from."""
+    if model.provider or any(map(model.megatron.get, ("mtp_num_layers", "hybrid_layer_pattern"))):
+        raise ModelRefused(
+            "Megatron's names are not known for providers, hybrids and multi-token prediction; "
+            "read the checkpoint itself with torch.distributed.checkpoint"
+        )
+    (folder := out / "release").mkdir()
+    writer = _Writer(folder / "__0_0.distcp")
+    for spec in specs:
+        if spec.update is not Update.EXPERT_SHARES:
+            name, values, shape = _cut(spec, source.whole(spec, dtype))
+            key, at, among = _key(name, model)
+            writer.tensor(key, at, among, values.view(shape))
+            if re.search(r"(linear_\w+|output_layer)\.weight$", key):
+                experts = [(n,) for n in range(shape[0])] if spec.axis == EXPERT else [()]
+                for expert in experts:
+                    writer.no_extra_state(key, at + expert, among + shape[: len(expert)])
+        advanced()
+    (folder / ".metadata").write_bytes(pickle.dumps(writer.metadata))
+    torch.save({"checkpoint_version": 3.0, "iteration": 0}, folder / "common.pt")
+    backends = {"sharded_backend": "torch_dist", "common_backend": "torch"}
+    versions = {f"{name}_version": 1 for name in backends}
+    (folder / "metadata.json").write_text(json.dumps(backends | versions))
+    (out / LATEST).write_text("release")
+
+
+_Index = tuple[int, ...]
+
+
+def _key(name: str, model: ModelConfig) -> tuple[str, _Index, _Index]:
+    """The key that Megatron's local layers give a tensor; if they stack it, its layer, of how
+    many."""
+    if not model.megatron.get("multi_latent_attention"):
+        for ours, fused in _FUSED_NORMS.items():
+            name = name.replace(ours, fused)
+    layer = re.fullmatch(rf"{_LAYERS}(\d+)\.(.*)", name)
+    if layer and model.num_layers and model.megatron.get("moe_layer_freq", 1) == 1:
+        return _LAYERS + layer[2], (int(layer[1]),), (model.num_layers,)
+    return name, (), ()
+
+
+class _Writer:
+    """Appends to a file, and keeps its `metadata`."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self.metadata: Any = records.Metadata({}, planner_data={}, storage_data={})
+
+    def tensor(self, key: str, at: _Index, among: _Index, values: Tensor) -> None:
+        size, offsets = torch.Size(among + values.shape), torch.Size(at + (0,) * values.dim())
+        values = values[(None,) * len(at)]
+        new = records.TensorStorageMetadata(records.TensorProperties(values.dtype), size, [])
+        stored = self.metadata.state_dict_metadata.setdefault(key, new)
+        stored.chunks.append(records.ChunkStorageMetadata(offsets, values.shape))
+        self._append(records.MetadataIndex(key, offsets), values)
+
+    def no_extra_state(self, weight: str, at: _Index, among: _Index) -> None:
+        """Each linear layer asks for its scales of FP8."""
+        shard = "_".join(".".join(map(str, each)) for each in (at or (0,), among or (1,)))
+        key = f"{weight.removesuffix('weight')}_extra_state/shard_{shard}"
+        self.metadata.state_dict_metadata[key] = records.BytesStorageMetadata()
+        self._append(records.MetadataIndex(key), [None])
+
+    def _append(self, index: records.MetadataIndex, value: Any) -> None:
+        with self._path.open("ab") as file:
+            begin = file.tell()
+            torch.save(value, file)
+            place = _StorageInfo(self._path.name, begin, file.tell() - begin)
+        self.metadata.storage_data[index] = place
