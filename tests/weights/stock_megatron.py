@@ -1,5 +1,6 @@
 """JOB FROM TO: megatron-core's own GPTModel at TP2 loads a checkpoint, and saves it again."""
 
+import multiprocessing
 import os
 import sys
 from pathlib import Path
@@ -7,6 +8,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 from megatron.core import dist_checkpointing, parallel_state
+from megatron.core.dist_checkpointing.strategies import filesystem_async
 from megatron.core.models.gpt import GPTModel
 from megatron.core.models.gpt.gpt_layer_specs import get_gpt_decoder_block_spec
 
@@ -17,6 +19,10 @@ from everstep.trainer.model.request import request_of
 job, source, target = sys.argv[1:]
 Path(target).mkdir()
 child = os.fork()
+# Its writer would start this file anew for a queue, and needs psutil for a line of its log.
+manager = multiprocessing.get_context("fork").Manager()
+filesystem_async._get_write_results_queue = manager.Queue
+filesystem_async._process_memory = int
 dist.init_process_group("gloo", f"file://{target}.store", rank=int(not child), world_size=2)
 parallel_state.initialize_model_parallel(2)
 config = definition_of(request_of(load(Path(job)))).config
@@ -31,7 +37,10 @@ model = GPTModel(
     position_embedding_type="rope",
     share_embeddings_and_output_weights=config.share_embeddings_and_output_weights,
 ).double()
-model.load_state_dict(dist_checkpointing.load(model.sharded_state_dict(), source))
+model.load_state_dict(
+    dist_checkpointing.load({"model": model.sharded_state_dict()}, source)["model"]
+)
 dist_checkpointing.save(model.sharded_state_dict(), target)
+manager.shutdown()
 if child:
     sys.exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))

@@ -28,3 +28,11 @@ def model_file(model: str, name: str) -> Path | None:
             f"{model} is no folder, and the hub does not give its {name}: {error}\n"
             "check the name, set HF_TOKEN for a gated model, or give a folder"
         ) from None
+
+
+def optional_file(model: str, name: str) -> Path | None:
+    """A file that a model may lack, which neither a mirror nor the cache can tell for certain."""
+    try:
+        return model_file(model, name)
+    except ModelRefused:
+        return None

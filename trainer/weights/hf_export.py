@@ -17,7 +17,7 @@ from safetensors.torch import save_file
 from everstep.ntp.layout.atoms import TensorSpec, Update
 from everstep.ntp.layout.description import ModelRefused
 from everstep.trainer.config.hf import ACTIVATIONS, SIZES, settings_of
-from everstep.trainer.config.hub import model_file
+from everstep.trainer.config.hub import optional_file
 from everstep.trainer.config.model import ModelConfig, is_for_speed
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.weights.hf_names import hf_cuts
@@ -120,7 +120,7 @@ def copy_tokenizer(file: Path, config: RunConfig, out: Path) -> None:
     name = config.model.hf or ""
     is_of_hub = f"models--{name.replace('/', '--')}" in file.parts
     for each in _BESIDE:
-        if found := model_file(name if is_of_hub else str(file.parent), each):
+        if found := optional_file(name if is_of_hub else str(file.parent), each):
             shutil.copyfile(found, out / each)
 
 

@@ -16,7 +16,7 @@ from everstep.elastic.checkpoint.manifest import RegionRecord, StateKind
 from everstep.ntp.layout.atoms import TensorSpec, Update
 from everstep.ntp.layout.description import ModelRefused
 from everstep.trainer.checkpoint.region_file import read_index, read_region
-from everstep.trainer.config.hub import model_file
+from everstep.trainer.config.hub import model_file, optional_file
 from everstep.trainer.config.model import ModelConfig
 from everstep.trainer.weights.hf_names import Cut, hf_cuts
 
@@ -100,7 +100,7 @@ class HuggingFace(Source):
         if self._family != wanted:
             raise ModelRefused(f"{name} is a {self._family}, not a {wanted}; set model.hf to it")
         shards = {"model.safetensors"}
-        if not model_file(name, "model.safetensors"):
+        if not optional_file(name, "model.safetensors"):
             shards = set(json.loads(self._file(INDEX).read_bytes())["weight_map"].values())
         self.shapes, self._files = {}, dict[str, Path]()
         idle = "inv_freq$" if model.untie_embeddings_and_output_weights else "inv_freq$|^lm_head"
