@@ -29,6 +29,8 @@ config = definition_of(request_of(load(Path(job)))).config
 config.tensor_model_parallel_size = config.expert_tensor_parallel_size = 2
 config.use_cpu_initialization, config.params_dtype = True, torch.float64
 torch.cuda.synchronize = torch.cuda.Stream = lambda *_, **__: None
+# Local layers refuse it, and it changes no tensor.
+config.layernorm_zero_centered_gamma = False
 model = GPTModel(
     config,
     get_gpt_decoder_block_spec(config, False, normalization="RMSNorm"),
