@@ -17,6 +17,7 @@ and there will be none.
 
 from __future__ import annotations
 
+import gc
 import importlib
 import os
 import select
@@ -50,12 +51,17 @@ def main(control: int, agent: int, preload: Sequence[str]) -> NoReturn:
     leave_signals_to_parent()
     if not end_with(agent):
         os._exit(1)
+    # What is imported stays. Searching it for garbage takes a quarter of the imports' time; in a
+    # worker it would hold a step up for a third of a second, and copy every page.
+    gc.disable()
     for name in preload:
         try:
             importlib.import_module(name)
         except Exception:
             # A worker that needs it fails in the same way, and its own log has the reason.
             traceback.print_exc()
+    gc.freeze()
+    gc.enable()
     status = 1
     try:
         requests = socket.socket(fileno=control)

@@ -7,7 +7,6 @@ helpers, which takes longer than most tests compute.
 
 from __future__ import annotations
 
-import gc
 import importlib
 import os
 import sys
@@ -25,8 +24,5 @@ for path in sorted(HERE.glob("*.py")):
 
 if "EVERSTEP_STRICT" in os.environ:
     importlib.import_module("strict_nccl").install()
-
-# What is there now stays: a rank that looked through it for garbage would copy every page of it.
-gc.freeze()
 
 __all__ = ["everstep"]
