@@ -303,6 +303,24 @@ def giving_up_one(search: Search, allocation: Allocation) -> Iterator[Allocation
         yield improve(search, without, may_receive=is_active)
 
 
+def levelled(search: Search, allocation: Allocation) -> Allocation:
+    """All incomplete replicas at one degree or the next, if that is faster than `allocation`.
+
+    A climb misses it where only several trades together help: three samples take as long at
+    TP3+TP2+TP1 as at TP3+TP3, or longer, and far less at TP2+TP2+TP2.
+    """
+    each, more = divmod(search.workers // search.shape.stages, len(allocation) or 1)
+    larger = set(sorted(allocation, key=lambda replica: -allocation[replica].degree)[:more])
+    level = {
+        replica: kind._replace(degree=min(search.shape.tensor, each + (replica in larger)))
+        for replica, kind in allocation.items()
+    }
+    is_faster = search.throughput(level) > search.throughput(allocation)
+    return (
+        best(search, (allocation, level)) if is_faster and search.can_place(level) else allocation
+    )
+
+
 def _trades(
     search: Search,
     counts: Mapping[ReplicaKind, int],

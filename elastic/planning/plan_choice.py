@@ -23,6 +23,7 @@ from everstep.elastic.planning.degree_search import (
     giving_up_one,
     improve,
     is_active,
+    levelled,
     present_allocation,
     start_search,
     within_memory,
@@ -71,7 +72,7 @@ def choose(
     fit = within_memory(search, present)
     steady = improve(search, fit)
     traded = improve(search, steady, may_give=is_active)
-    traded = best(search, (traded, *giving_up_one(search, steady), survivors))
+    traded = levelled(search, best(search, (traded, *giving_up_one(search, steady), survivors)))
     gain = search.throughput(traded) - search.throughput(steady)
     safer = search.copies(traded) > search.copies(steady)
     worthwhile = safer or gain * shape.replicas >= shape.rules.least_gain

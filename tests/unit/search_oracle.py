@@ -394,6 +394,18 @@ def giving_up_one(search: Search, allocation: Allocation) -> Iterator[Allocation
         yield improve(search, without, may_receive=lambda kind: kind.degree > 0)
 
 
+def levelled(search: Search, allocation: Allocation) -> Allocation:
+    """The slots of incomplete replicas dealt out in turn, if that is faster and possible."""
+    shape = search.shape
+    level = {r: k._replace(degree=0) if k.incomplete else k for r, k in allocation.items()}
+    order = sorted((r for r in level if level[r].incomplete), key=lambda r: -allocation[r].degree)
+    for replica in (order * shape.tensor)[: search.count_free(level) // shape.stages]:
+        level[replica] = level[replica]._replace(degree=level[replica].degree + 1)
+    if search.throughput(level) > search.throughput(allocation) and search.place(level):
+        return best(search, (allocation, level))
+    return allocation
+
+
 def _is_unrestricted(search: Search) -> bool:
     """Whether any worker can take any place."""
     return search.shape.rules.tensor_across_nodes and not search.memory.limit
@@ -473,7 +485,7 @@ def choose(
     fit = within_memory(search, present)
     steady = improve(search, fit)
     traded = improve(search, steady, may_give=incomplete_and_active)
-    traded = best(search, (traded, *giving_up_one(search, steady), survivors))
+    traded = levelled(search, best(search, (traded, *giving_up_one(search, steady), survivors)))
     gain = search.throughput(traded) - search.throughput(steady)
     safer = search.copies(traded) > search.copies(steady)
     worthwhile = safer or gain * shape.replicas >= shape.rules.least_gain

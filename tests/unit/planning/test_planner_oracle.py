@@ -9,7 +9,7 @@ from itertools import combinations, product
 
 from builders import job_shape
 from clusters import Cluster, start
-from hypothesis import assume, given, settings
+from hypothesis import assume, example, given, settings
 from hypothesis import strategies as st
 
 from everstep.elastic.planning.batch_split import replica_works, split_batch
@@ -180,8 +180,27 @@ def slowest(shape: JobShape, layout: ParallelLayout) -> int:
     return max(share * work for share, work in zip(split, works.values(), strict=True))
 
 
+def two_trades_from_the_best() -> Case:
+    """Six workers for three samples: no single trade improves on TP3+TP3, and three replicas at TP2
+    are 1.75 times as fast."""
+    shape = job_shape(
+        tensor=3,
+        replicas=3,
+        counts=AtomCounts(4, 6, 6),
+        stage_sizes=AtomSizes(28, 10, 1, 7),
+        global_batch_size=3,
+        split_batch_by=SplitBatchBy.DEGREE,
+        rules=PlacementRules(tensor_across_nodes=True),
+    )
+    whole = start(shape, per_node=1, spares=1)
+    first, later = ([whole.devices[each] for each in lost] for lost in ((5, 8, 9), (1, 6, 7, 8)))
+    before = whole.without(first).advance().back(*first)
+    return Case(before, before.without(later))
+
+
 @settings(max_examples=150, deadline=None)
 @given(cases())
+@example(two_trades_from_the_best())
 def test_the_plan_is_within_the_threshold_of_the_best(case: Case) -> None:
     plan = case.after.next_plan()
     if not isinstance(plan, Plan):
