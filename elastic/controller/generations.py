@@ -555,7 +555,9 @@ class Job:
         if anomaly.is_open:
             self.doubts.open = Doubt(anomaly.step, anomaly.kind, anomaly.suspects, has_moved=False)
         if anomaly.is_open or anomaly.remedy is Remedy.REPAIR:
-            return result + self.announce(cause, True, now)
+            result += self.announce(cause, True, now)
+            self.quiescence.unsound = anomaly.suspects if anomaly.remedy is Remedy.REPAIR else ()
+            return result
         if anomaly.remedy is Remedy.ROLLBACK:
             return result + self._roll_back(anomaly, cause, now)
         if anomaly.remedy is not Remedy.HALT:

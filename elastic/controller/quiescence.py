@@ -11,6 +11,8 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Set
 
+from msgspec.structs import replace
+
 from everstep.elastic.planning.situation import Answers
 from everstep.elastic.protocol.messages import NodeReport
 from everstep.elastic.protocol.topology import Member
@@ -18,7 +20,11 @@ from everstep.elastic.protocol.topology import Member
 
 class Quiescence:
     """The answers to one announcement: `awaited` are to answer within `timeout_seconds` from `now`;
-    `lost` cannot answer. Times are in seconds."""
+    `lost` cannot answer. Times are in seconds.
+
+    What the `unsound` hold does not count, whatever they answer: the announcement may sever the
+    collective that finds their state wrong before they have its result themselves.
+    """
 
     def __init__(
         self,
@@ -31,6 +37,7 @@ class Quiescence:
         # makes it cheaper to compare tens of thousands of them with the plan, and to free them.
         self._awaited = {member: member for member in awaited}
         self.lost = set(lost)
+        self.unsound: tuple[Member, ...] = ()
         self.answers = Answers()
         self.timeout_seconds = timeout_seconds
         self._deadline = now + timeout_seconds
@@ -49,9 +56,13 @@ class Quiescence:
     def add_report(self, report: NodeReport) -> None:
         """Add a node's answers, except those of workers that are not awaited, or no longer."""
         for answer in report.workers:
-            member = self._awaited.pop(answer.member, None)
-            if member is not None:
-                self.answers.add_answer(answer, member)
+            if (member := self._awaited.pop(answer.member, None)) is not None:
+                counted = (
+                    replace(answer, standing=None, replica_groups_intact=False)
+                    if member in self.unsound
+                    else answer
+                )
+                self.answers.add_answer(counted, member)
         self.record_agent_alive(report.node)
 
     def record_agent_alive(self, node: int) -> None:
