@@ -149,8 +149,7 @@ class Ledger:
         work = sum(seconds for each, seconds in spans if each is WORK)
         for each, seconds in spans:
             totals[each] += seconds if each is not WORK else 0.0
-        steps = 1 if self._next is None else 2
-        productive = min(work, steps * self._usual.value or work)
+        productive = min(work, (1 if self._next is None else 2) * self._usual.value or work)
         totals[State.PRODUCTIVE] += productive
         totals[State.SLOW] += work - productive
         return totals
@@ -189,14 +188,13 @@ class Ledger:
                 self._launched_at = fields["at"] if event == "start" else math.inf
         self._last_at = max(self._last_at, fields.get("at", -math.inf))
 
-    def add_steps(self, lines: Sequence[Entry]) -> None:
+    def add_steps(self, lines: Sequence[Any]) -> None:
         """The same as `add` for each line of a batch (`RunReader.batches`), many times as fast."""
         self._last_at = max(self._last_at, lines[-1]["at"])
         for place, line in enumerate(lines):
             before = self._next
             if place and before and before.step == line["step"] - 1 and self._is_plain(before):
-                times = map(itemgetter("at"), lines[place - 1 : -1])
-                self._settle_work(times, before.has_all)
+                self._settle_work([each.at for each in lines[place - 1 : -1]], before.has_all)
                 self._next = _Commit(lines[-1]["at"], lines[-1]["step"], before.has_all)
                 return
             self._commit(line)
@@ -241,8 +239,7 @@ class Ledger:
 
     def _stall(self, step: int, seconds: float) -> None:
         """Training stood still for the save of `step`, which may be settled already."""
-        worth = self._worth[WORK]
-        if step < len(worth):
+        if step < len(worth := self._worth[WORK]):
             moved = min(seconds, worth[step])
             worth[step] -= moved
             self._totals[WORK] -= moved
@@ -391,13 +388,16 @@ class RunningMedian:
     moves by a few with each duration.
     """
 
-    RATIO = math.log(1.01)
+    RATIO = math.log2(1.01)
     SHORTEST = 1e-4
     BUCKETS = 2600
     """The last begins at half a year."""
 
     def __init__(self) -> None:
-        self._counts = array("Q", bytes(8 * self.BUCKETS))
+        self._counts = [0] * self.BUCKETS
+        self._values = [
+            self.SHORTEST * math.exp2((place + 0.5) * self.RATIO) for place in range(self.BUCKETS)
+        ]
         self._number = self._below = self._at = 0
         self.value = 0.0
         """The median; 0 without any duration."""
@@ -405,7 +405,7 @@ class RunningMedian:
     def add(self, seconds: float) -> float:
         """Count one more; returns the median."""
         place = (
-            int(math.log(seconds / self.SHORTEST) / self.RATIO) if seconds > self.SHORTEST else 0
+            int(math.log2(seconds / self.SHORTEST) / self.RATIO) if seconds > self.SHORTEST else 0
         )
         place = place if place < self.BUCKETS else self.BUCKETS - 1
         self._counts[place] += 1
@@ -418,5 +418,5 @@ class RunningMedian:
         while self._below + self._counts[self._at] <= middle:
             self._below += self._counts[self._at]
             self._at += 1
-        self.value = self.SHORTEST * math.exp((self._at + 0.5) * self.RATIO)
+        self.value = self._values[self._at]
         return self.value

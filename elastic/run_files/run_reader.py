@@ -14,10 +14,11 @@ from collections import deque
 from collections.abc import Iterator
 from math import inf
 from pathlib import Path
-from typing import Any, TypedDict
+from typing import Any
 
 import msgspec
 
+from everstep.elastic.run_files.ledger import Entry
 from everstep.elastic.run_files.run_dir import JOURNAL, STEPS
 from everstep.elastic.run_files.tail import Tail
 
@@ -25,24 +26,30 @@ PART_BYTES = 256 << 10
 MOST_SKEW = 600.0
 """Seconds by which two hosts' clocks may differ. What is further apart is not of one moment."""
 # What is read of a line of steps: digests and degrees take long to decode, and nobody shows them.
-_Shown = TypedDict(  # noqa: UP013
+# A struct is made in half the time of a dict, and answers `[name]`, `get` and `**` as entries do.
+_Shown = msgspec.defstruct(
     "_Shown",
-    {
-        "step": Any,
-        "generation": Any,
-        "at": Any,
-        "seconds": Any,
-        "tokens": Any,
-        "loss": Any,
-        "grad_norm": Any,
-        "learning_rate": Any,
-        "loss_scale": Any,
-        "valid_loss": Any,
-        "valid_seconds": Any,
-        "data_seconds": Any,
-        "slowest": Any,
+    [
+        ("step", int),
+        ("generation", int),
+        ("at", Any, None),
+        ("seconds", Any, 0.0),
+        ("tokens", Any, 0),
+        ("loss", Any, None),
+        ("grad_norm", Any, None),
+        ("learning_rate", Any, None),
+        ("loss_scale", Any, None),
+        ("valid_loss", Any, None),
+        ("valid_seconds", Any, 0.0),
+        ("data_seconds", Any, 0.0),
+        ("slowest", Any, None),
+    ],
+    namespace={
+        "__getitem__": object.__getattribute__,
+        "keys": lambda line: line.__struct_fields__,
+        "get": lambda line, name, default=None: getattr(line, name, default),
     },
-    total=False,
+    gc=False,
 )
 
 
@@ -58,17 +65,16 @@ class RunReader:
         self._newest = -1
         self._last_at = 0.0
 
-    def read(self) -> Iterator[tuple[str, dict[str, Any]]]:
+    def read(self) -> Iterator[tuple[str, Entry]]:
         """Each entry of the journal with its event, and each line of steps as ``step``."""
         return ((event, fields) for event, batch in self.batches() for fields in batch)
 
-    def batches(self) -> Iterator[tuple[str, list[dict[str, Any]]]]:
+    def batches(self) -> Iterator[tuple[str, list[Entry]]]:
         """The same, with consecutive steps of one generation together; of these only the first may
         have been validated."""
-        sources = self._journal, self._steps
         self._journal.may_have_more = self._steps.may_have_more = True
         while True:
-            for each in sources:
+            for each in self._journal, self._steps:
                 if not each.waiting and each.may_have_more:
                     each.read_part()
             if not self._journal.waiting and not self._steps.waiting:
@@ -86,37 +92,38 @@ class RunReader:
         entry, line = self._journal.waiting[0], self._steps.waiting[0]
         ahead = entry["at"] - self._time_of(line)
         if abs(ahead) < MOST_SKEW:
-            if line["generation"] > self._generation:
+            if line.generation > self._generation:
                 return False
-            if entry["event"] == "plan" and entry["generation"] > line["generation"]:
+            if entry["event"] == "plan" and entry["generation"] > line.generation:
                 return True
         # The last step is committed before the job ends, if both are at one moment.
         return bool(ahead >= 0)
 
-    def _batch(self) -> Iterator[tuple[str, list[dict[str, Any]]]]:
+    def _batch(self) -> Iterator[tuple[str, list[Entry]]]:
         waiting = self._steps.waiting
         first = waiting.popleft()
-        first["at"] = self._last_at = self._time_of(first)
+        first.at = self._last_at = self._time_of(first)
         # Where lines were taken back, the file is read again from its beginning.
-        if first["step"] <= self._newest:
+        if first.step <= self._newest:
             return
-        lines, step, generation = [first], first["step"], first["generation"]
+        lines, step, generation = [first], first.step, first.generation
         until = self._journal.waiting[0]["at"] if self._journal.waiting else inf
         while (
             waiting
-            and (line := waiting[0])["step"] == step + len(lines)
-            and line["generation"] == generation <= self._generation
-            and line.get("at", inf) < until
-            and line.get("valid_loss") is None
-            and not line.get("valid_seconds")
+            and (line := waiting[0]).step == (step := step + 1)
+            and line.generation == generation <= self._generation
+            and (line.at or inf) < until
+            and line.valid_loss is None
+            and not line.valid_seconds
         ):
             lines.append(waiting.popleft())
-        self._newest, self._last_at = lines[-1]["step"], lines[-1]["at"]
+        self._newest, self._last_at = lines[-1].step, lines[-1].at
         yield "step", lines
 
-    def _entry(self) -> Iterator[tuple[str, list[dict[str, Any]]]]:
+    def _entry(self) -> Iterator[tuple[str, list[Entry]]]:
         entry = self._journal.waiting.popleft()
-        identity = hash(msgspec.json.encode(entry))
+        # Degrees are most of a large plan, and its other fields tell it from others.
+        identity = hash(msgspec.json.encode(entry | {"degrees": None}))
         if identity in self._seen:
             return
         self._seen.add(identity)
@@ -127,17 +134,16 @@ class RunReader:
             self._newest = min(self._newest, entry["step"] - 1)
         yield entry["event"], [entry]
 
-    def _time_of(self, line: dict[str, Any]) -> float:
+    def _time_of(self, line: Any) -> float:
         """When a step was committed; early versions did not write it."""
-        at: float | None = line.get("at")
-        return self._last_at + float(line["seconds"]) if at is None else at
+        return float(self._last_at + line.seconds if line.at is None else line.at)
 
 
 class _Source:
     """One of the two files. `waiting` are lines that were read and not passed on yet."""
 
     def __init__(self, path: Path, kind: type = dict) -> None:
-        self.waiting: deque[dict[str, Any]] = deque()
+        self.waiting: deque[Any] = deque()
         self.may_have_more = True
         self.path = path
         self._tail = Tail(path, kind=kind)

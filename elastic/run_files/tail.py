@@ -20,8 +20,8 @@ KNOWN_BYTES = 64
 class Tail:
     """The whole lines of a JSONL file added since the last read, the first time since `offset`.
 
-    If lines were removed that were read, it begins again with the first one. Fields that
-    `kind` does not have may be left out.
+    If lines were removed that were read, it begins again with the first one. Each is given as
+    `kind`: `dict`, or a struct.
     """
 
     def __init__(self, path: Path, offset: int = 0, kind: type = dict) -> None:
@@ -36,7 +36,7 @@ class Tail:
                 file.seek(max(0, offset - KNOWN_BYTES))
                 self._last = file.read(min(offset, KNOWN_BYTES))
 
-    def read(self, part_bytes: int = -1) -> list[dict[str, Any]]:
+    def read(self, part_bytes: int = -1) -> list[Any]:
         """The lines that are new; none while the file cannot be read. Damaged ones are left out.
 
         With `part_bytes`, it ends with the line in which so many bytes are read.
@@ -56,12 +56,12 @@ class Tail:
         self.offset += len(whole)
         self._last = whole[-KNOWN_BYTES:] or self._last
         try:
-            return list(map(self._decoder.decode, whole.split(b"\n")[:-1]))
+            return self._decoder.decode_lines(whole)
         except (ValueError, RecursionError):
             read = []
             for line in whole.splitlines():
                 with suppress(DamagedFile):
-                    read.append(parse(line, dict, ""))
+                    read.append(parse(line, self._decoder.type, ""))
             return read
 
 
