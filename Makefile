@@ -104,10 +104,11 @@ $(KUBE): $(STAMP)
 
 kube-setup: $(KUBE)
 
+# Tests that mostly wait come first, so that they run beside those that compute.
 # Whole jobs run two at a time: one computes while the other imports, or waits for a lease to end.
 test: $(STAMP) $(KUBE) ## Run the tests, with a sample of killed workers
-	$(BIN)/python -m pytest -q -n auto \
-		tests/unit tests/sim tests/store tests/shells tests/chart tests/images
+	$(BIN)/python -m pytest -q -n auto --dist worksteal \
+		tests/store tests/shells tests/chart tests/images tests/sim tests/unit
 	$(BIN)/python -m pytest -q -n 2 --dist loadfile \
 		tests/gloo tests/observe tests/released tests/chaos
 

@@ -1,5 +1,6 @@
 """Signals as a terminal would have them, and a report that ends with the planted bugs it caught."""
 
+import gc
 import os
 import signal
 
@@ -8,6 +9,8 @@ from hypothesis import HealthCheck, settings
 
 # Threads of torch that spin while they wait for each other take the cores of other tests.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
+# Each search for garbage would go through all that torch and thousands of tests have defined.
+gc.set_threshold(50_000)
 # How long a case takes says how busy the machine is.
 settings.register_profile(
     "untimed", settings(), deadline=None, suppress_health_check=[HealthCheck.too_slow]
@@ -22,6 +25,11 @@ def pytest_configure() -> None:
     """
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def pytest_collection_finish() -> None:
+    """Keep what was imported out of the searches for garbage, of which hypothesis asks for many."""
+    gc.freeze()
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

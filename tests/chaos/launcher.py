@@ -53,6 +53,11 @@ SMALL_JOB: dict[str, Any] = {
     "health": {"quiesce_timeout_seconds": 20.0, "rebuild_timeout_seconds": 10.0},
 }
 
+FOUR_WORKERS: dict[str, Any] = SMALL_JOB | {
+    "cluster": {"nodes": 2, "devices_per_node": 2},
+    "parallel": {"tensor": 2, "replicas": 2},
+}
+"""For tests of what is around a job: a step takes less than half of the processor time."""
 
 ONE_PIECE = (
     "cluster.nodes=1",
@@ -129,11 +134,11 @@ class Launch:
 
 
 @contextlib.contextmanager
-def launch(arguments: Sequence[str]) -> Iterator[Launch]:
+def launch(arguments: Sequence[str], program: Sequence[str] = (str(EVERSTEP),)) -> Iterator[Launch]:
     """Start ``everstep ARGUMENTS``; on leaving, kills whatever is left of it."""
     token = uuid.uuid4().hex
     process = subprocess.Popen(
-        [str(EVERSTEP), *arguments],
+        [*program, *arguments],
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,

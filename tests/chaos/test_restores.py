@@ -5,10 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-import yaml
-
 from tests.chaos.checks import check_comparison
-from tests.chaos.launcher import ONE_PIECE, SMALL_JOB, Run, launch, run_job
+from tests.chaos.launcher import ONE_PIECE, Run, run_job
 
 STEPS, LOST_IN = 30, 25
 
@@ -45,8 +43,6 @@ def test_a_job_that_lost_all_copies_of_a_shard_goes_back_in_its_living_processes
 
 
 def test_a_damaged_checkpoint_is_refused_and_an_older_one_serves(tmp_path: Path) -> None:
-    config = tmp_path / "job.yaml"
-    config.write_text(yaml.safe_dump(SMALL_JOB))
     settings = (
         "cluster.nodes=1",
         "cluster.devices_per_node=2",
@@ -56,11 +52,7 @@ def test_a_damaged_checkpoint_is_refused_and_an_older_one_serves(tmp_path: Path)
     )
 
     def run(steps: int) -> Run:
-        overrides = [part for each in settings for part in ("--set", each)]
-        command = ["run", str(config), "--run-dir", str(tmp_path / "run"), *overrides]
-        with launch([*command, "--set", f"train.steps={steps}"]) as started:
-            output = started.output.read()
-            return Run(tmp_path / "run", started.process.wait(), output, started.left_over())
+        return run_job(tmp_path, overrides=[*settings, f"train.steps={steps}"])
 
     first = run(8)
     assert first.exit_code == 0, first.output

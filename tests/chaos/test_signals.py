@@ -7,6 +7,7 @@ import signal
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
 import yaml
 
 from tests.chaos.checks import check_like_calm
@@ -26,6 +27,8 @@ def run_with_signal(directory: Path, number: signal.Signals) -> Run:
         return Run(directory / "run", exit_code, output, started.left_over())
 
 
+# test_fork_server.py kills from outside too, and in test_kills.py replacements join.
+@pytest.mark.chaos
 def test_a_kill_from_outside_is_replaced_on_the_same_device(
     tmp_path: Path, calm_run: Callable[[str], Run]
 ) -> None:

@@ -29,7 +29,8 @@ from kubernetes import client
 from kubernetes.config import new_client_from_config
 
 from everstep.elastic.store.private_etcd import find_etcd
-from tests.chaos.launcher import EVERSTEP, wait_until_gone
+from tests.chaos.launcher import wait_until_gone
+from tests.chaos.paced import PACED
 from tests.observe.servers import free_ports
 
 FOLDER = "EVERSTEP_KUBE"
@@ -290,7 +291,7 @@ class Kubelet:
         command += ["--set", f"metrics.address={address}"]
         with (self.files / f"{name}.log").open("ab") as log:
             process = subprocess.Popen(
-                [EVERSTEP, *command],
+                [*PACED, *command],
                 env=environment,
                 stdout=log,
                 stderr=log,

@@ -21,13 +21,13 @@ from everstep.elastic.run_files.run_dir import JOURNAL
 from everstep.elastic.run_files.run_reader import RunReader
 from everstep.elastic.run_files.status import JobStatus, job_status
 from everstep.elastic.store.private_etcd import PrivateEtcd
-from tests.chaos.launcher import EVERSTEP, ONE_PIECE, SMALL_JOB, Run, run_job, wait_for
+from tests.chaos.launcher import EVERSTEP, FOUR_WORKERS, ONE_PIECE, Run, run_job, wait_for
 from tests.chart.charts import CHART, Values, merged
 from tests.kube.cluster import Cluster, Kubelet
 
 NAMESPACE = "training"
 MACHINES = ("a", "b", "c")
-WHOLE = ((4,), (4,))
+WHOLE = ((2,), (2,))
 SILENT_SECONDS = 60.0
 TOOK_OVER = '"event":"took_over"'
 DECAY_STEPS = 5000
@@ -104,10 +104,10 @@ def job(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
     asyncio.run(etcd.start())
     cluster.kubectl("create", "namespace", NAMESPACE)
     cluster.make_volumes(1)
-    train = {**SMALL_JOB["train"], "steps": 1_000_000, "decay_steps": DECAY_STEPS}
+    train = {**FOUR_WORKERS["train"], "steps": 1_000_000, "decay_steps": DECAY_STEPS}
     signals = {"watch": True, "replace_lost_pods_after_seconds": 1.0}
     values: Values = {
-        "job": {**SMALL_JOB, "job": "run1", "train": train, "kubernetes": signals},
+        "job": {**FOUR_WORKERS, "job": "run1", "train": train, "kubernetes": signals},
         "etcd": {"mode": "external", "endpoints": [etcd.endpoint]},
         "agent": {"deviceResource": "", "resources": {}},
         "controller": {"resources": {}},
@@ -142,7 +142,7 @@ def test_a_machine_that_is_to_go_is_left_until_the_sign_is_gone(job: Job) -> Non
     before, machine = job.status(), job.machine("run1-agent-1")
     sign = "dgxc.nvidia.com/nvsentinel-state"
     job.kubectl("label", "node", machine, f"{sign}=quarantined")
-    left = job.goes_on(((4,),))
+    left = job.goes_on(((2,),))
     job.kubectl("label", "node", machine, f"{sign}-")
     after = job.goes_on()
     assert job.machine("run1-agent-1") == machine
@@ -163,7 +163,7 @@ def test_a_pod_deleted_without_grace_is_replaced(job: Job) -> None:
 def test_a_lost_machine_is_noticed_before_kubernetes_does(job: Job) -> None:
     before, machine = job.status(), job.machine("run1-agent-1")
     job.kubelet.lose(machine)
-    job.goes_on(((4,),))
+    job.goes_on(((2,),))
     state = 'jsonpath={.status.conditions[?(@.type=="Ready")].status}'
     assert job.kubectl("get", "node", machine, "-o", state) == "True", "Kubernetes knows it first"
     # Kubernetes alone never replaces the pod of a machine that it cannot ask.

@@ -22,14 +22,15 @@ from deploy.dashboards import expressions
 from deploy.rules import Thresholds, alerts, recording_rules
 from everstep.elastic.run_files.lines import read_lines, read_summary
 from everstep.elastic.store.private_etcd import PrivateEtcd
-from tests.chaos.launcher import EVERSTEP, SMALL_JOB, Launch, launch, pause
+from tests.chaos.launcher import EVERSTEP, FOUR_WORKERS, Launch, launch, pause
+from tests.chaos.paced import PACED
 from tests.observe.conftest import program
 from tests.observe.servers import HERE, free_ports, monitoring
 
 FAULTS = [
-    {"at_step": 40, "kind": "sigkill", "target": {"replica": 1, "slot": 2}, "heal_at_step": 160},
+    {"at_step": 40, "kind": "sigkill", "target": {"replica": 1, "slot": 1}, "heal_at_step": 70},
     # Devices are missing for longer than the alert waits, however fast the machine is.
-    pause(80, seconds=3),
+    pause(50, seconds=3),
 ]
 
 
@@ -69,8 +70,8 @@ def lines(path: Path) -> list[dict[str, Any]]:
 def test_prometheus_sees_one_job_whatever_is_lost(tmp_path: Path, endpoint: str) -> None:
     programs = program("prometheus"), program("prometheus-alertmanager")
     run_dir, config = tmp_path / "run", tmp_path / "job.yaml"
-    peak = {"model": {**SMALL_JOB["model"], "peak_flops": 1e11}}
-    config.write_text(yaml.safe_dump(SMALL_JOB | peak))
+    peak = {"model": {**FOUR_WORKERS["model"], "peak_flops": 1e11}}
+    config.write_text(yaml.safe_dump(FOUR_WORKERS | peak))
     (tmp_path / "faults.yaml").write_text(yaml.safe_dump(FAULTS))
     rules = tmp_path / "rules.yml"
     # Devices that are missing for two seconds are worth an alert here.
@@ -86,7 +87,7 @@ def test_prometheus_sees_one_job_whatever_is_lost(tmp_path: Path, endpoint: str)
             f"store.endpoints=[{endpoint}]",
             "faults.allowed=true",
             "train.steps=100000",
-            "checkpoint.every_steps=100",
+            "checkpoint.every_steps=30",
             f"metrics.address={HERE}",
             port,
         )
@@ -106,7 +107,7 @@ def test_prometheus_sees_one_job_whatever_is_lost(tmp_path: Path, endpoint: str)
         }
         nodes = [
             held.enter_context(
-                launch(part("agent", f"metrics.agent_port={port}", "--node", str(node)))
+                launch(part("agent", f"metrics.agent_port={port}", "--node", str(node)), PACED)
             )
             for node, port in enumerate(agents)
         ]
@@ -118,12 +119,12 @@ def test_prometheus_sees_one_job_whatever_is_lost(tmp_path: Path, endpoint: str)
         stored = ["--set", f"store.endpoints=[{endpoint}]"]
         found = status(str(config), *stored)
         assert (found["leader"], found["standbys"]) == (f"c{leader}", [f"c{other}"])
-        assert status(str(run_dir))["step"] >= 160
+        assert status(str(run_dir))["step"] >= 70
 
         os.kill(controllers[leader].process.pid, signal.SIGKILL)
         journal_file, steps_file = run_dir / "journal.jsonl", run_dir / "steps.jsonl"
         nodes[0].wait_for(journal_file, lambda: '"took_over"' in journal_file.read_text())
-        nodes[0].wait_for_lines(steps_file, steps_file.read_bytes().count(b"\n") + 60)
+        nodes[0].wait_for_lines(steps_file, steps_file.read_bytes().count(b"\n") + 30)
         last_commit = lines(steps_file)[-1]["at"]
         subprocess.run([EVERSTEP, "stop", str(config), "--save", *stored], check=True)
         for each in (*nodes, controllers[other]):
