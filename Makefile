@@ -26,7 +26,7 @@ CPU_INDEX := https://download.pytorch.org/whl/cpu
 STAMP := $(VENV)/.everstep-$(TORCH)-$(firstword $(shell cat pyproject.toml constraints.txt | cksum))
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo conda-setup conda-demo gpu-check gpu-wheels test planted kube-setup kube-test s3-test observe-tools image check bench chaos clean
+.PHONY: help setup demo conda-setup conda-install conda-demo conda-test gpu-check gpu-wheels test planted kube-setup kube-test s3-test observe-tools image check bench chaos clean
 
 help: ## Show this help
 	@grep -E '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sort \
@@ -67,12 +67,19 @@ $(CONDA_STAMP):
 
 conda-setup: $(CONDA_STAMP)
 
-conda-demo: $(CONDA_STAMP) ## Install the last commit with conda-forge's Python, and run the demo
+conda-install: $(CONDA_STAMP)
 	$(CONDA)/bin/python -m pip uninstall --yes everstep
 	$(CONDA)/bin/python -m pip install git+file://$(CURDIR)
+
+conda-demo: conda-install ## Install the last commit with conda-forge's Python, and run the demo
 	folder=$$(mktemp -d) && cd $$folder && mkdir health && touch health/__init__.py \
 		&& echo 'raise SystemExit("this is the trainer of a user")' > trainer.py \
 		&& $(abspath $(CONDA))/bin/python -m everstep demo && rm -r $$folder
+
+conda-test: conda-install ## Run scripts of Megatron-LM, and models, on the newest megatron-core
+	$(CONDA)/bin/python -m pip install $$(grep -E '^(hypothesis|pytest)==' constraints.txt)
+	PYTHONPATH=$(CURDIR)/src $(CONDA)/bin/python -m pytest -q \
+		tests/scripts/test_megatron_lm.py tests/gloo/test_models.py
 
 # What a machine with Python 3.12 and torch may lack, for one without a package index.
 WHEELS := build/wheels
@@ -104,12 +111,13 @@ $(KUBE): $(STAMP)
 
 kube-setup: $(KUBE)
 
+# Tests that mostly wait come first, so that they run beside those that compute.
 # Whole jobs run two at a time: one computes while the other imports, or waits for a lease to end.
 test: $(STAMP) $(KUBE) ## Run the tests, with a sample of killed workers
-	$(BIN)/python -m pytest -q -n auto \
-		tests/unit tests/sim tests/store tests/shells tests/chart tests/images
+	$(BIN)/python -m pytest -q -n auto --dist worksteal \
+		tests/store tests/shells tests/chart tests/images tests/sim tests/unit
 	$(BIN)/python -m pytest -q -n 2 --dist loadfile \
-		tests/gloo tests/weights tests/observe tests/released tests/chaos
+		tests/gloo tests/scripts tests/weights tests/observe tests/released tests/chaos
 
 kube-test: $(STAMP) $(KUBE) ## Run the tests on a real control plane, which EVERSTEP_KUBE names
 	PATH="$(abspath $(BIN)):$$PATH" $(BIN)/python -m pytest -q tests/kube
@@ -142,7 +150,7 @@ STRICT := anomalies corruption kills recoveries restores saves sequences spares
 chaos: $(STAMP) planted s3-test ## Kill workers in every phase, cut nodes off, mix twenty faults in a job (an hour)
 	EVERSTEP_SIM_SEEDS=2000 $(BIN)/python -m pytest -q -n auto tests/sim
 	$(BIN)/python -m pytest -q -n 2 --dist loadfile -m chaos \
-		tests/unit/burn_in tests/store tests/gloo tests/chaos
+		tests/unit/burn_in tests/store tests/gloo tests/weights tests/chaos
 	EVERSTEP_STRICT=1 $(BIN)/python -m pytest -q -n 2 --dist loadfile -m 'chaos or not chaos' \
 		$(addprefix tests/chaos/test_,$(addsuffix .py,$(STRICT))) tests/gloo/test_sharded_optimizer.py
 

@@ -43,6 +43,8 @@ ROOMS: Mapping[str, Room] = {
     "trainer.config": Room(4, 1.5, "a run's settings"),
     "trainer.burn_in": Room(2.67, 3, "checks of a device"),
     "trainer.model": Room(4, 0.4, "providers, check"),
+    "trainer.script": Room(1.33, 0, "scripts of users"),
+    "trainer.weights": Room(1.33, 3, "weights in and out"),
     "elastic.launch": Room(1.6, 0, "a run's processes"),
     "elastic.metrics": Room(1.6, 1, "pages of figures"),
     "elastic.leader": Room(0.9, 2, "election, one term"),

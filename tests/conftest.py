@@ -1,5 +1,6 @@
 """Signals as a terminal would have them, and a report that ends with the planted bugs it caught."""
 
+import gc
 import os
 import signal
 from pathlib import Path
@@ -14,6 +15,8 @@ from tests import measuring
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 os.environ["XDG_CACHE_HOME"] = str(Path(__file__).parents[1] / "build/cache")
 apart._ask = measuring.ask
+# Each search for garbage would go through all that torch and thousands of tests have defined.
+gc.set_threshold(50_000)
 # How long a case takes says how busy the machine is.
 settings.register_profile(
     "untimed", settings(), deadline=None, suppress_health_check=[HealthCheck.too_slow]
@@ -28,6 +31,11 @@ def pytest_configure() -> None:
     """
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def pytest_collection_finish() -> None:
+    """Keep what was imported out of the searches for garbage, of which hypothesis asks for many."""
+    gc.freeze()
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -7,7 +7,6 @@ helpers, which takes longer than most tests compute.
 
 from __future__ import annotations
 
-import gc
 import importlib
 import os
 import sys
@@ -29,7 +28,5 @@ if "EVERSTEP_STRICT" in os.environ:
 
 apart._ask = examination.reply
 
-# What is there now stays: a rank that looked through it for garbage would copy every page of it.
-gc.freeze()
 
 __all__ = ["everstep"]
