@@ -20,8 +20,8 @@ from everstep.ntp.layout.groups import groups_of
 from everstep.ntp.layout.sync_plan import plan_sync
 from everstep.ntp.sync.bucket_sync import SyncGroups
 from everstep.ntp.sync.grad_sync import GradientSync
-from everstep.trainer.config.job_shape import cluster_devices
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.model.job_shape import cluster_devices
 from everstep.trainer.step.device import take_device
 
 

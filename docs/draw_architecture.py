@@ -35,16 +35,17 @@ class Room(NamedTuple):
 
 
 ROOMS: Mapping[str, Room] = {
-    "trainer.cli": Room(0, 1.5, "commands, live view"),
-    "trainer.step": Room(1.33, 1.5, "one training step"),
-    "trainer.rerun": Room(2.67, 2, "wrong numbers"),
-    "trainer.checkpoint": Room(2.67, 1, "state in files"),
-    "trainer.data": Room(2.67, 0, "corpus, samples"),
-    "trainer.config": Room(4, 1.5, "a run's settings"),
-    "trainer.burn_in": Room(2.67, 3, "checks of a device"),
-    "trainer.model": Room(4, 0.4, "providers, check"),
-    "trainer.script": Room(1.33, 0, "scripts of users"),
-    "trainer.weights": Room(1.33, 3, "weights in and out"),
+    "trainer.cli": Room(0.9, 0, "commands, live view"),
+    "trainer.examination": Room(2.7, 0, "checks of a model"),
+    "trainer.step": Room(1.8, 1, "one training step"),
+    "trainer.rerun": Room(0.4, 2, "wrong numbers"),
+    "trainer.weights": Room(1.8, 2, "weights in and out"),
+    "trainer.burn_in": Room(3.2, 2, "checks of a device"),
+    "trainer.checkpoint": Room(1.8, 3, "state in files"),
+    "trainer.model": Room(1.8, 4, "providers, description"),
+    "trainer.script": Room(1.8, 5, "scripts of users"),
+    "trainer.data": Room(1.8, 6, "corpus, samples"),
+    "trainer.config": Room(1.1, 7, "a run's settings"),
     "elastic.launch": Room(1.6, 0, "a run's processes"),
     "elastic.metrics": Room(1.6, 1, "pages of figures"),
     "elastic.leader": Room(0.9, 2, "election, one term"),
@@ -96,11 +97,11 @@ def _height(rows: float) -> float:
 
 _FULL = WIDTH - 2 * MARGIN
 _TOP = 84
-_MIDDLE = _TOP + _height(4) + GAP
+_MIDDLE = _TOP + _height(8) + GAP
 _BOTTOM = _MIDDLE + _height(9) + GAP
 _HEALTH = BOX_WIDTH + 2 * PADDING
 PANELS = {
-    "trainer": Panel(MARGIN, _TOP, _FULL, _height(4), True, 40),
+    "trainer": Panel(MARGIN, _TOP, _FULL, _height(8), False, 40),
     "elastic": Panel(MARGIN, _MIDDLE, _FULL, _height(9), False, 40),
     "health": Panel(MARGIN, _BOTTOM, _HEALTH, _height(2), False, 40),
     "ntp": Panel(MARGIN + _HEALTH + 12, _BOTTOM, _FULL - _HEALTH - 12, _height(2), True, 540),

@@ -26,7 +26,7 @@ def ask(function, question, _doing):
 
 
 def _answer(connection, function, question, folder, path):
-    from everstep.trainer.model.examination import reply
+    from everstep.trainer.examination.model import reply
 
     os.chdir(folder)
     sys.path[:] = path

@@ -17,7 +17,7 @@ from everstep.elastic.planning.forecast import Forecast, forecast
 from everstep.trainer.cli.compare import compare_runs
 from everstep.trainer.cli.demo import TOLERANCE
 from everstep.trainer.config.file import load
-from everstep.trainer.config.job_shape import cluster_devices, element_bytes, job_shape
+from everstep.trainer.model.job_shape import cluster_devices, element_bytes, job_shape
 
 MEGABYTE = 1e6
 BESIDE_THE_PLAN = 200 * MEGABYTE

@@ -23,7 +23,8 @@ from pathlib import Path
 from everstep.elastic.agent import fork_server, spawn
 from everstep.elastic.linux.system_calls import adopt_orphans, end_with
 from everstep.trainer.cli.main import app
-from everstep.trainer.model import apart, examination
+from everstep.trainer.examination.model import reply
+from everstep.trainer.model import apart
 from tests.gloo.strict_nccl import install
 
 
@@ -31,7 +32,7 @@ from tests.gloo.strict_nccl import install
 def server() -> spawn.ForkServer:
     """Forks processes that have all that a job imports; it ends with this one."""
     preload = ("everstep.trainer.step.preload", "everstep.trainer.cli.launch", __name__)
-    preload += ("everstep.trainer.script.preload",)
+    preload += ("everstep.trainer.step.script_preload",)
     return spawn.ForkServer(preload, Path(tempfile.mkdtemp()) / "fork_server.log")
 
 
@@ -87,7 +88,7 @@ def start(arguments: list[str], log: Path) -> int:
         fork_server.main(3, launcher, ())
     theirs.close()
 
-    apart._ask = examination.reply
+    apart._ask = reply
     begin = spawn.ForkServer.__init__
 
     def adopt(self: spawn.ForkServer, preload: tuple[str, ...], log: Path) -> None:

@@ -13,7 +13,8 @@ import sys
 from pathlib import Path
 
 import everstep.trainer.step.preload
-from everstep.trainer.model import apart, examination
+from everstep.trainer.examination.model import reply
+from everstep.trainer.model import apart
 
 HERE = Path(__file__).parent
 
@@ -26,7 +27,7 @@ for path in sorted(HERE.glob("*.py")):
 if "EVERSTEP_STRICT" in os.environ:
     importlib.import_module("strict_nccl").install()
 
-apart._ask = examination.reply
+apart._ask = reply
 
 
 __all__ = ["everstep"]

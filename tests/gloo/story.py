@@ -36,8 +36,8 @@ from everstep.ntp.comm.communicator import CPU
 from everstep.ntp.comm.process_groups import is_connection_error
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.model.pipeline import ForwardBackward
-from everstep.trainer.config.job_shape import job_shape
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.model.job_shape import job_shape
 from everstep.trainer.step.loop import StepLoop
 
 

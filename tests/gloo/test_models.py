@@ -19,7 +19,8 @@ from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.model import measure
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model import check, examination
+from everstep.trainer.examination import check
+from everstep.trainer.examination import model as examination
 from everstep.trainer.model.described import examine
 from everstep.trainer.model.provider import definition_of
 from everstep.trainer.model.request import request_of

@@ -32,8 +32,8 @@ from everstep.elastic.worker.trainable import CheckpointUnusable
 from everstep.ntp.comm.process_groups import is_connection_error
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout
 from everstep.ntp.layout.groups import Coordinate
-from everstep.trainer.config.job_shape import cluster_devices, job_shape
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.model.job_shape import cluster_devices, job_shape
 from everstep.trainer.step.shard_state import ShardState
 from everstep.trainer.step.training import Training
 from everstep.trainer.step.weights_digest import WeightsDigest

@@ -14,8 +14,8 @@ from everstep.elastic.planning.job_shape import home_devices
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.burn_in.checks import LONG, QUICK, Thoroughness, check_device
 from everstep.trainer.burn_in.findings import Outcome
-from everstep.trainer.config.job_shape import cluster_devices, job_shape
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.model.job_shape import cluster_devices, job_shape
 
 
 def find_defect(

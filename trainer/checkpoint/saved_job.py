@@ -24,9 +24,9 @@ from everstep.ntp.layout.stages import copied_names, stage_chunks
 from everstep.ntp.model.local_shards import LocalShards
 from everstep.trainer.checkpoint.region_file import StateRegion, state_regions
 from everstep.trainer.checkpoint.staging import Share
-from everstep.trainer.config.mathematics import mathematics, settings_digest
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.described import described
+from everstep.trainer.model.mathematics import mathematics, settings_digest
 
 
 class SlotState(NamedTuple):

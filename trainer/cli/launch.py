@@ -68,15 +68,15 @@ from everstep.trainer.cli.resume import (
     look_beside_job,
     padded_as_before,
 )
+from everstep.trainer.cli.script_job import tried
 from everstep.trainer.cli.stored_text import as_trained
-from everstep.trainer.config.job_shape import flops_per_token, job_shape
-from everstep.trainer.config.mathematics import mathematics
 from everstep.trainer.config.payload import Payload
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.data.samples import check_vocabulary, copies_of, open_samples, open_validation
 from everstep.trainer.model.apart import apart
 from everstep.trainer.model.described import described, model_digest
-from everstep.trainer.script.job import tried
+from everstep.trainer.model.job_shape import flops_per_token, job_shape
+from everstep.trainer.model.mathematics import mathematics
 from everstep.trainer.step.worker_entry import worker_main
 
 NODE_VARIABLES = ("EVERSTEP_NODE", "JOB_COMPLETION_INDEX")
@@ -242,7 +242,7 @@ def _run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path) -> Ru
         found = tried(config, checked)
         corpus, metrics = found.data, found.metrics
         copies = {"data.valid": found.valid} if found.valid else {}
-        preload.append("everstep.trainer.script.preload")
+        preload.append("everstep.trainer.step.script_preload")
     else:
         samples = open_samples(config)
         corpus, copies = samples.fingerprint, copies_of(samples, open_validation(config))

@@ -493,8 +493,8 @@ def plan(
     from everstep.elastic.protocol.plan import NoPlan
     from everstep.trainer.cli.plan_svg import draw
     from everstep.trainer.cli.plan_text import render
-    from everstep.trainer.config.job_shape import cluster_devices, element_bytes, job_shape
     from everstep.trainer.model.described import described
+    from everstep.trainer.model.job_shape import cluster_devices, element_bytes, job_shape
 
     loaded, _ = _load(config, overrides or [], None)
     with _refusing(ValueError):
@@ -530,9 +530,9 @@ def check_model(config: ConfigFile, overrides: Overrides = None) -> None:
     losses and gradients must agree. Exit codes: 0 they do, 1 they do not, 2 refused.
     """
     from everstep.trainer.cli.model import tensors_by_axis, verdict
+    from everstep.trainer.cli.script_job import tried
     from everstep.trainer.model.described import examine
     from everstep.trainer.model.fit import misfits
-    from everstep.trainer.script.job import tried
 
     loaded, _ = _load(config, overrides or [], None)
     found = examine(loaded)
@@ -599,8 +599,8 @@ def _load(
     from everstep.elastic.faults.checks import check_allowed, check_faults
     from everstep.elastic.faults.schema import FaultsError, load_faults
     from everstep.ntp.layout.description import ModelRefused
+    from everstep.trainer.cli.script_job import use_checkout
     from everstep.trainer.config.file import ConfigError, load
-    from everstep.trainer.script.job import use_checkout
 
     with _refusing(ConfigError, FaultsError, ModelRefused):
         loaded = load(config, overrides)

@@ -25,7 +25,7 @@ from everstep.trainer.cli.plan_svg import draw
 from everstep.trainer.cli.progress_words import delays_of, figures_of
 from everstep.trainer.cli.status import open_run, status_now
 from everstep.trainer.config.file import ConfigError, load
-from everstep.trainer.config.job_shape import cluster_devices, element_bytes, job_shape
+from everstep.trainer.model.job_shape import cluster_devices, element_bytes, job_shape
 
 NO_WORK = (
     '<p class="dim">Time in which no work was done, by what it was spent on. The time to '

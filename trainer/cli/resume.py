@@ -32,9 +32,9 @@ from everstep.elastic.run_files.earlier_run import EarlierRun, read_earlier
 from everstep.elastic.run_files.run_dir import RunDirTaken, check_free
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.cli.plan_words import counted
-from everstep.trainer.config.mathematics import LEAVE_OUT, RATES, changes_within, mathematics
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.described import described
+from everstep.trainer.model.mathematics import LEAVE_OUT, RATES, changes_within, mathematics
 
 MOST_DIFFERENCES: Final = 10
 """Tensors of a checkpoint that are shown to differ from the model's."""

@@ -12,9 +12,9 @@ from typing import NamedTuple
 import yaml
 
 from everstep.trainer.cli.needs import count_accelerators
+from everstep.trainer.cli.script_job import job_of
 from everstep.trainer.config.file import ConfigError, load
 from everstep.trainer.config.script import Script
-from everstep.trainer.script.job import job_of
 
 ARGUMENTS = {
     "train.steps": "--train-iters",

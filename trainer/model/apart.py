@@ -28,7 +28,7 @@ def _ask(function: str, question: bytes, doing: str) -> bytes:
     command = (
         f"import sys; sys.path[:] = {sys.path!r}; "
         f"from everstep.elastic.linux.system_calls import end_with; end_with({os.getpid()}); "
-        f"from everstep.trainer.model.examination import main; main({function!r})"
+        f"from everstep.trainer.examination.model import main; main({function!r})"
     )
     alone = {"CUDA_VISIBLE_DEVICES": "", "OMP_NUM_THREADS": "1", "TORCHDYNAMO_DISABLE": "1"}
     ended = subprocess.run(

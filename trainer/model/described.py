@@ -23,7 +23,7 @@ from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.apart import apart
 from everstep.trainer.model.request import Request, request_of
 
-EXAMINATION = "everstep.trainer.model.examination"
+EXAMINATION = "everstep.trainer.examination.model"
 
 
 class Checked(msgspec.Struct, frozen=True):
@@ -46,7 +46,7 @@ class Answer(msgspec.Struct, frozen=True):
 
 def described(config: RunConfig, *, checked: bool = False) -> Description:
     """The model of a job; measuring it takes seconds, once. `checked`: it has passed
-    `trainer.model.check`. Raises ModelRefused."""
+    `trainer.examination.check`. Raises ModelRefused."""
     return description_of(request_of(config), checked)
 
 
@@ -111,8 +111,8 @@ def _measured(request: bytes, check: bool) -> Answer:
 
 def _entries(request: bytes) -> list[Path]:
     """Where the answer may be kept: the first place that can be written."""
-    here = Path(__file__).parent
-    code = sorted([*here.glob("*.py"), *(here.parents[1] / "ntp/model").glob("*.py")])
+    rooms = ("ntp/model", "trainer/examination", "trainer/model", "trainer/script")
+    code = sorted(file for room in rooms for file in Path(__file__).parents[2].glob(f"{room}/*.py"))
     facts = [*map(file_digest, code)]
     with suppress(ImportError):
         facts.append(version("megatron-core"))

@@ -23,9 +23,9 @@ from everstep.ntp.model.definition import GPT_OPTIONS, OWN_OPTIONS, Definition
 from everstep.ntp.model.megatron_cpu import prepare
 from everstep.trainer.config.model import is_for_speed
 from everstep.trainer.model.request import Request
-from everstep.trainer.model.tracebacks import users_traceback
 from everstep.trainer.script.megatron_form import is_usual_spec
 from everstep.trainer.script.running import recipe_of
+from everstep.trainer.script.tracebacks import users_traceback
 
 _YARN: Final = {
     "yarn_rotary_scaling_factor": 1.0,

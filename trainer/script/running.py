@@ -22,9 +22,9 @@ import torch
 from everstep.ntp.layout.description import ModelRefused
 from everstep.ntp.model.megatron_cpu import prepare
 from everstep.trainer.config.script import Script
-from everstep.trainer.model.tracebacks import users_frames, users_traceback
 from everstep.trainer.script import bridge, megatron_lm
 from everstep.trainer.script.recipe import RUNNING, Called, Recipe
+from everstep.trainer.script.tracebacks import users_frames, users_traceback
 from everstep.trainer.script.whole_model import alone
 
 

@@ -1,4 +1,4 @@
-"""The weights that a run begins with: a function of the seed, a tensor's name, and an index.
+"""The weights that a run begins with: read, or a function of seed, a tensor's name, and an index.
 
 Each element is drawn from its own counter, its index in the *global* tensor (Salmon et al. 2011,
 "Parallel random numbers: as easy as 1, 2, 3"). So a slot draws only what it holds, on its device,
@@ -14,12 +14,12 @@ deviations.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from math import prod
 
 import torch
 from torch import Tensor
-from xxhash import xxh3_64_intdigest
+from xxhash import xxh3_64_intdigest, xxh32_intdigest
 
 from everstep.ntp.layout.atoms import EXPERT, TensorSpec
 from everstep.ntp.layout.ranges import Range
@@ -27,7 +27,9 @@ from everstep.ntp.model.binding import tensors_of
 from everstep.ntp.model.definition import Definition
 from everstep.ntp.model.measure import filled, usual_value, whole_slot
 from everstep.ntp.model.windows import window_on
+from everstep.trainer.config.run import RunConfig
 from everstep.trainer.step.shard_state import ShardState
+from everstep.trainer.weights.initial import open_initial
 
 RESIDUAL_PROJECTIONS = ("linear_proj.weight", "linear_fc2.weight", "experts.weight2")
 QUANTILES = 1 << 16
@@ -124,3 +126,22 @@ def _draw(target: Tensor, rows: Tensor, columns: Tensor, quantiles: Tensor, scal
 def _field(bits: Tensor, lowest: int, width: int, out: Tensor) -> Tensor:
     """`width` bits of each number, from the `lowest` one on."""
     return torch.bitwise_right_shift(bits, lowest, out=out).bitwise_and_((1 << width) - 1)
+
+
+def read_initial(
+    config: RunConfig,
+    specs: Sequence[TensorSpec],
+    states: Sequence[ShardState],
+    advanced: Callable[[], None],
+) -> int:
+    """Fill `states`, but for what the weights lack. Returns a digest of which weights these are."""
+    source = open_initial(config, specs)
+    for state in states:
+        for placement in state.shards.placements:
+            whole = source.read(placement.spec, state.master.dtype)
+            advanced()
+            if whole is not None:
+                part = state.local_part(placement.spec, whole)
+                state.shards.tensor(state.master, placement).copy_(part)
+        state.publish()
+    return xxh32_intdigest(source.version.encode())

@@ -56,13 +56,12 @@ from everstep.trainer.rerun.state_check import HeldState, StateCheck
 from everstep.trainer.script.running import recipe_of
 from everstep.trainer.script.whole_model import ScriptPasses
 from everstep.trainer.step.held_parts import HeldPart
-from everstep.trainer.step.initial_weights import initialize, own_values
+from everstep.trainer.step.initial_weights import initialize, own_values, read_initial
 from everstep.trainer.step.loss_scale import LossScale, initial_scale
 from everstep.trainer.step.optim import adam_settings
 from everstep.trainer.step.resharding import Resharding
 from everstep.trainer.step.restoring import Restoring
 from everstep.trainer.step.shard_state import ModelBuffers, ShardState, SlotBuffers, state_dtype
-from everstep.trainer.weights.initial import read_initial
 
 DTYPES = {
     "float64": torch.float64,

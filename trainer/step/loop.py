@@ -49,13 +49,13 @@ from everstep.trainer.data.replica_batch import ReplicaBatch, indices_of
 from everstep.trainer.data.samples import Samples, copies_of, open_samples, open_validation
 from everstep.trainer.data.sampling import combine
 from everstep.trainer.model.described import described, model_digest
+from everstep.trainer.model.megatron_import import import_megatron
 from everstep.trainer.rerun.machine import Finding, Next, Ruling
 from everstep.trainer.rerun.results import ShareResult, StepResult
 from everstep.trainer.script.running import recipe_of
 from everstep.trainer.script.samples import ScriptBatch, open_script_data
 from everstep.trainer.step.device import take_device
 from everstep.trainer.step.layout_switch import DTYPES
-from everstep.trainer.step.megatron_import import import_megatron
 from everstep.trainer.step.training import Training
 from everstep.trainer.step.vote import Vote
 from everstep.trainer.step.wrong_numbers import WrongNumbers

@@ -21,8 +21,8 @@ from everstep.trainer.config.run import RunConfig
 from everstep.trainer.data.builder.tokenizers import open_tokenizer
 from everstep.trainer.data.samples import read_record
 from everstep.trainer.model.described import described
+from everstep.trainer.model.megatron_import import import_megatron
 from everstep.trainer.model.request import request_of
-from everstep.trainer.step.megatron_import import import_megatron
 from everstep.trainer.weights.hf_export import copy_tokenizer, write_hf
 from everstep.trainer.weights.places import newest_checkpoint
 from everstep.trainer.weights.sources import Saved

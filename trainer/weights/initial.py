@@ -1,18 +1,16 @@
-"""The weights that checkpoint.initial names: held against the model, and read into a slot."""
+"""The weights that checkpoint.initial names, held against the model."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
 
 import msgspec
-from xxhash import xxh32_intdigest
 
 from everstep.ntp.layout.atoms import TensorSpec
 from everstep.ntp.layout.description import ModelRefused
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.step.shard_state import ShardState
 from everstep.trainer.weights.places import pinned
 from everstep.trainer.weights.sources import HuggingFace, Saved, Source
 
@@ -43,25 +41,6 @@ def examined(question: bytes) -> None:
     """`open_initial` for the launcher."""
     config, specs = msgspec.json.decode(question, type=tuple[str, list[TensorSpec]])
     open_initial(RunConfig.model_validate_json(config), specs)
-
-
-def read_initial(
-    config: RunConfig,
-    specs: Sequence[TensorSpec],
-    states: Sequence[ShardState],
-    advanced: Callable[[], None],
-) -> int:
-    """Fill `states`, but for what the weights lack. Returns a digest of which weights these are."""
-    source = open_initial(config, specs)
-    for state in states:
-        for placement in state.shards.placements:
-            whole = source.read(placement.spec, state.master.dtype)
-            advanced()
-            if whole is not None:
-                part = state.local_part(placement.spec, whole)
-                state.shards.tensor(state.master, placement).copy_(part)
-        state.publish()
-    return xxh32_intdigest(source.version.encode())
 
 
 def _open(initial: str, config: RunConfig) -> Source:

@@ -22,8 +22,8 @@ from everstep.trainer.cli.plan_svg import draw
 from everstep.trainer.cli.plan_text import render
 from everstep.trainer.cli.plan_words import amount, failure_title, numbers, owned_ranges
 from everstep.trainer.config.file import load
-from everstep.trainer.config.job_shape import cluster_devices, element_bytes, job_shape
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.model.job_shape import cluster_devices, element_bytes, job_shape
 
 TEXTS = Path(__file__).parent / "plans"
 REWRITE = os.environ.get("EVERSTEP_REWRITE") == "1"

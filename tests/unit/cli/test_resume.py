@@ -32,8 +32,8 @@ from everstep.trainer.cli import launch
 from everstep.trainer.cli.exit_codes import ExitCode
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.file import load
-from everstep.trainer.config.mathematics import mathematics
 from everstep.trainer.data.corpus import load_corpus
+from everstep.trainer.model.mathematics import mathematics
 
 CONFIG = load(DEMO, ["model.num_layers=1", "model.hidden_size=64", "model.ffn_hidden_size=8"])
 SMALL = ("--set", "model.num_layers=1", "--set", "model.hidden_size=64")

@@ -18,8 +18,8 @@ from hypothesis import strategies as st
 from everstep.elastic.config.yaml_file import YamlRefused, parse_yaml, read_yaml, shown
 from everstep.elastic.faults.schema import FaultsError, load_faults
 from everstep.trainer.config.file import ConfigError, load
-from everstep.trainer.config.job_shape import job_shape
 from everstep.trainer.config.schema import all_settings
+from everstep.trainer.model.job_shape import job_shape
 
 PROPERTY = settings(derandomize=True, deadline=None, max_examples=100)
 NAMES = [setting.name for setting in all_settings()]

@@ -17,10 +17,10 @@ from everstep.elastic.config.cluster import ClusterConfig, ParallelConfig, check
 from everstep.elastic.config.health import PAIRS, HealthConfig
 from everstep.elastic.planning.job_shape import SplitBatchBy
 from everstep.trainer.config.file import ConfigError, load
-from everstep.trainer.config.job_shape import job_shape
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.schema import all_settings, schema_at
 from everstep.trainer.model.fit import fitting
+from everstep.trainer.model.job_shape import job_shape
 
 LEAST: dict[str, Any] = {
     "model": {"num_layers": 1, "hidden_size": 16, "num_attention_heads": 4},

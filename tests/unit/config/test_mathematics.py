@@ -8,9 +8,9 @@ import pytest
 from builders import DEMO
 
 from everstep.trainer.config.file import load
-from everstep.trainer.config.mathematics import changes, mathematics, settings_digest
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.schema import all_settings
+from everstep.trainer.model.mathematics import changes, mathematics, settings_digest
 
 
 def settings(*overrides: str) -> dict[str, object]:

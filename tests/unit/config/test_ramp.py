@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 from everstep.elastic.protocol.salvage import StepShare
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.file import load
-from everstep.trainer.config.mathematics import changes, mathematics
 from everstep.trainer.config.ramp import samples_before, thinned
 from everstep.trainer.data.replica_batch import indices_of
+from everstep.trainer.model.mathematics import changes, mathematics
 
 RAMP = "train.batch_ramp=[{samples: 1, steps: 2}, {samples: 7, steps: 1}, {samples: 19, steps: 2}]"
 CONFIG = load(DEMO, ["train.global_batch_size=24", RAMP])

@@ -8,9 +8,9 @@ from builders import DEMO
 
 from everstep.elastic.config.differences import differing
 from everstep.trainer.config.file import load
-from everstep.trainer.config.mathematics import changes, mathematics
 from everstep.trainer.model import apart
 from everstep.trainer.model import described as cache
+from everstep.trainer.model.mathematics import changes, mathematics
 from tests import measuring
 
 PROVIDER = """

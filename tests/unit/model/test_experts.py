@@ -35,9 +35,9 @@ from everstep.ntp.model.experts import ExpertShard, _TakeRows
 from everstep.ntp.model.measure import Pretended
 from everstep.ntp.model.slot import Slot
 from everstep.trainer.config.file import ConfigError, load
-from everstep.trainer.config.job_shape import job_shape
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.described import described
+from everstep.trainer.model.job_shape import job_shape
 from everstep.trainer.model.provider import definition_of
 from everstep.trainer.step.initial_weights import initialize
 from everstep.trainer.step.shard_state import ShardState

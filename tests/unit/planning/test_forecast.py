@@ -18,9 +18,9 @@ from everstep.ntp.layout.atoms import AtomCounts, AtomSizes
 from everstep.ntp.layout.geometry import SlotRef
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.config.file import load
-from everstep.trainer.config.job_shape import cluster_devices, element_bytes
-from everstep.trainer.config.job_shape import job_shape as shape_of
 from everstep.trainer.model.described import described
+from everstep.trainer.model.job_shape import cluster_devices, element_bytes
+from everstep.trainer.model.job_shape import job_shape as shape_of
 from everstep.trainer.step import optim
 from everstep.trainer.step.optim import Adam, AdamSettings
 from everstep.trainer.step.shard_state import ModelBuffers, ShardState, state_dtype

@@ -11,8 +11,8 @@ import torch
 from benchmarks.common import DEMO_CONFIG
 from everstep.health.events import DeviceId
 from everstep.trainer.config.file import load
+from everstep.trainer.model.megatron_import import may_precede_fork
 from everstep.trainer.step.device import take_device
-from everstep.trainer.step.megatron_import import may_precede_fork
 
 
 def test_what_starts_the_driver_is_found_out_in_another_process(monkeypatch):

@@ -4,7 +4,7 @@ import sys
 from contextlib import suppress
 from importlib import import_module
 
-from everstep.trainer.step.megatron_import import may_precede_fork
+from everstep.trainer.model.megatron_import import may_precede_fork
 
 
 def import_training() -> None:

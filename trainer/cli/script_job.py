@@ -18,7 +18,7 @@ from everstep.trainer.config.script import SCRIPT_MODEL, Script
 from everstep.trainer.model.apart import apart
 from everstep.trainer.model.described import described, examine
 
-READING = "everstep.trainer.script.reading"
+READING = "everstep.trainer.examination.script"
 
 
 class Read(msgspec.Struct, frozen=True):

@@ -13,12 +13,12 @@ from msgspec import structs
 
 from everstep.ntp.layout.description import ModelRefused
 from everstep.ntp.model.measure import measure
-from everstep.trainer.model.check import check
-from everstep.trainer.model.copies import in_copies
+from everstep.trainer.examination.check import check
+from everstep.trainer.examination.copies import in_copies
 from everstep.trainer.model.described import Answer, file_digest
+from everstep.trainer.model.megatron_import import import_megatron
 from everstep.trainer.model.provider import definition_of, settings_of
 from everstep.trainer.model.request import Request
-from everstep.trainer.step.megatron_import import import_megatron
 
 
 def main(function: str) -> None:
@@ -49,7 +49,7 @@ def checked(question: bytes) -> Answer:
     request, found = msgspec.json.decode(question, type=Request), Answer()
     if request.script:
         # Once for all copies.
-        resolve_name("everstep.trainer.script.preload")
+        resolve_name("everstep.trainer.step.script_preload")
     try:
         (found,) = in_copies(1, lambda _: _measured(request))
         return structs.replace(found, checked=check(request))

@@ -35,7 +35,7 @@ from everstep.ntp.model.layers import build_chunk
 from everstep.ntp.model.measure import EXACT, Pretended, measure, usual_value
 from everstep.ntp.model.pipeline import ForwardBackward, MicroBatch
 from everstep.ntp.model.slot import Slot
-from everstep.trainer.model.copies import in_copies
+from everstep.trainer.examination.copies import in_copies
 from everstep.trainer.model.described import Checked
 from everstep.trainer.model.provider import definition_of
 from everstep.trainer.model.request import Request

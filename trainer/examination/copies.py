@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 from everstep.elastic.linux.system_calls import end_with
 from everstep.ntp.layout.description import ModelRefused
-from everstep.trainer.model.tracebacks import users_traceback
+from everstep.trainer.script.tracebacks import users_traceback
 
 Result = TypeVar("Result")
 
