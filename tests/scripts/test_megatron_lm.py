@@ -8,7 +8,12 @@ from pathlib import Path
 import pytest
 import yaml
 
+from everstep.trainer.config.file import load
 from everstep.trainer.model.apart import apart
+from everstep.trainer.model.described import described
+from everstep.trainer.weights.commands import export
+from everstep.trainer.weights.places import newest_checkpoint
+from everstep.trainer.weights.sources import Saved
 from tests.chaos.checks import check_like_calm
 from tests.scripts.command import kill, run_script
 
@@ -62,6 +67,20 @@ def test_a_run_goes_on_at_another_layout_and_not_with_other_steps(tmp_path):
     again = run_script(tmp_path, unchecked, "--set checkpoint.from_step=2", *line, staged)
     assert again.exit_code == 0 and again.steps[3]["degrees"] == [[2, 2]], again.output
     assert [step["loss"] for step in again.steps] == pytest.approx(wanted, abs=1e-9, rel=0)
+
+
+def test_a_run_begins_from_a_checkpoint_of_megatrons_format(tmp_path):
+    line = (EXACT, "--set model.check=false", SCRIPT, BASE, "--train-iters 1 --global-batch-size 2")
+    first = run_script(tmp_path / "first", *line)
+    export(first.directory, tmp_path / "out", "torch_dist", None, None)
+    loading = f"--load {tmp_path}/out --finetune --lr 1e-12 --seed 5 --tensor-model-parallel-size 2"
+    second = run_script(tmp_path / "second", *line, loading)
+    assert second.exit_code == 0, second.output
+    before, after = (Saved(newest_checkpoint(str(run.directory))) for run in (first, second))
+    for spec in described(load(first.directory / "config.yaml")).tensors:
+        assert (
+            before.whole(spec, before.dtype) - after.whole(spec, after.dtype)
+        ).abs().max() < 1e-10
 
 
 LLAMA = """--swiglu --normalization RMSNorm --disable-bias-linear --position-embedding-type rope

@@ -26,8 +26,11 @@ CALLS = {
 }
 EXCEPTIONS = {
     "everstep.trainer.checkpoint.torch_metadata": {"pickle"},
+    "everstep.trainer.weights.torch_dist": {"pickle"},
 }
-"""It writes the file `.metadata` for readers of PyTorch, which want a pickle, and reads none."""
+"""They write the file `.metadata` for readers of PyTorch, which want a pickle, and read none."""
+INERT = {"everstep.trainer.weights.torch_records": {"pickle"}}
+"""It reads that of Megatron, and gives it nothing to call: tests/weights tries that."""
 
 
 def unpickling(tree: ast.AST) -> Iterator[str]:
@@ -59,10 +62,10 @@ def unpickling(tree: ast.AST) -> Iterator[str]:
 
 def test_the_product_unpickles_nothing_of_others() -> None:
     found = {name: set(unpickling(tree)) for name, tree in PRODUCT.items()}
-    assert {name: means for name, means in found.items() if means} == EXCEPTIONS
-    (writer,) = EXCEPTIONS
-    uses = {each for each in ast.unparse(PRODUCT[writer]).split() if "pickle." in each}
-    assert all("pickle.dumps(" in each for each in uses), uses
+    assert {name: means for name, means in found.items() if means} == EXCEPTIONS | INERT
+    for writer in EXCEPTIONS:
+        uses = {each for each in ast.unparse(PRODUCT[writer]).split() if "pickle." in each}
+        assert all("pickle.dumps(" in each for each in uses), uses
 
 
 @pytest.mark.parametrize(

@@ -8,10 +8,15 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 from megatron.core import dist_checkpointing, parallel_state
+from megatron.core.dist_checkpointing.optimizer import (
+    get_param_id_to_sharded_param_map,
+    optim_state_to_sharding_state,
+)
 from megatron.core.dist_checkpointing.strategies import filesystem_async
 from megatron.core.models.gpt import GPTModel
 from megatron.core.models.gpt.gpt_layer_specs import get_gpt_decoder_block_spec
 
+from everstep.ntp.model.latent import whole_linear
 from everstep.trainer.config.file import load
 from everstep.trainer.model.provider import definition_of
 from everstep.trainer.model.request import request_of
@@ -29,20 +34,45 @@ config = definition_of(request_of(load(Path(job)))).config
 config.tensor_model_parallel_size = config.expert_tensor_parallel_size = 2
 config.use_cpu_initialization, config.params_dtype = True, torch.float64
 torch.cuda.synchronize = torch.cuda.Stream = lambda *_, **__: None
+torch.cuda.current_device = lambda: "cpu"
+# Latent attention asks for classes that only Transformer Engine has.
+whole_linear()
 # Local layers refuse it, and it changes no tensor.
 config.layernorm_zero_centered_gamma = False
+block = get_gpt_decoder_block_spec(config, False, normalization="RMSNorm")
+if config.multi_latent_attention:
+    # The local core has no tensors, and cannot be built for it.
+    for layer in block.layer_specs:
+        layer.submodules.self_attention.submodules.core_attention = torch.nn.Identity
 model = GPTModel(
     config,
-    get_gpt_decoder_block_spec(config, False, normalization="RMSNorm"),
+    block,
     config.vocab_size,
     16,
     position_embedding_type="rope",
     share_embeddings_and_output_weights=config.share_embeddings_and_output_weights,
 ).double()
-model.load_state_dict(
-    dist_checkpointing.load({"model": model.sharded_state_dict()}, source)["model"]
-)
-dist_checkpointing.save(model.sharded_state_dict(), target)
+optimizer = torch.optim.Adam(model.parameters())
+for each in model.parameters():
+    each.grad = torch.zeros_like(each)
+optimizer.step()
+
+
+def sharded():
+    found = {"model": model.sharded_state_dict()}
+    if b"optimizer.state" in Path(source, ".metadata").read_bytes():
+        state = optimizer.state_dict()
+        places = get_param_id_to_sharded_param_map(found["model"], model.parameters())
+        optim_state_to_sharding_state(state, places, exclude_keys=("step",))
+        found["moments"] = state["state"]
+    return found
+
+
+loaded = dist_checkpointing.load(sharded(), source)
+model.load_state_dict(loaded["model"])
+for number, moments in loaded.get("moments", {}).items():
+    optimizer.state[optimizer.param_groups[0]["params"][number]].update(moments)
+dist_checkpointing.save(sharded(), target)
 manager.shutdown()
 if child:
     sys.exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))

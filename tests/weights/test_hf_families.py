@@ -1,5 +1,8 @@
 """Each family in small, with transformers as the oracle."""
 
+import subprocess
+import sys
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -82,9 +85,12 @@ class AllInFloat64(TorchFunctionMode):
         return function(*map(wide, args), **{k: wide(v) for k, v in (kwargs or {}).items()})
 
 
+@pytest.mark.parametrize("reader", ["ours", pytest.param("stock", marks=pytest.mark.chaos)])
 @pytest.mark.parametrize("family", FAMILIES)
 @torch.compiler.set_stance("force_eager")
-def test_logits_and_round_trips(family, tmp_path):
+def test_logits_and_round_trips(family, reader, tmp_path):
+    if (family, reader) == ("gemma2", "stock"):
+        pytest.skip("megatron-core's layers have no norms behind attention and MLP")
     torch.manual_seed(0)
     tokens = torch.randint(256, (2, 12))
     with AllInFloat64(), torch.no_grad():
@@ -96,6 +102,10 @@ def test_logits_and_round_trips(family, tmp_path):
         )
         for each in theirs.state_dict().values():
             each.normal_(std=0.3)
+        # megatron-core keeps the bias of experts in float32, which holds these values.
+        for name, each in theirs.state_dict().items():
+            if name.endswith("correction_bias"):
+                each.copy_(each.half())
         wanted = theirs.eval()(tokens).logits
     theirs.save_pretrained(tmp_path, max_shard_size="100KB")
     (job := tmp_path / "job.yaml").write_text(
@@ -115,8 +125,15 @@ def test_logits_and_round_trips(family, tmp_path):
     saved = SimpleNamespace(whole=source.read, dtype=torch.float64)
     (out := tmp_path / "out").mkdir()
     write_hf(saved, specs, config, torch.float64, out, lambda: None)
-    write_torch_dist(saved, specs, config.model, torch.float64, out, lambda: None)
-    for again in (HuggingFace(str(out), config.model), Megatron(out / "release", 256)):
+    fields = config.model.as_megatron() | config.model.megatron
+    write_torch_dist(saved, specs, fields, torch.float64, out, lambda: None)
+    folder = out / "release"
+    if reader == "stock":
+        script, folder = Path(__file__).with_name("stock_megatron.py"), tmp_path / "stock"
+        subprocess.run(
+            [sys.executable, script, job, out / "release", folder], check=True, timeout=300
+        )
+    for again in (HuggingFace(str(out), config.model), Megatron(folder, 256)):
         assert not list(again.misfits(specs))
         for spec in specs:
             pair = (each.read(spec, torch.float64) for each in (source, again))

@@ -1,6 +1,8 @@
 """Export, sample and checkpoint.initial on a small run, and what bad input gets."""
 
 import json
+import os
+import pickle
 import shutil
 import subprocess
 import sys
@@ -9,12 +11,14 @@ from unittest.mock import Mock
 
 import pytest
 import torch
+from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 from everstep.ntp.layout.description import ModelRefused
 from everstep.trainer.config.file import ConfigError, load
 from everstep.trainer.model.described import described
 from everstep.trainer.weights import commands, hf_export
-from everstep.trainer.weights.initial import open_initial
+from everstep.trainer.weights.initial import check_tokenizer, open_initial
+from everstep.trainer.weights.places import newest_checkpoint
 
 JOB = """
 model: {num_layers: 2, hidden_size: 16, num_attention_heads: 4, num_query_groups: 2}
@@ -106,6 +110,29 @@ def test_an_export_that_fails_leaves_nothing(run, tmp_path, monkeypatch):
     assert not list(tmp_path.iterdir())
 
 
+def test_a_checkpoint_of_megatron_runs_no_code(run, tmp_path):
+    class Deed:
+        def __reduce__(self):
+            return os.mkdir, (str(tmp_path / "done"),)
+
+    for end, said in ((None, "describes no checkpoint"), (-5, "is torn")):
+        (tmp_path / ".metadata").write_bytes(pickle.dumps(Deed())[:end])
+        with pytest.raises(ModelRefused, match=said):
+            weights(run, f"megatron:{tmp_path}")
+    assert not (tmp_path / "done").exists()
+
+
+def test_data_of_another_tokenizer_are_refused_unless_allowed(run, out):
+    from tokenizers import Tokenizer, models
+
+    Tokenizer(models.WordLevel({str(n): n for n in range(300)}, "0")).save(f"{out}/tokenizer.json")
+    settings = [f"checkpoint.initial=hf:{out}", "data.kind=builtin_text"]
+    with pytest.raises(ModelRefused, match="has 300 ids, and that of the data 256"):
+        check_tokenizer(load(run / "config.yaml", settings))
+    settings.append("checkpoint.initial_may_differ=[tokenizer]")
+    check_tokenizer(load(run / "config.yaml", settings))
+
+
 def test_a_sample_follows_from_its_seed(run, capsys):
     texts = []
     for seed in (1, 1, 2):
@@ -118,12 +145,23 @@ def test_a_sample_follows_from_its_seed(run, capsys):
 @pytest.mark.chaos
 def test_through_megatron_into_a_run_that_outlives_its_source(run, tmp_path):
     ours, theirs = tmp_path / "ours", tmp_path / "theirs"
-    commands.export(run, ours, "torch_dist", None, None)
+    commands.export(run, ours, "torch_dist", None, None, optimizer=True)
     script = Path(__file__).with_name("stock_megatron.py")
     subprocess.run(
         [sys.executable, script, run / "config.yaml", ours / "release", theirs], check=True
     )
     assert torch.equal(weights(run, f"megatron:{theirs}"), weights(run, run))
+    dcp_to_torch_save(theirs, tmp_path / "theirs.pt")
+    dcp_to_torch_save(newest_checkpoint(str(run)), tmp_path / "ours.pt")
+    wanted, found = (
+        torch.load(tmp_path / f"{each}.pt", weights_only=False) for each in ("ours", "theirs")
+    )
+    for kind, word in (("first_moment", "exp_avg"), ("second_moment", "exp_avg_sq")):
+        moment = found[f"optimizer.state.{word}.decoder.layers.mlp.linear_fc1.weight"][1]
+        assert moment.any()
+        assert torch.equal(
+            moment, wanted[kind]["decoder.layers.1.mlp.linear_fc1.weight"].view_as(moment)
+        )
     settings = [f"checkpoint.initial=megatron:{theirs}", "train.seed=7", "train.learning_rate=1e-9"]
     settings += ["parallel.tensor=1", "parallel.pipeline=2"]
     new = train(tmp_path / "new", *settings)

@@ -25,13 +25,14 @@ def export(
     to: Annotated[Format, typer.Option(help="For Hugging Face, or for Megatron.")],
     dtype: Annotated[Precision | None, typer.Option(help="By default train.dtype.")] = None,
     tokenizer: Tokenizer = None,
+    optimizer: Annotated[bool, typer.Option(help="Adam's state too, for torch_dist.")] = False,
 ) -> None:
     """Write the weights of the newest checkpoint for other programs."""
     from everstep.trainer.weights import commands
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
-        commands.export(run_dir, out, to, dtype, tokenizer)
+        commands.export(run_dir, out, to, dtype, tokenizer, optimizer=optimizer)
     except (ValueError, OSError) as error:
         refuse(str(error))
 

@@ -15,6 +15,7 @@ import torch
 from rich.console import Console
 from rich.progress import Progress
 
+from everstep.elastic.checkpoint.manifest import StateKind
 from everstep.ntp.layout.description import ModelRefused
 from everstep.trainer.config.file import load
 from everstep.trainer.config.run import RunConfig
@@ -28,15 +29,26 @@ from everstep.trainer.weights.places import newest_checkpoint
 from everstep.trainer.weights.sources import Saved
 
 
-def export(run: Path, out: Path, to: str, dtype: str | None, tokenizer: str | None) -> None:
+def export(
+    run: Path,
+    out: Path,
+    to: str,
+    dtype: str | None,
+    tokenizer: str | None,
+    *,
+    optimizer: bool = False,
+) -> None:
     """Write the newest weights of a run into the new folder `out`."""
+    if optimizer and to == "hf":
+        raise ModelRefused("Hugging Face's format has no optimizer; export it --to torch_dist")
     config, source = _opened(run)
     model, precision = described(config), getattr(torch, dtype or config.train.dtype)
     kind, _, file = (tokenizer or _tokenizer_of(config) or "").partition(":")
     if has_tokenizer := to == "hf" and kind == "hf":
         _check_vocabulary(open_tokenizer(f"hf:{file}").vocabulary, config)
+    each = precision.itemsize + optimizer * len(StateKind) * source.dtype.itemsize
     with (
-        _whole_or_absent(out, model.parameters * precision.itemsize) as folder,
+        _whole_or_absent(out, model.parameters * each) as folder,
         Progress(console=Console(stderr=True), transient=True) as progress,
     ):
         advanced = partial(progress.advance, progress.add_task("writing", total=len(model.tensors)))
@@ -45,7 +57,10 @@ def export(run: Path, out: Path, to: str, dtype: str | None, tokenizer: str | No
         else:
             from everstep.trainer.weights.torch_dist import write_torch_dist
 
-            write_torch_dist(source, model.tensors, config.model, precision, folder, advanced)
+            fields = model.settings or config.model.as_megatron() | config.model.megatron
+            write_torch_dist(
+                source, model.tensors, fields, precision, folder, advanced, optimizer=optimizer
+            )
         if has_tokenizer:
             copy_tokenizer(Path(file).expanduser(), config, folder)
     print(f"wrote {out}, {'with its' if has_tokenizer else 'without a'} tokenizer")

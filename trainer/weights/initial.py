@@ -10,7 +10,10 @@ import msgspec
 
 from everstep.ntp.layout.atoms import TensorSpec
 from everstep.ntp.layout.description import ModelRefused
+from everstep.trainer.config.hub import optional_file
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.data.builder.tokenizers import open_tokenizer
+from everstep.trainer.data.samples import read_record
 from everstep.trainer.weights.places import pinned
 from everstep.trainer.weights.sources import HuggingFace, Saved, Source
 
@@ -39,8 +42,28 @@ def open_initial(config: RunConfig, specs: Sequence[TensorSpec]) -> Source:
 
 def examined(question: bytes) -> None:
     """`open_initial` for the launcher."""
-    config, specs = msgspec.json.decode(question, type=tuple[str, list[TensorSpec]])
-    open_initial(RunConfig.model_validate_json(config), specs)
+    text, specs = msgspec.json.decode(question, type=tuple[str, list[TensorSpec]])
+    config = RunConfig.model_validate_json(text)
+    open_initial(config, specs)
+    check_tokenizer(config)
+
+
+def check_tokenizer(config: RunConfig) -> None:
+    """Raises ModelRefused if the weights come with a tokenizer of another size than the data's."""
+    kind, _, name = (config.checkpoint.initial or "").partition(":")
+    if kind != "hf" or "tokenizer" in config.checkpoint.initial_may_differ:
+        return
+    sizes = {256} if config.data.kind.endswith("text") else set()
+    if config.data.kind == "megatron":
+        sizes = {each.vocabulary for each in map(read_record, config.data.weighted_paths) if each}
+    if sizes and (file := optional_file(name, "tokenizer.json")):
+        theirs = open_tokenizer(f"hf:{file}").vocabulary
+        if others := sizes - {theirs}:
+            raise ModelRefused(
+                f"checkpoint.initial: the tokenizer of {name} has {theirs} ids, and that of the "
+                f"data {min(others)}; make them with everstep data build --tokenizer hf:{file}, "
+                "or put tokenizer into checkpoint.initial_may_differ"
+            )
 
 
 def _open(initial: str, config: RunConfig) -> Source:

@@ -72,15 +72,17 @@ class Saved(Source):
                 self._regions[region.tensor].append((share, region))
                 self.dtype: torch.dtype = getattr(torch, region.dtype)
 
-    def whole(self, spec: TensorSpec, dtype: torch.dtype) -> Tensor:
+    def whole(
+        self, spec: TensorSpec, dtype: torch.dtype, kind: StateKind = StateKind.MASTER
+    ) -> Tensor:
         """A tensor that is known to be there."""
         values = torch.empty(spec.shape, dtype=dtype)
-        self.fill(Cut(spec.name, values, spec.shape))
+        self.fill(Cut(spec.name, values, spec.shape), kind)
         return values
 
-    def fill(self, cut: Cut) -> None:
+    def fill(self, cut: Cut, kind: StateKind = StateKind.MASTER) -> None:
         """See `Source.fill`."""
-        for share, region in self._regions[StateKind.MASTER.of(cut.name)]:
+        for share, region in self._regions[kind.of(cut.name)]:
             bounds = zip(region.offsets, region.sizes, strict=True)
             place = tuple(slice(at, at + size) for at, size in bounds)
             with self._checkpoint.opener(join(self._folder, share)) as file:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import pickle
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from io import BytesIO
 from math import prod
 from pathlib import Path
@@ -14,14 +14,15 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 from torch.distributed.checkpoint import metadata as records
-from torch.distributed.checkpoint.filesystem import FileSystemReader, _StorageInfo
+from torch.distributed.checkpoint.filesystem import _StorageInfo
 
+from everstep.elastic.checkpoint.manifest import StateKind
 from everstep.ntp.layout.atoms import EXPERT, VOCAB_ROW, TensorSpec, Update
 from everstep.ntp.layout.description import ModelRefused
-from everstep.trainer.config.model import ModelConfig
 from everstep.trainer.weights.hf_names import Cut
 from everstep.trainer.weights.places import LATEST
 from everstep.trainer.weights.sources import Saved, Source
+from everstep.trainer.weights.torch_records import read_records
 
 _LAYERS: Final = "decoder.layers."
 _FUSED_NORMS: Final = {
@@ -29,6 +30,11 @@ _FUSED_NORMS: Final = {
     "pre_mlp_layernorm.": "mlp.linear_fc1.layer_norm_",
 }
 _LATENT_NORMS: Final = {f"{x}_layernorm.": f"linear_{x}_up_proj.layer_norm_" for x in ("q", "kv")}
+_OF_OPTIMIZER: Final = {
+    StateKind.MASTER: "fp32_param",
+    StateKind.FIRST_MOMENT: "exp_avg",
+    StateKind.SECOND_MOMENT: "exp_avg_sq",
+}
 
 
 def _cut(spec: TensorSpec, whole: Tensor) -> Cut:
@@ -47,14 +53,18 @@ def _cut(spec: TensorSpec, whole: Tensor) -> Cut:
 
 
 class Megatron(Source):
-    """The model in the folder of an iteration. Its description is a pickle."""
+    """The model in the folder of an iteration."""
 
     def __init__(self, folder: Path, vocabulary: int) -> None:
         if not (folder / ".metadata").is_file():
             raise ModelRefused(f"{folder} lacks .metadata; save with --ckpt-format torch_dist")
         self._folder, self._vocabulary, self.version = folder, vocabulary, folder.name
-        self._metadata: Any = FileSystemReader(folder).read_metadata()
-        for place in self._metadata.storage_data.values():
+        self._metadata = read_records(folder / ".metadata")
+        self._places = {
+            (index.fqn, getattr(index, "offset", None)): place
+            for index, place in self._metadata.storage_data.items()
+        }
+        for place in self._places.values():
             if (file := folder / place.relative_path).stat().st_size < place.offset + place.length:
                 raise ModelRefused(f"{file} is torn; copy it again")
         self.shapes, self._keys = {}, dict[str, tuple[str, tuple[int, ...]]]()
@@ -86,7 +96,7 @@ class Megatron(Source):
             bounds = [slice(at, at + n) for at, n in zip(chunk.offsets, chunk.sizes, strict=True)]
             if layer and not bounds[0].start <= layer[0] < bounds[0].stop:
                 continue
-            place = self._metadata.storage_data[records.MetadataIndex(key, chunk.offsets)]
+            place = self._places[key, chunk.offsets]
             with (self._folder / place.relative_path).open("rb") as file:
                 file.seek(place.offset)
                 data = BytesIO(file.read(place.length))
@@ -100,24 +110,35 @@ class Megatron(Source):
 def write_torch_dist(
     source: Saved,
     specs: Sequence[TensorSpec],
-    model: ModelConfig,
+    fields: Mapping[str, Any],
     dtype: torch.dtype,
     out: Path,
     advanced: Callable[[], None],
+    *,
+    optimizer: bool = False,
 ) -> None:
-    """Write the weights as a release, which is what Megatron-LM's --load begins a run from."""
-    if model.provider or any(map(model.megatron.get, ("mtp_num_layers", "hybrid_layer_pattern"))):
+    """Write the weights as a release, which is what Megatron-LM's --load begins a run from.
+
+    `fields` are those of the model's TransformerConfig that do not have their defaults.
+    """
+    is_unknown = any(map(fields.get, ("mtp_num_layers", "hybrid_layer_pattern")))
+    if is_unknown or any("#" in spec.name for spec in specs):
         raise ModelRefused(
-            "Megatron's names are not known for providers, hybrids and multi-token prediction; "
-            "read the checkpoint itself with torch.distributed.checkpoint"
+            "Megatron's names are not known for hybrids, multi-token prediction and tensors of "
+            "unlike blocks; read the checkpoint itself with torch.distributed.checkpoint"
         )
     (folder := out / "release").mkdir()
+    is_latent = any("linear_kv_down_proj" in spec.name for spec in specs)
     writer = _Writer(folder / "__0_0.distcp")
     for spec in specs:
         if spec.update is not Update.EXPERT_SHARES:
             name, values, shape = _cut(spec, source.whole(spec, dtype))
-            key, at, among = _key(name, model)
+            key, at, among = _key(name, fields, is_latent=is_latent)
             writer.tensor(key, at, among, values.view(shape))
+            if optimizer and not spec.counts_tokens:
+                for kind, word in _OF_OPTIMIZER.items():
+                    state = source.whole(spec, source.dtype, kind).view(shape)
+                    writer.tensor(f"optimizer.state.{word}.{key}", at, among, state)
             if re.search(r"(linear_\w+|output_layer)\.weight$", key):
                 experts = [(n,) for n in range(shape[0])] if spec.axis == EXPERT else [()]
                 for expert in experts:
@@ -134,15 +155,15 @@ def write_torch_dist(
 _Index = tuple[int, ...]
 
 
-def _key(name: str, model: ModelConfig) -> tuple[str, _Index, _Index]:
+def _key(name: str, fields: Mapping[str, Any], *, is_latent: bool) -> tuple[str, _Index, _Index]:
     """The key that Megatron's local layers give a tensor; if they stack it, its layer, of how
     many."""
-    if not model.megatron.get("multi_latent_attention"):
+    if not is_latent:
         for ours, fused in _FUSED_NORMS.items():
             name = name.replace(ours, fused)
     layer = re.fullmatch(rf"{_LAYERS}(\d+)\.(.*)", name)
-    if layer and model.num_layers and model.megatron.get("moe_layer_freq", 1) == 1:
-        return _LAYERS + layer[2], (int(layer[1]),), (model.num_layers,)
+    if layer and str(fields.get("moe_layer_freq", 1)) == "1":
+        return _LAYERS + layer[2], (int(layer[1]),), (int(fields.get("num_layers", 1)),)
     return name, (), ()
 
 

@@ -1,0 +1,43 @@
+"""Reads the `.metadata` of somebody else's checkpoint, a pickle, and runs none of its code.
+
+A pickle runs code by naming it. Here it gets a tuple for a size, and for every other name a new
+class that does nothing.
+"""
+
+from __future__ import annotations
+
+import pickle
+from pathlib import Path
+from typing import Any
+
+from everstep.ntp.layout.description import ModelRefused
+
+
+class _Inert:
+    """Keeps the fields that it is given, and drops all else."""
+
+    def __init__(self, *_given: object) -> None:
+        pass
+
+    __setitem__ = append = __init__
+
+    def __setstate__(self, state: object) -> None:
+        if isinstance(state, dict):
+            vars(self).update(state)
+
+
+class _Records(pickle.Unpickler):
+    def find_class(self, _module: str, name: str, /) -> type:
+        return tuple if name == "Size" else type("Record", (_Inert,), {})
+
+
+def read_records(path: Path) -> Any:
+    """An object with the fields of PyTorch's Metadata. Raises ModelRefused."""
+    with path.open("rb") as file:
+        try:
+            found = _Records(file).load()
+        except Exception as error:  # a damaged pickle raises anything
+            raise ModelRefused(f"{path} is torn ({error}); copy it again") from None
+    if not hasattr(found, "storage_data"):
+        raise ModelRefused(f"{path} describes no checkpoint; save with --ckpt-format torch_dist")
+    return found
