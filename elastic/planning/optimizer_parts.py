@@ -98,7 +98,12 @@ def _rotated(count: int, copies: int, spots: Mapping[int, Spots]) -> Holders:
 
 
 def _are_apart(replicas: Iterable[int], spots: Mapping[int, Spots]) -> bool:
-    return all(spots[one].isdisjoint(spots[other]) for one, other in combinations(replicas, 2))
+    return not _overlaps(replicas, spots)
+
+
+def _overlaps(replicas: Iterable[int], spots: Mapping[int, Spots]) -> int:
+    """How many pairs of them are not apart."""
+    return sum(not spots[one].isdisjoint(spots[other]) for one, other in combinations(replicas, 2))
 
 
 def _separate(holders: list[int], load: Counter[int], spots: Mapping[int, Spots]) -> None:
@@ -137,8 +142,8 @@ def _fill(
             if replica not in holders
             for other in holders
             if load[other] == most
-            and _are_apart([replica, *(each for each in holders if each != other)], spots)
-            >= _are_apart(holders, spots)
+            and _overlaps([replica, *(each for each in holders if each != other)], spots)
+            <= _overlaps(holders, spots)
         ]
         if not movable:
             return

@@ -55,19 +55,24 @@ def test_losses_and_returns(
     holders = assign_parts(count, copies, (), spots(present))
     check(holders, count, copies, present)
     for returns, replica in changes:
-        before = dict(present)
         if returns and replica in every:
             present[replica] = every[replica]
         elif len(present) > 1:
             present.pop(replica, None)
         old, holders = holders, assign_parts(count, copies, holders, spots(present))
         check(holders, count, copies, present)
-        if before.keys() >= present.keys():
+        # One that found nothing to take when it came still counts as new.
+        if set().union(*old) >= present.keys():
             for had, has in zip(old, holders, strict=True):
                 left = [each for each in had if each in present]
                 # Who holds a part keeps it, but for one that is on the node of another.
                 if len({present[each] for each in left}) == len(left):
                     assert set(left) <= set(has)
+
+
+def test_a_newcomer_does_not_bring_all_copies_to_one_node() -> None:
+    holders = assign_parts(4, 3, ((3, 1, 2),) * 4, spots({0: 0, 1: 0, 2: 0, 3: 1}))
+    assert all(3 in each for each in holders)
 
 
 @pytest.mark.parametrize("copies", [1, 2, 3])
