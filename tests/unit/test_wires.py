@@ -25,10 +25,11 @@ CALLS = {
     *("send_object_list", "recv_object_list"),
 }
 EXCEPTIONS = {
+    "everstep.trainer.examination.copies": {"pickle"},
     "everstep.trainer.checkpoint.torch_metadata": {"pickle"},
     "everstep.trainer.weights.torch_dist": {"pickle"},
 }
-"""They write the file `.metadata` for readers of PyTorch, which want a pickle, and read none."""
+"""They only write pickles: into such a pipe, and as `.metadata` for readers of PyTorch."""
 INERT = {"everstep.trainer.weights.torch_records": {"pickle"}}
 """It reads that of Megatron, and gives it nothing to call: tests/weights tries that."""
 

@@ -7,7 +7,8 @@ import os
 import pickle
 import signal
 from collections.abc import Callable
-from multiprocessing.connection import Pipe, wait
+from multiprocessing.connection import Pipe
+from select import select
 from typing import Any, TypeVar
 
 from everstep.elastic.linux.system_calls import end_with
@@ -28,6 +29,7 @@ def in_copies(count: int, function: Callable[[int], Result]) -> list[Result]:
                 try:
                     end_with(parent)
                     os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
+                    # `send` would pass tensors as shared memory, which ends with this process.
                     theirs.send_bytes(pickle.dumps(_outcome(function, rank)))
                     # The others may still read from its sockets.
                     theirs.poll(None)
@@ -37,8 +39,8 @@ def in_copies(count: int, function: Callable[[int], Result]) -> list[Result]:
             copies[ours] = pid
         results: dict[Any, Result] = {}
         while waiting := [each for each in copies if each not in results]:
-            ready: Any = wait(waiting)[0]
-            results[ready] = pickle.loads(ready.recv_bytes())
+            ready: Any = select(waiting, [], [])[0][0]
+            results[ready] = ready.recv()
             if isinstance(error := results[ready], ModelRefused):
                 raise error
         return [results[each] for each in copies]
