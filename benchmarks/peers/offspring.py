@@ -30,4 +30,3 @@ def no_offspring() -> Iterator[None]:
                 os.kill(pid, signal.SIGKILL)
             for pid in new:
                 os.waitpid(pid, 0)
-        adopt_orphans(False)

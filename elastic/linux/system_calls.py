@@ -37,9 +37,9 @@ def end_with(parent: int) -> bool:
     return os.getppid() == parent
 
 
-def adopt_orphans(adopt: bool = True) -> None:
-    """Become the parent of descendants whose parent ends from now on, or do not any more."""
-    call("prctl", PR_SET_CHILD_SUBREAPER, int(adopt), 0, 0, 0)
+def adopt_orphans() -> None:
+    """Become the parent of descendants whose parent ends from now on."""
+    call("prctl", PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
 def call(function: str, *arguments: int | bytes) -> int:

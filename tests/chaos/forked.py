@@ -28,16 +28,9 @@ from everstep.trainer.model import apart
 from tests.gloo.strict_nccl import install
 
 
-def server() -> spawn.ForkServer:
-    """Forks processes that have all that a job imports."""
-    # It ends with the thread that first asked for it.
-    if _server()._process.poll() is not None:
-        _server.cache_clear()
-    return _server()
-
-
 @cache
-def _server() -> spawn.ForkServer:
+def server() -> spawn.ForkServer:
+    """Forks processes that have all that a job imports; it ends with this one."""
     preload = ("everstep.trainer.step.preload", "everstep.trainer.cli.launch", __name__)
     preload += ("everstep.trainer.step.script_preload",)
     return spawn.ForkServer(preload, Path(tempfile.mkdtemp()) / "fork_server.log")
