@@ -94,7 +94,10 @@ def _rank(
     errors = []
     for here, there in zip(part.shards.placements, whole.shards.placements, strict=True):
         right = part.local_part(here.spec, whole.shards.tensor(whole.gradients, there))
-        errors.append((part.shards.tensor(part.gradients, here) - right).norm() / right.norm())
+        found = part.shards.tensor(part.gradients, here).clone()
+        if here.spec.partial_gradient:
+            torch.distributed.all_reduce(found, group=groups.world)
+        errors.append((found - right).norm() / right.norm())
     differs = not torch.equal(part.gradients, again.gradients)
     give(connection, (abs(loss - wanted), float(torch.stack(errors).max()), float(differs)))
 
