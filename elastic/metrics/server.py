@@ -13,6 +13,7 @@ import ssl
 import threading
 import time
 from collections.abc import Callable, Iterable
+from itertools import pairwise
 from pathlib import Path
 from socketserver import TCPServer, ThreadingMixIn
 from typing import Any, Protocol
@@ -82,9 +83,11 @@ class MetricsServer:
     def _answer(self, environ: WSGIEnvironment, start: StartResponse) -> Iterable[bytes]:
         match environ["PATH_INFO"]:
             case "/metrics":
-                answer: Iterable[bytes] = self._metrics(environ, start)
-                self._readers.add(environ["REMOTE_ADDR"], time.monotonic())
-                return answer
+                began = time.monotonic()
+                yield from self._metrics(environ, start)
+                # Only now was it sent, with the figures of its beginning.
+                self._readers.add(environ["REMOTE_ADDR"], began)
+                return
             case "/healthz":
                 status, text = "200 OK", "ok"
             case "/readyz":
@@ -94,21 +97,21 @@ class MetricsServer:
             case _:
                 status, text = "404 Not Found", "there are /metrics, /healthz and /readyz"
         start(status, [("Content-Type", "text/plain; charset=utf-8")])
-        return [f"{text}\n".encode()]
+        yield f"{text}\n".encode()
 
 
 class _Readers:
-    """Who reads the page, by address: when last, and how long after the time before."""
+    """Who reads the page, by address: the last few times. One reading that comes late is followed
+    by the next too soon, so the longest pause among them counts."""
 
     def __init__(self) -> None:
-        self._times: dict[str, tuple[float, float | None]] = {}
+        self._times: dict[str, list[float]] = {}
         self._changed = threading.Condition()
 
     def add(self, address: str, now: float) -> None:
         """Somebody read it."""
         with self._changed:
-            before = self._times.get(address)
-            self._times[address] = now, now - before[0] if before is not None else None
+            self._times[address] = [*self._times.get(address, [])[-4:], now]
             self._changed.notify_all()
 
     def forget(self) -> None:
@@ -122,9 +125,10 @@ class _Readers:
         began = time.monotonic()
         with self._changed:
             while due := [
-                last + 2 * interval
-                for last, interval in self._times.values()
-                if last < began and interval is not None and interval <= MOST_WAIT_SECONDS
+                times[-1] + 2 * (later - earlier)
+                for times in self._times.values()
+                for earlier, later in pairwise(times)
+                if times[-1] < began and later - earlier <= MOST_WAIT_SECONDS
             ]:
                 left = min(max(due), began + MOST_WAIT_SECONDS) - time.monotonic()
                 if left <= 0 or not self._changed.wait(left):

@@ -80,7 +80,8 @@ def test_prometheus_sees_one_job_whatever_is_lost(tmp_path: Path, endpoint: str)
         [sys.executable, "-m", "deploy.rules", *quick], check=True, capture_output=True
     )
     rules.write_bytes(written.stdout)
-    leaders, agents = free_ports(4)[:2], free_ports(4)[2:]
+    ports = free_ports(4)
+    leaders, agents = ports[:2], ports[2:]
 
     def part(command: str, port: str, *arguments: str) -> list[str]:
         settings = (
@@ -150,7 +151,9 @@ def test_prometheus_sees_one_job_whatever_is_lost(tmp_path: Path, endpoint: str)
         }
         assert grown == counted and summary["failures"]
         assert prometheus.number("sum(resets(everstep:failures_total[10m]))", after) == 0
-        seconds = prometheus.number("sum(last_over_time(everstep:state_seconds_total[1m]))", after)
+        # As it was read: the rules may not have seen the last reading yet.
+        last_read = f'last_over_time(everstep_state_seconds_total{{instance="{HERE}:{other}"}}[5m])'
+        seconds = prometheus.number(f"sum({last_read})", after + 60)
         assert seconds == pytest.approx(journal[-1]["at"] - journal[0]["at"], rel=0.01)
 
         asked = [*(expression for _, expression in recording_rules("")), *expressions()]

@@ -81,10 +81,14 @@ def test_whoever_sends_no_request_gets_nothing_done(sent: bytes) -> None:
 
 def test_the_end_is_kept_for_who_reads_regularly() -> None:
     with serving(Page()) as server:
-        server._readers.add("127.0.0.1", time.monotonic() - 20.0)
-        server._readers.add("127.0.0.1", time.monotonic())
+        # The reading before the last one came late.
+        for ago in (21.0, 1.1, 1.0):
+            server._readers.add("127.0.0.1", time.monotonic() - ago)
+        waits, wait = threading.Event(), server._readers._changed.wait
+        server._readers._changed.wait = lambda seconds: waits.set() or wait(seconds)
         closing = threading.Thread(target=server.close, kwargs={"waits": True})
         closing.start()
+        assert waits.wait(30.0)
         assert get(server, "/metrics")[0] == 200, "it is still there"
         closing.join(timeout=30.0)
         assert not closing.is_alive(), "and ends once it was read"
