@@ -228,6 +228,7 @@ def _long_run(steps: int, run_dir: Path) -> Table:
         table.add_column(name, justify="right")
     page = run_dir / "report.html"
     commands = {
+        "status, without its cache": (["status", str(run_dir)], 10.0, 300.0),
         "everstep status": (["status", str(run_dir)], 2.0, 300.0),
         "everstep report": (["report", str(run_dir), "--output", str(page)], 30.0, 500.0),
     }

@@ -6,6 +6,7 @@ Their packages are imported only then. Who lacks one for curves is told so once.
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, nullcontext
 from importlib.metadata import version
@@ -16,11 +17,14 @@ from everstep.elastic.agent.agent import Agent
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.launch.signals import stop_signals
 from everstep.elastic.metrics.curves import CurveLog
+from everstep.elastic.run_files.cached_figures import CachedFigures
 from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.store.port import Store
 
 if TYPE_CHECKING:
     from everstep.elastic.metrics.job_metrics import JobMetrics
+
+CACHE_SECONDS = 600.0
 
 
 class ProcessMetrics:
@@ -75,14 +79,27 @@ class ProcessMetrics:
         ]
         for each in curves:
             each.start()
+        over = threading.Event()
+        if leads is not None and not run.is_launched:
+            # Nothing waits for it, as a file system may not answer.
+            threading.Thread(target=self._cache, args=(now, leads, over), daemon=True).start()
         try:
             async with (
                 self._pages(self._job, now, leads, agents, store) if self._job else nullcontext()
             ):
                 yield
         finally:
+            over.set()
             for each in curves:
                 await asyncio.to_thread(each.finish)
+
+    def _cache(
+        self, now: Callable[[], float], leads: Callable[[], bool], over: threading.Event
+    ) -> None:
+        """Keep `everstep status` quick."""
+        while not over.wait(CACHE_SECONDS):
+            if leads():
+                CachedFigures(self._run.run_dir).read(now())
 
     @asynccontextmanager
     async def _pages(

@@ -17,12 +17,14 @@ from __future__ import annotations
 import math
 from array import array
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from heapq import merge
 from itertools import accumulate, repeat
 from operator import itemgetter, sub
 from typing import Any, NamedTuple
+
+from everstep.elastic.run_files.running_median import RunningMedian
 
 Entry = Mapping[str, Any]
 FULL = 0.9999
@@ -107,27 +109,29 @@ class Recovery:
         return sum(self.seconds[state] for state in RECOVERING)
 
 
+@dataclass(slots=True)
 class Ledger:
     """The accounts of one run. `add` takes the entries of the journal and the lines of steps, whose
     event is ``step``, in the order in which they were written."""
 
-    def __init__(self) -> None:
-        self.recoveries: list[Recovery] = []
-        self._totals = dict.fromkeys(State, 0.0)
-        self._settled_to = math.nan
-        self._launched_at = math.inf
-        self._state = State.STARTUP
-        self._marks: list[_Mark] = []
-        self._next: _Commit | None = None
-        self._last_at = -math.inf
-        self._is_over = False
-        self._failures: list[Entry] = []
-        # Seconds that training stood still for the save of a step.
-        self._stalls: dict[int, float] = {}
-        self._throughputs: dict[int, float] = {}
-        self._usual = RunningMedian()
-        # By committed step, what its work was worth.
-        self._worth = {state: array("d") for state in WORTH}
+    recoveries: list[Recovery] = field(default_factory=list)
+    _totals: dict[State, float] = field(default_factory=lambda: dict.fromkeys(State, 0.0))
+    _settled_to: float = math.nan
+    _launched_at: float = math.inf
+    _state: State = State.STARTUP
+    _marks: list[_Mark] = field(default_factory=list)
+    _next: _Commit | None = None
+    _last_at: float = -math.inf
+    _is_over: bool = False
+    _failures: list[Entry] = field(default_factory=list)
+    # Seconds that training stood still for the save of a step.
+    _stalls: dict[int, float] = field(default_factory=dict)
+    _throughputs: dict[int, float] = field(default_factory=dict)
+    _usual: RunningMedian = field(default_factory=RunningMedian)
+    # By committed step, what its work was worth. Python 3.11 cannot evaluate `array[float]`.
+    _worth: dict[State, array] = field(  # type: ignore[type-arg]
+        default_factory=lambda: {state: array("d") for state in WORTH}
+    )
 
     @property
     def _has_begun(self) -> bool:
@@ -379,44 +383,3 @@ def _finished(spans: Sequence[tuple[State, float]]) -> list[tuple[State, float]]
     """The spans, with all behind the last work as work too."""
     last = max((place for place, span in enumerate(spans) if span[0] is WORK), default=0)
     return [*spans[:last], (WORK, sum(seconds for _, seconds in spans[last:]))]
-
-
-class RunningMedian:
-    """The median of many durations, within a hundredth, in bounded memory and constant time.
-
-    They are counted in buckets, each a hundredth wider than the one before; the one with the median
-    moves by a few with each duration.
-    """
-
-    RATIO = math.log2(1.01)
-    SHORTEST = 1e-4
-    BUCKETS = 2600
-    """The last begins at half a year."""
-
-    def __init__(self) -> None:
-        self._counts = [0] * self.BUCKETS
-        self._values = [
-            self.SHORTEST * math.exp2((place + 0.5) * self.RATIO) for place in range(self.BUCKETS)
-        ]
-        self._number = self._below = self._at = 0
-        self.value = 0.0
-        """The median; 0 without any duration."""
-
-    def add(self, seconds: float) -> float:
-        """Count one more; returns the median."""
-        place = (
-            int(math.log2(seconds / self.SHORTEST) / self.RATIO) if seconds > self.SHORTEST else 0
-        )
-        place = place if place < self.BUCKETS else self.BUCKETS - 1
-        self._counts[place] += 1
-        self._number += 1
-        self._below += place < self._at
-        middle = (self._number - 1) // 2
-        while self._below > middle:
-            self._at -= 1
-            self._below -= self._counts[self._at]
-        while self._below + self._counts[self._at] <= middle:
-            self._below += self._counts[self._at]
-            self._at += 1
-        self.value = self._values[self._at]
-        return self.value

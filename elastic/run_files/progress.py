@@ -5,6 +5,7 @@ Pure. The live view, the log, status and the report all show these figures.
 
 from collections import deque
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from statistics import fmean, median, mode
 
 import msgspec
@@ -38,12 +39,12 @@ class Progress(msgspec.Struct, frozen=True):
     slowest_ratio: float | None
 
 
+@dataclass(slots=True)
 class RecentSteps:
     """The last `WINDOW` lines of steps, and as many with validation."""
 
-    def __init__(self) -> None:
-        self._lines: deque[Entry] = deque(maxlen=WINDOW)
-        self._validated: list[Entry] = []
+    _lines: deque[Entry] = field(default_factory=lambda: deque(maxlen=WINDOW))
+    _validated: list[Entry] = field(default_factory=list)
 
     def add(self, lines: Sequence[Entry]) -> None:
         """Take a line, or a batch of them (`RunReader.batches`). Steps may be taken again."""

@@ -21,7 +21,8 @@ INPUTS = ("config.yaml", "faults.yaml", "model.json")
 JOURNAL, STEPS = "journal.jsonl", "steps.jsonl"
 SUMMARY, CHECKPOINTS = "summary.json", "checkpoints"
 RECORDS = (JOURNAL, STEPS, SUMMARY)
-PARTS = (*RECORDS, *INPUTS, "logs")
+FIGURES = "figures.cache"
+PARTS = (*RECORDS, FIGURES, *INPUTS, "logs")
 LOCK = "launcher.lock"
 
 

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+from xxhash import xxh3_64_intdigest
 
 from everstep.elastic.run_files.ledger import Entry
 from everstep.elastic.run_files.run_dir import JOURNAL, STEPS
@@ -54,17 +55,36 @@ _Shown = msgspec.defstruct(
 )
 
 
-class RunReader:
-    """Reads the run in a directory from its beginning; `read` goes on where it ended."""
+class Position(msgspec.Struct, frozen=True):
+    """How far a reader has come. `ends`: the offset in each file, and the last bytes before it."""
 
-    def __init__(self, run_dir: Path) -> None:
-        self._journal = _Source(run_dir / JOURNAL)
-        self._steps = _Source(run_dir / STEPS, _Shown)
+    ends: tuple[tuple[int, bytes], ...] = ((0, b""), (0, b""))
+    seen: frozenset[int] = frozenset()
+    generation: int = 0
+    newest: int = -1
+    last_at: float = 0.0
+
+
+BEGINNING = Position()
+
+
+class RunReader:
+    """Reads the run in a directory from `start` on; `read` goes on where it ended."""
+
+    def __init__(self, run_dir: Path, start: Position = BEGINNING) -> None:
+        self._journal = _Source(run_dir / JOURNAL, start.ends[0][0])
+        self._steps = _Source(run_dir / STEPS, start.ends[1][0], _Shown)
         # Of all entries that were read: a journal whose last line was taken back is read again.
-        self._seen: set[int] = set()
-        self._generation = 0
-        self._newest = -1
-        self._last_at = 0.0
+        self._seen = set(start.seen)
+        self._generation = start.generation
+        self._newest = start.newest
+        self._last_at = start.last_at
+
+    @property
+    def position(self) -> Position:
+        """Where it is, between two readings."""
+        ends = tuple((each.tail.offset, each.tail.last) for each in (self._journal, self._steps))
+        return Position(ends, frozenset(self._seen), self._generation, self._newest, self._last_at)
 
     def read(self) -> Iterator[tuple[str, Entry]]:
         """Each entry of the journal with its event, and each line of steps as ``step``."""
@@ -124,7 +144,7 @@ class RunReader:
     def _entry(self) -> Iterator[tuple[str, list[Entry]]]:
         entry = self._journal.waiting.popleft()
         # Degrees are most of a large plan, and its other fields tell it from others.
-        identity = hash(msgspec.json.encode(entry | {"degrees": None}))
+        identity = xxh3_64_intdigest(msgspec.json.encode(entry | {"degrees": None}))
         if identity in self._seen:
             return
         self._seen.add(identity)
@@ -143,18 +163,18 @@ class RunReader:
 class _Source:
     """One of the two files. `waiting` are lines that were read and not passed on yet."""
 
-    def __init__(self, path: Path, kind: type = dict) -> None:
+    def __init__(self, path: Path, offset: int, kind: type = dict) -> None:
         self.waiting: deque[Any] = deque()
         self.may_have_more = True
         self.path = path
-        self._tail = Tail(path, kind=kind)
+        self.tail = Tail(path, offset, kind)
 
     def read_part(self) -> None:
         """Read the next part, if there is any."""
-        self.waiting.extend(self._tail.read(PART_BYTES))
+        self.waiting.extend(self.tail.read(PART_BYTES))
         self.may_have_more = bool(self.waiting)
 
     @property
     def is_torn(self) -> bool:
         """Whether there is more than was read."""
-        return self.path.exists() and self.path.stat().st_size > self._tail.offset
+        return self.path.exists() and self.path.stat().st_size > self.tail.offset

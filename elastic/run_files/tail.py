@@ -30,11 +30,11 @@ class Tail:
         self.offset = offset
         """How far the file was read."""
         # The last bytes before the offset: if they are not there any more, nor are the lines.
-        self._last = b""
+        self.last = b""
         if offset:
             with path.open("rb") as file:
                 file.seek(max(0, offset - KNOWN_BYTES))
-                self._last = file.read(min(offset, KNOWN_BYTES))
+                self.last = file.read(min(offset, KNOWN_BYTES))
 
     def read(self, part_bytes: int = -1) -> list[Any]:
         """The lines that are new; none while the file cannot be read. Damaged ones are left out.
@@ -44,9 +44,9 @@ class Tail:
         try:
             with self._path.open("rb") as file:
                 is_shorter = file.seek(0, os.SEEK_END) < self.offset
-                file.seek(max(0, self.offset - len(self._last)))
-                if is_shorter or file.read(len(self._last)) != self._last:
-                    self.offset = file.seek(0)
+                file.seek(max(0, self.offset - len(self.last)))
+                if is_shorter or file.read(len(self.last)) != self.last:
+                    self.offset, self.last = file.seek(0), b""
                 added = file.read(part_bytes)
                 if len(added) == part_bytes:
                     added += file.readline()
@@ -54,7 +54,7 @@ class Tail:
             return []
         whole = added[: added.rfind(b"\n") + 1]
         self.offset += len(whole)
-        self._last = whole[-KNOWN_BYTES:] or self._last
+        self.last = (self.last + whole[-KNOWN_BYTES:])[-KNOWN_BYTES:]
         try:
             return self._decoder.decode_lines(whole)
         except (ValueError, RecursionError):

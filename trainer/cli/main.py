@@ -238,12 +238,14 @@ def status(
     from everstep.trainer.cli.status import EXIT_CODES, StatusReader, read_store, render, watched
 
     with _refusing(ValueError, RuntimeError):
+        known = 0
         if job.is_file():
             config = _load(job, overrides or [], None)[0]
             read: Callable[[], JobStatus] = partial(read_store, config)
         else:
-            read = StatusReader(job).read
-        with _reading(job):
+            reader = StatusReader(job)
+            read, known = reader.read, reader.figures.cached_bytes
+        with _reading(job, known):
             found = read()
         if as_json:
             typer.echo(msgspec.json.encode(found).decode())
@@ -632,11 +634,11 @@ def _refusing(*kinds: type[Exception]) -> Iterator[None]:
 
 
 @contextmanager
-def _reading(run_dir: Path) -> Iterator[None]:
+def _reading(run_dir: Path, known_bytes: int = 0) -> Iterator[None]:
     """Read the files of a run in this block; if they are long, say so."""
     import gc
 
-    size = sum(path.stat().st_size for path in run_dir.glob("*.jsonl"))
+    size = sum(path.stat().st_size for path in run_dir.glob("*.jsonl")) - known_bytes
     if size > MUCH_BYTES:
         typer.echo(f"reading {size / 1e6:.0f} MB in {run_dir}", err=True)
     # Millions of short-lived objects, none of them in a cycle.

@@ -13,6 +13,7 @@ from rich.live import Live
 from rich.table import Table
 
 from everstep.elastic.planning.explain import few
+from everstep.elastic.run_files.cached_figures import CachedFigures
 from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.job_figures import ENDED, Condition, JobFigures
 from everstep.elastic.run_files.run_dir import JOURNAL
@@ -47,17 +48,15 @@ class StatusReader:
     """The status of the run in a directory. Raises ValueError if there is none."""
 
     def __init__(self, run_dir: Path) -> None:
-        self._run_dir, self._reader = run_dir, open_run(run_dir)
-        self._figures = JobFigures()
+        open_run(run_dir)
+        self._run_dir, self.figures = run_dir, CachedFigures(run_dir)
 
     def read(self) -> JobStatus:
         """The status now; reads what is new. Raises NewerJournal."""
-        now = HostClocks("").wall()
-        for event, batch in self._reader.batches():
-            self._figures.add_batch(event, batch, now)
-        if not self._figures.last_at:
+        figures = self.figures.read(HostClocks("").wall())
+        if not figures.last_at:
             raise ValueError("the run's journal has no entry that can be read")
-        return status_now(self._figures, self._run_dir)
+        return status_now(figures, self._run_dir)
 
 
 def read_store(config: RunConfig) -> JobStatus:

@@ -9,7 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from everstep.elastic.run_files.ledger import RunningMedian, State, ledger_of
+from everstep.elastic.run_files.ledger import State, ledger_of
+from everstep.elastic.run_files.running_median import RunningMedian
 
 Entries = list[dict[str, Any]]
 
