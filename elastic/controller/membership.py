@@ -122,6 +122,8 @@ class Membership:
 
     def asked_to_leave(self) -> frozenset[DeviceId]:
         """The devices of nodes that are to leave if the job can do without them."""
+        if not any(self._asked.values()):
+            return frozenset()
         return frozenset(device for device in self._devices if self._asked.get(device.node))
 
     def degraded(self) -> frozenset[DeviceId]:
