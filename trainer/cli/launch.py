@@ -1,20 +1,17 @@
 """A run's configuration -> the controllers, agents and workers that carry it out.
 
-`run_job` runs a whole job on this machine, with a live view. `run_controller` and `run_agent` are
-one process of a job on many hosts, and `stop_job` ends such a job.
+`run_job` runs a whole job on this machine, with a live view.
 """
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import dataclasses
 import json
 import os
-import re
 import socket
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from enum import Enum, auto
 from pathlib import Path
 from typing import Any, Final
@@ -23,21 +20,17 @@ import msgspec
 import yaml
 from xxhash import xxh3_64_hexdigest
 
-from everstep.elastic.agent.events import Departure
-from everstep.elastic.agent.fork_server import leave_signals_to_parent
 from everstep.elastic.checkpoint.folder import list_checkpoints
 from everstep.elastic.checkpoint.owner import FolderTaken, Owner
 from everstep.elastic.config.kubernetes import KubernetesConfig
 from everstep.elastic.config.metrics import MetricsConfig
 from everstep.elastic.config.store import StoreConfig
-from everstep.elastic.controller.events import Finish
 from everstep.elastic.faults.network import Network, NetworkRefused
 from everstep.elastic.faults.schema import Fault, dump_faults
 from everstep.elastic.launch.local import RunResult, run_local
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.launch.signals import outlive_terminal
-from everstep.elastic.launch.stored_job import OtherJob, end_job, request_drain
-from everstep.elastic.linux.system_calls import end_with
+from everstep.elastic.launch.stored_job import OtherJob
 from everstep.elastic.metrics.curves import TOOLS
 from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.lines import read_summary
@@ -47,7 +40,6 @@ from everstep.elastic.run_files.run_dir import (
     claim,
     clear,
     held,
-    read_inputs,
     release,
     reopen,
     write_missing,
@@ -64,8 +56,6 @@ from everstep.trainer.cli.resume import (
     Unreadable,
     hindrances,
     look,
-    look_at_newest,
-    look_beside_job,
     padded_as_before,
 )
 from everstep.trainer.cli.script_job import tried
@@ -79,10 +69,6 @@ from everstep.trainer.model.job_shape import flops_per_token, job_shape
 from everstep.trainer.model.mathematics import mathematics
 from everstep.trainer.step.worker_entry import worker_main
 
-NODE_VARIABLES = ("EVERSTEP_NODE", "JOB_COMPLETION_INDEX")
-"""Environment variables that may have the number of an agent's node."""
-KUBE_NODE = "EVERSTEP_KUBE_NODE"
-"""Environment variable that has the Kubernetes node on which an agent runs."""
 PASSWORD = "EVERSTEP_STORE_PASSWORD"
 """Environment variable in which the launcher passes a password of the configuration on."""
 REFUSALS = (OtherJob, NetworkRefused, EtcdMissing, StoreRefused, StoreUnavailable)
@@ -133,7 +119,7 @@ def run_job(
             except NotResumable as error:
                 problems.append(str(error))
             config = padded_as_before(config, found)
-            run = _checked(dataclasses.replace(start, config=config), problems, found)
+            run = checked_run(dataclasses.replace(start, config=config), problems, found)
             if found.is_done(config):
                 reason = f"all {config.train.steps} steps were committed before"
                 return RunResult("completed", reason, read_summary(run_dir))
@@ -165,7 +151,7 @@ def _run(run: RunSpec, config: RunConfig, found: Resumable, title: str) -> RunRe
     from everstep.trainer.cli.live import view
 
     run_dir = run.run_dir
-    run = _going_on(run, config, found)
+    run = going_on(run, config, found)
     try:
         reopen(run_dir) if found.earlier else claim(run_dir)
         try:
@@ -190,19 +176,19 @@ def _run(run: RunSpec, config: RunConfig, found: Resumable, title: str) -> RunRe
             return RunResult("failed", log_error(error, run.logs), {})
 
 
-def _going_on(run: RunSpec, config: RunConfig, found: Resumable) -> RunSpec:
+def going_on(run: RunSpec, config: RunConfig, found: Resumable) -> RunSpec:
     """The run as it goes on from what was found, with the files that it keeps in its directory."""
     if found.ignored:
         ignore = config.checkpoint.model_copy(update={"ignore": found.ignored})
         config = config.model_copy(update={"checkpoint": ignore})
         run = dataclasses.replace(run, checkpoint=ignore.under(run.run_dir))
-    settings = _dumped(config)
+    settings = all_settings(config)
     inputs = _inputs(settings, run.faults) | {"model.json": msgspec.json.encode(described(config))}
     restart = found.restart(settings)
     return dataclasses.replace(run, shape=found.shaped(run.shape), inputs=inputs, restart=restart)
 
 
-def _checked(start: Start, problems: Sequence[str], found: Resumable = NOTHING) -> RunSpec:
+def checked_run(start: Start, problems: Sequence[str], found: Resumable = NOTHING) -> RunSpec:
     """What every process of the run gets. Raises RunRefused with the `problems` that are known
     already, and those of the data and of what was found.
 
@@ -282,7 +268,7 @@ def _run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path) -> Ru
     )
 
 
-def _dumped(config: RunConfig) -> dict[str, Any]:
+def all_settings(config: RunConfig) -> dict[str, Any]:
     """All settings but a password, by section."""
     dumped = config.model_dump(mode="json")
     dumped["store"].pop("password")
@@ -343,156 +329,3 @@ def _run_on_etcd(run: RunSpec, config: RunConfig, listener: Listener) -> RunResu
         ]
 
     return run_processes(run, config.store, make_specs, environment, listener)
-
-
-def run_controller(
-    config: RunConfig,
-    faults: tuple[Fault, ...],
-    run_dir: Path,
-    name: str | None,
-    notify: Callable[[str], None],
-    *,
-    lingers: bool = False,
-) -> Finish | None:
-    """Lead or stand by; returns how the job ended, None if asked to end before."""
-    from everstep.elastic.launch.serve import serve_controller
-
-    is_launched = _end_with_parent()
-    outlive_terminal()
-    _check_endpoints(config, "controller")
-    start = Start(config, faults, run_dir, nodes=range(0))
-    if is_launched:
-        leave_signals_to_parent()
-        # The launcher has looked at what is there, and written what the run begins with. It
-        # writes the curves too.
-        run = _checked(start, missing(start))
-        found = look_at_newest(config, run_dir)
-        run = dataclasses.replace(
-            run,
-            shape=found.shaped(run.shape),
-            inputs=read_inputs(run_dir),
-            curves=(),
-            is_launched=True,
-        )
-    else:
-        found = look_beside_job(config, run_dir)
-        config = padded_as_before(config, Resumable(None, found.checkpoints))
-        start = dataclasses.replace(start, config=config)
-        run = _going_on(_checked(start, missing(start), found), config, found)
-    own = name or f"{socket.gethostname()}-{os.getpid()}"
-    ended = asyncio.run(serve_controller(run, config.store, own, notify, lingers=lingers))
-    return ended if isinstance(ended, Finish) else None
-
-
-def run_agent(
-    config: RunConfig,
-    faults: tuple[Fault, ...],
-    run_dir: Path,
-    node: int,
-    host: str | None,
-    notify: Callable[[str], None],
-    *,
-    lingers: bool = False,
-) -> Departure | None:
-    """Serve a node until the job is over or its work is handed over; None if asked to end at once.
-
-    Raises ValueError for a node that the job lacks.
-    """
-    from everstep.elastic.launch.serve import address_towards, serve_agent
-
-    is_launched = _end_with_parent()
-    outlive_terminal()
-    _check_endpoints(config, "agent")
-    _check_node(config, node)
-    if config.model.make_vocab_size_divisible_by and not is_launched:
-        found = look_beside_job(config, run_dir)
-        config = padded_as_before(config, Resumable(None, found.checkpoints))
-    start = Start(config, faults, run_dir, nodes=range(node, node + 1), host=host)
-    run = dataclasses.replace(_checked(start, missing(start)), is_launched=is_launched)
-    own = host or address_towards(config.store.endpoints[0])
-    kube_node = os.environ.get(KUBE_NODE, "")
-    ended = asyncio.run(
-        serve_agent(run, config.store, node, own, notify, lingers=lingers, kube_node=kube_node)
-    )
-    return ended if isinstance(ended, Departure) else None
-
-
-def node_number(node: str, environment: Mapping[str, str], host_name: str) -> int:
-    """The number that an agent was started with; for ``auto``, the one that a cluster manager gave.
-
-    Raises ValueError if there is none.
-    """
-    if node.isdecimal():
-        return int(node)
-    if node != "auto":
-        raise ValueError(f"--node {node}: write a number, or auto")
-    found = {name: environment.get(name) for name in NODE_VARIABLES}
-    for name, value in found.items():
-        if value is not None and not value.isdecimal():
-            raise ValueError(f"--node auto: {name} is {value!r}, and must be a number")
-        if value is not None:
-            return int(value)
-    if number := re.search(r"\d+$", host_name):
-        return int(number[0])
-    missing = ", ".join(found)
-    raise ValueError(
-        f"--node auto: {missing} are not set, and the host's name, {host_name}, does not end with "
-        "a number; set one of them, or give --node a number"
-    )
-
-
-def stop_job(config: RunConfig, notify: Callable[[str], None], *, wait: bool, save: bool) -> None:
-    """End a job on any hosts, with a checkpoint if `save`; see `end_job`."""
-    from everstep.elastic.store.open import open_store
-
-    _check_endpoints(config, "stop")
-    lease_seconds = max(config.health.lease_seconds, config.health.leader_lease_seconds)
-    grace = config.checkpoint.grace_seconds if save else None
-
-    async def end() -> None:
-        async with open_store(config.store, Path(os.devnull)) as store:
-            await end_job(store, config.job, lease_seconds, notify, wait=wait, save_seconds=grace)
-
-    asyncio.run(end())
-
-
-def drain_node(config: RunConfig, node: int, reason: str) -> None:
-    """Ask for the work of `node` to be handed over; without a `reason`, for its use.
-
-    Raises ValueError if the job or the node does not exist, and for a store that cannot be used.
-    """
-    from everstep.elastic.store.open import open_store
-
-    _check_endpoints(config, "drain")
-    _check_node(config, node)
-
-    async def ask() -> None:
-        async with open_store(config.store, Path(os.devnull)) as store:
-            await request_drain(store, config.job, node, reason)
-
-    asyncio.run(ask())
-
-
-def _check_node(config: RunConfig, node: int) -> None:
-    if not 0 <= node < config.cluster.nodes:
-        raise ValueError(
-            f"node {node}: the job has cluster.nodes = {config.cluster.nodes}, numbered from 0"
-        )
-
-
-def _check_endpoints(config: RunConfig, command: str) -> None:
-    if config.store.kind != "etcd" or not config.store.endpoints:
-        raise ValueError(
-            f"everstep {command} works with others through etcd; set store.kind: etcd and "
-            "store.endpoints: [host:port, ...], or run everything on this machine with everstep run"
-        )
-
-
-def _end_with_parent() -> bool:
-    """End with the launcher, if one started this process; returns whether one did."""
-    from everstep.elastic.launch.processes import PARENT
-
-    parent = os.environ.pop(PARENT, None)
-    if parent is not None and not end_with(int(parent)):
-        raise RuntimeError("the launcher is gone")
-    return parent is not None

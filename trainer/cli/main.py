@@ -18,17 +18,17 @@ import typer
 
 import everstep
 from everstep.elastic.run_files.output import survive_lost_output
+from everstep.trainer.cli import hosts
 from everstep.trainer.cli.checkpoint import app as checkpoint
 from everstep.trainer.cli.console import console
 from everstep.trainer.cli.data import app as data
 from everstep.trainer.cli.exit_codes import ExitCode, refuse
 from everstep.trainer.cli.health import app as health
+from everstep.trainer.cli.options import ConfigFile, FaultsFile, Overrides, load_job, refusing
 from everstep.trainer.cli.weights import export, sample
 
 if TYPE_CHECKING:
-    from everstep.elastic.faults.schema import Fault
     from everstep.elastic.run_files.status import JobStatus
-    from everstep.trainer.config.run import RunConfig
 
 app = typer.Typer(
     name="everstep",
@@ -65,24 +65,6 @@ def options(
     ] = False,
 ) -> None:
     """Pretraining that keeps stepping through failures."""
-
-
-ConfigFile = Annotated[Path, typer.Argument(help="YAML file with the job's configuration.")]
-Overrides = Annotated[
-    list[str] | None,
-    typer.Option("--set", metavar="KEY=VALUE", help="Override one key, as train.steps=100."),
-]
-FaultsFile = Annotated[
-    Path | None, typer.Option(help="YAML file with failures to inject, for trying things out.")
-]
-
-Linger = Annotated[
-    bool,
-    typer.Option(
-        "--linger",
-        help="When the job is over, stay until SIGTERM, for managers that start what ends again.",
-    ),
-]
 
 
 @app.command()
@@ -122,7 +104,7 @@ def run(
     from everstep.trainer.cli.script import with_arguments
 
     back = [] if from_step is None else [f"checkpoint.from_step={from_step}"]
-    loaded, injected = _load(config, [*(overrides or []), *back], faults)
+    loaded, injected = load_job(config, [*(overrides or []), *back], faults)
     stamp = time.strftime("%Y%m%d-%H%M%S")
     target = run_dir or Path("runs") / f"{loaded.job}-{stamp}"
     try:
@@ -181,7 +163,7 @@ def megatron(
 
     own = [each for each in arguments or [] if each != "--dry-run"]
     with (
-        _refusing(ValueError),
+        refusing(ValueError),
         job_file(script, own, nproc_per_node, nnodes, overrides or []) as job,
     ):
         if dry_run or own != (arguments or []):
@@ -205,7 +187,7 @@ def compare(
     """
     from everstep.trainer.cli.compare import compare_runs, render
 
-    with _refusing(ValueError):
+    with refusing(ValueError):
         comparison = compare_runs(run_a, run_b, tolerance)
     console().print(render(comparison))
     raise typer.Exit(ExitCode.COMPLETED if comparison.equal else ExitCode.DIFFERENT)
@@ -237,10 +219,10 @@ def status(
 
     from everstep.trainer.cli.status import EXIT_CODES, StatusReader, read_store, render, watched
 
-    with _refusing(ValueError, RuntimeError):
+    with refusing(ValueError, RuntimeError):
         known = 0
         if job.is_file():
-            config = _load(job, overrides or [], None)[0]
+            config = load_job(job, overrides or [], None)[0]
             read: Callable[[], JobStatus] = partial(read_store, config)
         else:
             reader = StatusReader(job)
@@ -318,158 +300,9 @@ def demo(
     from everstep.trainer.cli.demo import run_demo
     from everstep.trainer.cli.launch import RunRefused
 
-    loaded, injected = _load(config, overrides or [], faults)
-    with _refusing(RunRefused):
+    loaded, injected = load_job(config, overrides or [], faults)
+    with refusing(RunRefused):
         raise typer.Exit(run_demo(loaded, injected, runs))
-
-
-@app.command()
-def controller(
-    config: ConfigFile,
-    run_dir: Annotated[
-        Path,
-        typer.Option(help="Where the run's files go; all controllers of a job share it."),
-    ],
-    overrides: Overrides = None,
-    faults: FaultsFile = None,
-    name: Annotated[
-        str | None,
-        typer.Option(help="Name of this controller among others; default its host and process."),
-    ] = None,
-    linger: Linger = False,
-) -> None:
-    """Lead a job, or stand by until its leader is lost. Start any number, on any hosts.
-
-    Needs store.endpoints. SIGTERM and SIGINT give the lead up, and the job goes on. Exit codes:
-    those of run, once the job is over; 0 if it was asked to end before.
-    """
-    from everstep.trainer.cli.launch import run_controller
-
-    loaded, injected = _load(config, overrides or [], faults)
-    with _refusing(ValueError, RuntimeError, OSError):
-        finish = run_controller(loaded, injected, run_dir, name, typer.echo, lingers=linger)
-    if finish is not None:
-        typer.echo(f"{finish.outcome}: {finish.reason}")
-        raise typer.Exit(ExitCode.of(finish.outcome))
-
-
-@app.command()
-def agent(
-    config: ConfigFile,
-    node: Annotated[
-        str,
-        typer.Option(
-            metavar="NUMBER|auto",
-            help="Number of this node, from 0 to cluster.nodes - 1. auto: EVERSTEP_NODE, "
-            "JOB_COMPLETION_INDEX, or the number at the end of the host's name.",
-        ),
-    ],
-    run_dir: Annotated[Path, typer.Option(help="Where this node's logs go.")],
-    overrides: Overrides = None,
-    faults: FaultsFile = None,
-    host: Annotated[
-        str | None,
-        typer.Option(
-            envvar="EVERSTEP_HOST",
-            help="Address of this node for the others; default its own towards the store.",
-            show_default=False,
-        ),
-    ] = None,
-    linger: Linger = False,
-    drained_exit_code: Annotated[
-        int,
-        typer.Option(
-            min=0,
-            max=255,
-            help="Exit code once the node's work was handed over, for managers that take 0 for the "
-            "end of the job.",
-        ),
-    ] = 0,
-) -> None:
-    """Run the workers of one node, until the job is over. Start one on every node.
-
-    Needs store.endpoints. SIGTERM and SIGINT ask it to leave: the step in flight is finished and
-    the node's work handed over, for which others have health.drain_timeout_seconds; a second signal
-    ends it at once. If the others cannot go on without it, the job is saved and ends.
-
-    Exit codes: 0 the job is over or the work was handed over, 2 refused, 5 the work was not handed
-    over, 18 the job was saved, and goes on when it is started again.
-    """
-    import socket
-
-    from everstep.elastic.agent.events import Departure
-    from everstep.trainer.cli.launch import node_number, run_agent
-
-    loaded, injected = _load(config, overrides or [], faults)
-    with _refusing(ValueError, RuntimeError, OSError):
-        number = node_number(node, os.environ, socket.gethostname())
-        departure = run_agent(loaded, injected, run_dir, number, host, typer.echo, lingers=linger)
-    typer.echo(f"node{number} left: {departure or 'it was asked to end at once'}")
-    codes: dict[Departure | None, int] = {
-        Departure.JOB_OVER: ExitCode.COMPLETED,
-        Departure.SAVED: ExitCode.SAVED,
-        Departure.DRAINED: drained_exit_code,
-    }
-    raise typer.Exit(codes.get(departure, ExitCode.UNDRAINED))
-
-
-@app.command()
-def stop(
-    config: ConfigFile,
-    overrides: Annotated[
-        list[str] | None,
-        typer.Option("--set", metavar="KEY=VALUE", help="Override one key, as job=other."),
-    ] = None,
-    wait: Annotated[
-        bool, typer.Option("--wait/--no-wait", help="Wait until all of its processes have ended.")
-    ] = True,
-    save: Annotated[
-        bool,
-        typer.Option("--save", help="Save a checkpoint first, within checkpoint.grace_seconds."),
-    ] = False,
-) -> None:
-    """End a job that runs on etcd, and free its name in the store.
-
-    Also for a job whose processes were killed, and for one that is over, before it is started
-    again on many hosts. Exit codes: 0 the job is over, or was asked to end with `--no-wait`; 2
-    refused, as there is no such job; 6 its processes did not answer.
-    """
-    from everstep.elastic.launch.stored_job import Unanswered
-    from everstep.trainer.cli.launch import stop_job
-
-    loaded, _ = _load(config, overrides or [], None)
-    try:
-        stop_job(loaded, typer.echo, wait=wait, save=save)
-    except Unanswered as error:
-        typer.echo(str(error), err=True)
-        raise typer.Exit(ExitCode.UNANSWERED) from None
-    except (ValueError, RuntimeError, OSError) as error:
-        refuse(str(error))
-
-
-@app.command()
-def drain(
-    config: ConfigFile,
-    node: Annotated[int, typer.Argument(help="Number of the node, from 0.", show_default=False)],
-    reason: Annotated[
-        str, typer.Option(help="Why, for the journal.", show_default=False)
-    ] = "a user asked for it",
-    undo: Annotated[bool, typer.Option("--undo", help="Let the node work again.")] = False,
-    overrides: Overrides = None,
-) -> None:
-    """Hand a node's work over to the others, for as long as you like.
-
-    For a job that runs on etcd. Its step in flight is finished and nothing is redone; the node's
-    workers stay ready. If the job cannot do without the node, it goes on there, and its journal
-    says why. Exit codes: 0 it was asked for; 2 refused.
-    """
-    from everstep.trainer.cli.launch import drain_node
-
-    loaded, _ = _load(config, overrides or [], None)
-    with _refusing(ValueError, RuntimeError, OSError):
-        drain_node(loaded, node, "" if undo else reason)
-    asked = "may work again" if undo else "is to hand its work over"
-    typer.echo(f"asked job {loaded.job}: node{node} {asked}; everstep status shows what follows")
 
 
 @app.command()
@@ -498,8 +331,8 @@ def plan(
     from everstep.trainer.model.described import described
     from everstep.trainer.model.job_shape import cluster_devices, element_bytes, job_shape
 
-    loaded, _ = _load(config, overrides or [], None)
-    with _refusing(ValueError):
+    loaded, _ = load_job(config, overrides or [], None)
+    with refusing(ValueError):
         shape, devices = job_shape(loaded), cluster_devices(loaded)
     try:
         places = failed_places(failures or [], shape, devices)
@@ -536,7 +369,7 @@ def check_model(config: ConfigFile, overrides: Overrides = None) -> None:
     from everstep.trainer.model.described import examine
     from everstep.trainer.model.fit import misfits
 
-    loaded, _ = _load(config, overrides or [], None)
+    loaded, _ = load_job(config, overrides or [], None)
     found = examine(loaded)
     if found.description is None:
         refuse(str(found.refusal))
@@ -548,11 +381,12 @@ def check_model(config: ConfigFile, overrides: Overrides = None) -> None:
     if problems := list(misfits(loaded, found.description)):
         refuse("\n".join(problems))
     if loaded.script.path:
-        with _refusing(ValueError):
+        with refusing(ValueError):
             typer.echo(f"the script's data: {tried(loaded, checked=True).data}")
 
 
-app.command()(sample)
+for command in (hosts.controller, hosts.agent, hosts.stop, hosts.drain, sample):
+    app.command()(command)
 checkpoint.command()(export)
 app.add_typer(model, name="model", help="Measure and check a model.")
 app.add_typer(data, name="data", help="Make data sets from text, and look into them.")
@@ -593,44 +427,6 @@ def main() -> None:
         heed_sigterm()
     survive_lost_output()
     app()
-
-
-def _load(
-    config: Path, overrides: list[str], faults: Path | None
-) -> tuple[RunConfig, tuple[Fault, ...]]:
-    from everstep.elastic.faults.checks import check_allowed, check_faults
-    from everstep.elastic.faults.schema import FaultsError, load_faults
-    from everstep.ntp.layout.description import ModelRefused
-    from everstep.trainer.cli.script_job import use_checkout
-    from everstep.trainer.config.file import ConfigError, load
-
-    with _refusing(ConfigError, FaultsError, ModelRefused):
-        loaded = load(config, overrides)
-        if loaded.script.path:
-            use_checkout(loaded.script.path)
-        injected = load_faults(faults) if faults is not None else ()
-        check_allowed(injected, loaded.faults, loaded.store)
-        check_faults(
-            injected,
-            loaded.parallel,
-            loaded.cluster,
-            loaded.train.steps,
-            loaded.train.global_batch_size,
-            loaded.store,
-            loaded.checkpoint,
-        )
-    return loaded, injected
-
-
-@contextmanager
-def _refusing(*kinds: type[Exception]) -> Iterator[None]:
-    """Refuse the command with the message of such an error."""
-    try:
-        yield
-    except typer.Exit:
-        raise
-    except kinds as error:
-        refuse(str(error))
 
 
 @contextmanager

@@ -1,0 +1,189 @@
+"""One process of a job on many hosts, and what is asked of such a job through its store."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import os
+import re
+import socket
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+from everstep.elastic.agent.events import Departure
+from everstep.elastic.agent.fork_server import leave_signals_to_parent
+from everstep.elastic.controller.events import Finish
+from everstep.elastic.faults.schema import Fault
+from everstep.elastic.launch.signals import outlive_terminal
+from everstep.elastic.launch.stored_job import end_job, request_drain
+from everstep.elastic.linux.system_calls import end_with
+from everstep.elastic.run_files.run_dir import (
+    read_inputs,
+)
+from everstep.trainer.cli.launch import checked_run, going_on
+from everstep.trainer.cli.needs import Start, missing
+from everstep.trainer.cli.resume import (
+    Resumable,
+    look_at_newest,
+    look_beside_job,
+    padded_as_before,
+)
+from everstep.trainer.config.run import RunConfig
+
+NODE_VARIABLES = ("EVERSTEP_NODE", "JOB_COMPLETION_INDEX")
+"""Environment variables that may have the number of an agent's node."""
+KUBE_NODE = "EVERSTEP_KUBE_NODE"
+"""Environment variable that has the Kubernetes node on which an agent runs."""
+
+
+def run_controller(
+    config: RunConfig,
+    faults: tuple[Fault, ...],
+    run_dir: Path,
+    name: str | None,
+    notify: Callable[[str], None],
+    *,
+    lingers: bool = False,
+) -> Finish | None:
+    """Lead or stand by; returns how the job ended, None if asked to end before."""
+    from everstep.elastic.launch.serve import serve_controller
+
+    is_launched = _end_with_parent()
+    outlive_terminal()
+    _check_endpoints(config, "controller")
+    start = Start(config, faults, run_dir, nodes=range(0))
+    if is_launched:
+        leave_signals_to_parent()
+        # The launcher has looked at what is there, and written what the run begins with. It
+        # writes the curves too.
+        run = checked_run(start, missing(start))
+        found = look_at_newest(config, run_dir)
+        run = dataclasses.replace(
+            run,
+            shape=found.shaped(run.shape),
+            inputs=read_inputs(run_dir),
+            curves=(),
+            is_launched=True,
+        )
+    else:
+        found = look_beside_job(config, run_dir)
+        config = padded_as_before(config, Resumable(None, found.checkpoints))
+        start = dataclasses.replace(start, config=config)
+        run = going_on(checked_run(start, missing(start), found), config, found)
+    own = name or f"{socket.gethostname()}-{os.getpid()}"
+    ended = asyncio.run(serve_controller(run, config.store, own, notify, lingers=lingers))
+    return ended if isinstance(ended, Finish) else None
+
+
+def run_agent(
+    config: RunConfig,
+    faults: tuple[Fault, ...],
+    run_dir: Path,
+    node: int,
+    host: str | None,
+    notify: Callable[[str], None],
+    *,
+    lingers: bool = False,
+) -> Departure | None:
+    """Serve a node until the job is over or its work is handed over; None if asked to end at once.
+
+    Raises ValueError for a node that the job lacks.
+    """
+    from everstep.elastic.launch.serve import address_towards, serve_agent
+
+    is_launched = _end_with_parent()
+    outlive_terminal()
+    _check_endpoints(config, "agent")
+    _check_node(config, node)
+    if config.model.make_vocab_size_divisible_by and not is_launched:
+        found = look_beside_job(config, run_dir)
+        config = padded_as_before(config, Resumable(None, found.checkpoints))
+    start = Start(config, faults, run_dir, nodes=range(node, node + 1), host=host)
+    run = dataclasses.replace(checked_run(start, missing(start)), is_launched=is_launched)
+    own = host or address_towards(config.store.endpoints[0])
+    kube_node = os.environ.get(KUBE_NODE, "")
+    ended = asyncio.run(
+        serve_agent(run, config.store, node, own, notify, lingers=lingers, kube_node=kube_node)
+    )
+    return ended if isinstance(ended, Departure) else None
+
+
+def node_number(node: str, environment: Mapping[str, str], host_name: str) -> int:
+    """The number that an agent was started with; for ``auto``, the one that a cluster manager gave.
+
+    Raises ValueError if there is none.
+    """
+    if node.isdecimal():
+        return int(node)
+    if node != "auto":
+        raise ValueError(f"--node {node}: write a number, or auto")
+    found = {name: environment.get(name) for name in NODE_VARIABLES}
+    for name, value in found.items():
+        if value is not None and not value.isdecimal():
+            raise ValueError(f"--node auto: {name} is {value!r}, and must be a number")
+        if value is not None:
+            return int(value)
+    if number := re.search(r"\d+$", host_name):
+        return int(number[0])
+    missing = ", ".join(found)
+    raise ValueError(
+        f"--node auto: {missing} are not set, and the host's name, {host_name}, does not end with "
+        "a number; set one of them, or give --node a number"
+    )
+
+
+def stop_job(config: RunConfig, notify: Callable[[str], None], *, wait: bool, save: bool) -> None:
+    """End a job on any hosts, with a checkpoint if `save`; see `end_job`."""
+    from everstep.elastic.store.open import open_store
+
+    _check_endpoints(config, "stop")
+    lease_seconds = max(config.health.lease_seconds, config.health.leader_lease_seconds)
+    grace = config.checkpoint.grace_seconds if save else None
+
+    async def end() -> None:
+        async with open_store(config.store, Path(os.devnull)) as store:
+            await end_job(store, config.job, lease_seconds, notify, wait=wait, save_seconds=grace)
+
+    asyncio.run(end())
+
+
+def drain_node(config: RunConfig, node: int, reason: str) -> None:
+    """Ask for the work of `node` to be handed over; without a `reason`, for its use.
+
+    Raises ValueError if the job or the node does not exist, and for a store that cannot be used.
+    """
+    from everstep.elastic.store.open import open_store
+
+    _check_endpoints(config, "drain")
+    _check_node(config, node)
+
+    async def ask() -> None:
+        async with open_store(config.store, Path(os.devnull)) as store:
+            await request_drain(store, config.job, node, reason)
+
+    asyncio.run(ask())
+
+
+def _check_node(config: RunConfig, node: int) -> None:
+    if not 0 <= node < config.cluster.nodes:
+        raise ValueError(
+            f"node {node}: the job has cluster.nodes = {config.cluster.nodes}, numbered from 0"
+        )
+
+
+def _check_endpoints(config: RunConfig, command: str) -> None:
+    if config.store.kind != "etcd" or not config.store.endpoints:
+        raise ValueError(
+            f"everstep {command} works with others through etcd; set store.kind: etcd and "
+            "store.endpoints: [host:port, ...], or run everything on this machine with everstep run"
+        )
+
+
+def _end_with_parent() -> bool:
+    """End with the launcher, if one started this process; returns whether one did."""
+    from everstep.elastic.launch.processes import PARENT
+
+    parent = os.environ.pop(PARENT, None)
+    if parent is not None and not end_with(int(parent)):
+        raise RuntimeError("the launcher is gone")
+    return parent is not None
