@@ -26,7 +26,7 @@ CPU_INDEX := https://download.pytorch.org/whl/cpu
 STAMP := $(VENV)/.everstep-$(TORCH)-$(firstword $(shell cat pyproject.toml constraints.txt | cksum))
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo conda-setup conda-install conda-demo conda-test gpu-check gpu-wheels test planted kube-setup kube-test s3-test observe-tools image check bench chaos clean
+.PHONY: help setup demo conda-setup conda-install conda-demo conda-test gpu-check gpu-wheels test planted kube-setup kube-test slurm-tools slurm-test s3-test observe-tools image check bench chaos clean
 
 help: ## Show this help
 	@grep -E '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sort \
@@ -88,7 +88,7 @@ gpu-wheels: ## Collect in build/wheels what gpu-check needs on a machine without
 	$(PYTHON) -m pip download --quiet --no-deps --only-binary :all: --python-version 3.12 \
 		$(foreach each,2014 _2_24 _2_28,--platform manylinux$(each)_$(shell uname -m)) \
 		--dest $(WHEELS).part megatron-core==$(CONDA_MEGATRON) $$(grep -E \
-		'^(annotated-types|etcd3aio|msgspec|pydantic|setproctitle|shellingham|typing[-_])' constraints.txt)
+		'^(annotated-types|etcd3aio|msgspec|psutil|pydantic|setproctitle|shellingham|typing[-_])' constraints.txt)
 	mv $(WHEELS).part $(WHEELS)
 
 $(WHEELS)/unpacked:
@@ -117,7 +117,7 @@ test: $(STAMP) $(KUBE) ## Run the tests, with a sample of killed workers
 	$(BIN)/python -m pytest -q -n auto --dist worksteal \
 		tests/store tests/shells tests/chart tests/images tests/sim tests/unit
 	$(BIN)/python -m pytest -q -n 2 --dist loadfile \
-		tests/gloo tests/scripts tests/weights tests/observe tests/released tests/chaos
+		tests/allocation tests/gloo tests/scripts tests/weights tests/observe tests/released tests/chaos
 
 kube-test: $(STAMP) $(KUBE) ## Run the tests on a real control plane, which EVERSTEP_KUBE names
 	PATH="$(abspath $(BIN)):$$PATH" $(BIN)/python -m pytest -q tests/kube
@@ -127,6 +127,15 @@ observe-tools: ## Install Prometheus, Alertmanager and Chromium (Debian), which 
 	$(SUDO) apt-get update -q
 	$(SUDO) env RUNLEVEL=1 DEBIAN_FRONTEND=noninteractive apt-get install -yq \
 		--no-install-recommends prometheus prometheus-alertmanager chromium
+
+slurm-tools: ## Install Slurm (Debian)
+	$(SUDO) apt-get update -q
+	$(SUDO) env RUNLEVEL=1 DEBIAN_FRONTEND=noninteractive apt-get install -yq \
+		--no-install-recommends slurmctld slurmd slurm-client munge
+
+slurm-test: $(STAMP) ## Lose, drain and requeue under a real Slurm of three nodes (as root)
+	@command -v slurmctld || { echo "there is no Slurm here: make slurm-tools"; exit 2; }
+	$(SUDO) $(BIN)/python -m pytest -q tests/slurm
 
 planted: $(STAMP) ## Plant bugs in the product, which the simulation must find
 	$(BIN)/python -m pytest -q -n auto tests/planted
@@ -150,7 +159,7 @@ STRICT := anomalies corruption kills recoveries restores saves sequences spares
 chaos: $(STAMP) planted s3-test ## Kill workers in every phase, cut nodes off, mix twenty faults in a job (an hour)
 	EVERSTEP_SIM_SEEDS=2000 $(BIN)/python -m pytest -q -n auto tests/sim
 	$(BIN)/python -m pytest -q -n 2 --dist loadfile -m chaos \
-		tests/unit/burn_in tests/store tests/gloo tests/weights tests/chaos
+		tests/unit/burn_in tests/store tests/gloo tests/weights tests/allocation tests/slurm tests/chaos
 	EVERSTEP_STRICT=1 $(BIN)/python -m pytest -q -n 2 --dist loadfile -m 'chaos or not chaos' \
 		$(addprefix tests/chaos/test_,$(addsuffix .py,$(STRICT))) tests/gloo/test_sharded_optimizer.py
 

@@ -33,7 +33,7 @@ RUN --mount=type=bind,from=given,target=/given \
     pip wheel --wheel-dir /wheels --no-deps --index-url "${TORCH_INDEX}" torch
 COPY . ./
 RUN --mount=type=bind,from=given,target=/given \
-    pip wheel --wheel-dir /wheels --find-links /wheels '.[kubernetes,metrics]'
+    pip wheel --wheel-dir /wheels --find-links /wheels '.[etcd,kubernetes,metrics]'
 # Modules are compiled now, as nobody can write there later. Only compilers and torch's own tests
 # need what is removed.
 RUN python3 -m venv --without-pip /opt/everstep \
@@ -50,7 +50,7 @@ RUN --mount=type=bind,from=given,target=/given \
 FROM ${BASE}
 # hadolint ignore=DL3008
 RUN apt-get update \
-    && apt-get install -y --no-install-recommends python3 \
+    && apt-get install -y --no-install-recommends openssl python3 \
     && rm -rf /var/lib/apt/lists/* \
     && groupadd --gid 10001 everstep \
     && useradd --uid 10001 --gid 10001 --no-create-home --home-dir /tmp everstep

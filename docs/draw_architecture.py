@@ -46,22 +46,23 @@ ROOMS: Mapping[str, Room] = {
     "trainer.script": Room(1.8, 5, "scripts of users"),
     "trainer.data": Room(1.8, 6, "corpus, samples"),
     "trainer.config": Room(1.1, 7, "a run's settings"),
-    "elastic.launch": Room(1.6, 0, "a run's processes"),
-    "elastic.metrics": Room(1.6, 1, "pages of figures"),
-    "elastic.leader": Room(0.9, 2, "election, one term"),
-    "elastic.agent": Room(2.3, 2, "a node's processes"),
-    "elastic.worker": Room(3.7, 2, "inside the process"),
-    "elastic.run_files": Room(0.5, 3, "journal, steps"),
-    "elastic.controller": Room(0.5, 4, "phases, events"),
-    "elastic.planning": Room(0, 5, "the next plan"),
-    "elastic.store": Room(1.8, 5, "memory or etcd"),
-    "elastic.rendezvous": Room(2.9, 5, "group addresses"),
-    "elastic.faults": Room(4, 5, "injected failures"),
-    "elastic.protocol": Room(0, 6, "messages, plans"),
-    "elastic.config": Room(1.5, 6, "cluster, deadlines"),
-    "elastic.checkpoint": Room(2.4, 7, "files of saved state"),
-    "elastic.wire": Room(2.9, 8, "requests over TCP"),
-    "elastic.linux": Room(0.9, 8, "system calls"),
+    "elastic.allocation": Room(1.6, 0, "Slurm, torchrun"),
+    "elastic.launch": Room(1.6, 1, "a run's processes"),
+    "elastic.metrics": Room(1.6, 2, "pages of figures"),
+    "elastic.leader": Room(0.9, 3, "election, one term"),
+    "elastic.agent": Room(2.3, 3, "a node's processes"),
+    "elastic.worker": Room(3.7, 3, "inside the process"),
+    "elastic.run_files": Room(0.5, 4, "journal, steps"),
+    "elastic.controller": Room(0.5, 5, "phases, events"),
+    "elastic.planning": Room(0, 6, "the next plan"),
+    "elastic.store": Room(1.8, 6, "memory or etcd"),
+    "elastic.rendezvous": Room(2.9, 6, "group addresses"),
+    "elastic.faults": Room(4, 6, "injected failures"),
+    "elastic.protocol": Room(0, 7, "messages, plans"),
+    "elastic.config": Room(1.5, 7, "cluster, deadlines"),
+    "elastic.checkpoint": Room(2.4, 8, "files of saved state"),
+    "elastic.wire": Room(2.9, 9, "requests over TCP"),
+    "elastic.linux": Room(0.9, 9, "system calls"),
     "health.probes": Room(0, 0, "readers of signals"),
     "health": Room(0, 1, "hangs, failures"),
     "ntp.sync": Room(0, 0, "gradients"),
@@ -98,11 +99,11 @@ def _height(rows: float) -> float:
 _FULL = WIDTH - 2 * MARGIN
 _TOP = 84
 _MIDDLE = _TOP + _height(8) + GAP
-_BOTTOM = _MIDDLE + _height(9) + GAP
+_BOTTOM = _MIDDLE + _height(10) + GAP
 _HEALTH = BOX_WIDTH + 2 * PADDING
 PANELS = {
     "trainer": Panel(MARGIN, _TOP, _FULL, _height(8), False, 40),
-    "elastic": Panel(MARGIN, _MIDDLE, _FULL, _height(9), False, 40),
+    "elastic": Panel(MARGIN, _MIDDLE, _FULL, _height(10), False, 40),
     "health": Panel(MARGIN, _BOTTOM, _HEALTH, _height(2), False, 40),
     "ntp": Panel(MARGIN + _HEALTH + 12, _BOTTOM, _FULL - _HEALTH - 12, _height(2), True, 540),
 }

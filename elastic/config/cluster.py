@@ -13,11 +13,12 @@ cluster section names, because a device without a use is a mistake, or a spare t
 
 from __future__ import annotations
 
+from ipaddress import ip_network
 from typing import Any, Literal
 
-from pydantic import Field
+from pydantic import Field, field_validator
 
-from everstep.elastic.config.base import Seconds, Settings
+from everstep.elastic.config.base import Seconds, Settings, Text
 
 MOST_DEVICES = 1_000_000
 
@@ -61,6 +62,16 @@ class ClusterConfig(Settings):
     share_gpus: Literal["gloo", "nccl"] | None = None
     """Let workers share GPUs, to try a job out on too few. gloo: their messages go through the
     host; nccl needs NCCL 2.30 or newer. null: each worker has its own."""
+    network: Text | None = None
+    """Interface (ib0) or subnet (10.1.0.0/16) in which agents and workers on many hosts reach each
+    other. null: that over which the store is reached, or else the host that started the job."""
+
+    @field_validator("network")
+    @classmethod
+    def _a_subnet_is_one(cls, network: str | None) -> str | None:
+        if network is not None and "/" in network:
+            ip_network(network, strict=False)
+        return network
 
     @property
     def devices(self) -> int:

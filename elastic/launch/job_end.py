@@ -8,6 +8,7 @@ ends the run itself, and `JobEnd.cut_off` says why.
 from __future__ import annotations
 
 import asyncio
+from contextlib import aclosing
 from typing import Any
 
 from everstep.elastic.launch.local import RunResult
@@ -28,7 +29,7 @@ class JobEnd:
 
     def __init__(self, store: Store, job: str, endpoints: tuple[str, ...]) -> None:
         self._store, self._job, self._endpoints = store, job, endpoints
-        self.over = asyncio.create_task(_wait_until_over(store, job))
+        self.over = asyncio.create_task(wait_until_over(store, job))
         self.cut_off: asyncio.Future[RunResult] = asyncio.get_running_loop().create_future()
         self._requests: set[asyncio.Task[None]] = set()
 
@@ -68,10 +69,14 @@ async def cancel(*tasks: asyncio.Task[Any]) -> None:
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def _wait_until_over(store: Store, job: str) -> Stop:
+async def wait_until_over(store: Store, job: str) -> Stop:
     """Return how the leader ended the job."""
-    async for change in store.watch(key_of(job, Stop("", ""))):
-        message = decode(job, change.key, change.value) if change.value is not None else None
-        if isinstance(message, Stop):
-            return message
-    raise AssertionError("a watch of the launcher ended")
+    key = key_of(job, Stop("", ""))
+    found = await store.get_prefix(key)
+    value = found.values.get(key)
+    async with aclosing(store.watch(key, after=found.revision)) as changes:
+        while value is None:
+            value = (await anext(changes)).value
+    stop = decode(job, key, value)
+    assert isinstance(stop, Stop), stop
+    return stop

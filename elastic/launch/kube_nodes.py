@@ -59,14 +59,15 @@ def drain_requests(
     asked: Mapping[int, str],
     *,
     all_known: bool = True,
+    ours: str = OURS,
 ) -> Iterator[DrainRequested]:
     """What is to be asked of the controller. `kube_nodes` has that of each node with an agent,
     `asked` the reasons of present requests. Unless the states of all Kubernetes nodes are known,
-    nothing is taken back."""
+    nothing is taken back; nor is a request whose reason does not begin with `ours`."""
     for node, kube_node in sorted(kube_nodes.items()):
         state, present = states.get(kube_node), asked.get(node, "")
-        wanted = f"{OURS}{state.reason} on {kube_node}" if state and state.reason else ""
-        is_ours = not present or present.startswith(OURS)
+        wanted = f"{ours}{state.reason} on {kube_node}" if state and state.reason else ""
+        is_ours = not present or present.startswith(ours)
         if wanted != present and is_ours and (wanted or all_known):
             yield DrainRequested(node, wanted)
 

@@ -17,7 +17,6 @@ import asyncio
 import gc
 import math
 import os
-import socket
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
@@ -30,6 +29,7 @@ from everstep.elastic.agent.events import Departure
 from everstep.elastic.agent.spawn import Spawner
 from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.controller.events import Finish
+from everstep.elastic.launch.addresses import interface_of
 from everstep.elastic.launch.init_process import init_duties
 from everstep.elastic.launch.job_end import cancel
 from everstep.elastic.launch.kube_nodes import KubeNodes
@@ -39,6 +39,7 @@ from everstep.elastic.launch.run_spec import RunSpec, make_candidate, node_spec
 from everstep.elastic.launch.same_job import check_folders, check_settings, owned
 from everstep.elastic.launch.signals import TOGETHER_SECONDS, StopSignals, stop_signals
 from everstep.elastic.launch.stored_job import Notify, tell_if_over
+from everstep.elastic.launch.upgrade import await_own_protocol
 from everstep.elastic.protocol.keys import (
     AGENTS,
     agent_key,
@@ -74,7 +75,8 @@ async def serve_controller(
     Raises OtherJob or StoreRefused if it cannot take part.
     """
     collect_garbage_rarely()
-    async with init_duties(), _reached(config, run.logs / "etcd.log", notify) as store:
+    async with init_duties(), reached(config, run.logs / "etcd.log", notify) as store:
+        await await_own_protocol(store, run.job, run.lease_seconds, notify)
         await check_settings(store, run)
         owners = await check_folders(store, run, with_files=True)
         await tell_if_over(store, run.job, notify)
@@ -103,7 +105,7 @@ async def serve_controller(
 
         async def leave() -> None:
             if candidate.leads:
-                await _until_drained(store, run.job)
+                await until_drained(store, run.job)
 
         async with metrics.served(clock.now, lambda: candidate.leads, store=store):
             return await _run_until_signal(take_part(), metrics, notify if lingers else None, leave)
@@ -130,45 +132,45 @@ async def serve_agent(
     The first signal makes it hand its work over and leave; the second one ends it at once.
     Raises OtherJob or StoreRefused if it cannot take part.
     """
+    async with (
+        init_duties(),
+        reached(config, run.logs / "etcd.log", notify) as store,
+        joined_agent(run, store, node, host, notify, kube_node) as (agent, metrics),
+    ):
+
+        async def leave() -> None:
+            agent.drain()
+            await asyncio.Future()  # It ends by itself.
+
+        return await _run_until_signal(agent.run(), metrics, notify if lingers else None, leave)
+
+
+@asynccontextmanager
+async def joined_agent(
+    run: RunSpec, store: Store, node: int, host: str, notify: Notify, kube_node: str
+) -> AsyncIterator[tuple[Agent, ProcessMetrics]]:
+    """An agent that is ready to run within the block. Raises as `serve_agent`."""
     os.environ.setdefault("OMP_NUM_THREADS", "1")
-    async with init_duties(), _reached(config, run.logs / "etcd.log", notify) as store:
-        await check_settings(store, run)
-        await check_folders(store, run, with_files=False)
-        if await store.get(agent_key(run.job, node)) is not None:
-            notify(
-                f"node{node} has an agent already, and this one waits until that is gone (if it "
-                f"was killed: {run.health.lease_seconds:g} s); each host needs a --node of its own"
-            )
-        await tell_if_over(store, run.job, notify)
-        clock = await join_clock(store, run.job)
-        async with Spawner(run.preload, run.logs / f"fork_server{node}.log") as spawner:
-            spec = node_spec(run, node, host, clock, kube_node)
-            agent = Agent(spec, store, spawner)
-            metrics = ProcessMetrics(run, run.metrics.agent_port)
-
-            async def leave() -> None:
-                agent.drain()
-                await asyncio.Future()  # It ends by itself.
-
-            async with metrics.served(clock.now, agents=[agent], store=store):
-                return await _run_until_signal(
-                    agent.run(), metrics, notify if lingers else None, leave
-                )
+    if interface := interface_of(host):
+        os.environ.setdefault("NCCL_SOCKET_IFNAME", f"={interface}")
+    await await_own_protocol(store, run.job, run.lease_seconds, notify)
+    await check_settings(store, run)
+    await check_folders(store, run, with_files=False)
+    if await store.get(agent_key(run.job, node)) is not None:
+        notify(
+            f"node{node} has an agent already, and this one waits until that is gone (if it "
+            f"was killed: {run.health.lease_seconds:g} s); each host needs a --node of its own"
+        )
+    await tell_if_over(store, run.job, notify)
+    clock = await join_clock(store, run.job)
+    async with Spawner(run.preload, run.logs / f"fork_server{node}.log") as spawner:
+        agent = Agent(node_spec(run, node, host, clock, kube_node), store, spawner)
+        metrics = ProcessMetrics(run, run.metrics.agent_port)
+        async with metrics.served(clock.now, agents=[agent], store=store):
+            yield agent, metrics
 
 
-def address_towards(endpoint: str) -> str:
-    """This host's address on the way to `endpoint` (host:port): others may reach it there."""
-    host, _, port = endpoint.rpartition(":")
-    family, kind, protocol, _, address = socket.getaddrinfo(
-        host.strip("[]"), int(port), type=socket.SOCK_DGRAM
-    )[0]
-    # Connecting a datagram socket sends nothing; it only chooses the route.
-    with socket.socket(family, kind, protocol) as probe:
-        probe.connect(address)
-        return str(probe.getsockname()[0])
-
-
-async def _until_drained(store: Store, job: str) -> None:
+async def until_drained(store: Store, job: str) -> None:
     """Return once no agent drains, also none that got a signal at about this time."""
     with suppress(TimeoutError):
         while True:
@@ -185,7 +187,7 @@ async def _until_drained(store: Store, job: str) -> None:
 
 
 @asynccontextmanager
-async def _reached(config: StoreConfig, log: Path, notify: Notify) -> AsyncIterator[Store]:
+async def reached(config: StoreConfig, log: Path, notify: Notify) -> AsyncIterator[Store]:
     """The store, as soon as it answers."""
     async with AsyncExitStack() as held:
         said_at = -math.inf

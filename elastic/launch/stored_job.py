@@ -24,6 +24,7 @@ from everstep.elastic.protocol.keys import (
     launcher_key,
     leader_key,
     node_of_agent,
+    start_key,
     token_key,
 )
 from everstep.elastic.protocol.messages import DrainRequested, Stop, StopRequested
@@ -62,7 +63,7 @@ class Unanswered(RuntimeError):
     """A job was asked to end and does not; the message says who still holds it."""
 
 
-class _StoredJob:
+class StoredJob:
     """What the store says of a job: `holders` by their key, the `leader` among them, and `stop`,
     how the job ended. `update` follows the changes."""
 
@@ -108,12 +109,12 @@ class _StoredJob:
         return f"held by {held}; led by {self.leader or 'nobody'}"
 
 
-async def _read(store: Store, job: str) -> tuple[_StoredJob, int]:
+async def read_job(store: Store, job: str) -> tuple[StoredJob, int]:
     """The job now, and the revision of that. Raises NoJob if there is none."""
     found = await store.get_prefix(job_prefix(job))
     if not found.values:
         raise NoJob(f"the store has no job {job}")
-    stored = _StoredJob(job)
+    stored = StoredJob(job)
     for key, value in found.values.items():
         stored.update(Change(key, value, found.revision))
     return stored, found.revision
@@ -137,19 +138,24 @@ async def claimed(
             guard = Guard(own, await store.create(own, name.encode(), lease))
         except AlreadyExists:
             raise OtherJob(f"somebody else starts job {job} at this moment") from None
-        # The token first: a user without the right to that deletes nothing.
-        for key in (token_key(job), *(await store.get_prefix(job_prefix(job))).values):
-            if key != own:
-                await store.delete(key, guard)
+        await empty_job(store, job, guard)
         yield
     finally:
         await lease.revoke()
 
 
+async def empty_job(store: Store, job: str, guard: Guard, *kept: str) -> None:
+    """Delete the keys of a job, but for that of the guard and those that are `kept`."""
+    # The token first: a user without the right to that deletes nothing.
+    for key in (token_key(job), *(await store.get_prefix(job_prefix(job))).values):
+        if key not in (guard.key, *kept):
+            await store.delete(key, guard)
+
+
 async def _until_free(store: Store, job: str, lease_seconds: float, notify: Notify) -> None:
     """Return once nobody holds the job. Raises OtherJob if somebody lives."""
     try:
-        stored, revision = await _read(store, job)
+        stored, revision = await read_job(store, job)
     except NoJob:
         return
     if stored.is_held:
@@ -168,7 +174,7 @@ async def _until_free(store: Store, job: str, lease_seconds: float, notify: Noti
 
 
 async def _released(
-    store: Store, job: str, stored: _StoredJob, revision: int, seconds: float
+    store: Store, job: str, stored: StoredJob, revision: int, seconds: float
 ) -> bool:
     """Whether nobody holds the job within `seconds`, or before anybody writes for it."""
     requests = key_of(job, StopRequested(""))
@@ -197,7 +203,7 @@ async def request_stop(store: Store, job: str, request: StopRequested) -> None:
 async def request_drain(store: Store, job: str, node: int, reason: str) -> None:
     """Request the leader of `job` to hand over the work of `node`; without a `reason`, to use the
     node again. Raises NoJob if there is no such job, or it is over."""
-    stored, _ = await _read(store, job)
+    stored, _ = await read_job(store, job)
     if stored.stop is not None:
         raise NoJob(f"job {job} is over; {stored.stop.outcome}: {stored.stop.reason}")
     request = DrainRequested(node, reason)
@@ -222,7 +228,9 @@ async def end_job(
 
     Raises NoJob if there is none, and Unanswered if its processes do not end.
     """
-    stored, revision = await _read(store, job)
+    stored, revision = await read_job(store, job)
+    # Its store may end with it, and its next start frees the name.
+    is_allocated = await store.get(start_key(job)) is not None
     if stored.is_held:
         if stored.stop is None:
             save = save_seconds is not None
@@ -231,11 +239,15 @@ async def end_job(
         if not wait:
             return
         patience = ANSWER_SECONDS + (save_seconds or 0.0)
-        await _until_ended(store, job, stored, revision, lease_seconds, patience, notify)
+        await _until_ended(
+            store, job, stored, revision, lease_seconds, patience, notify, is_allocated
+        )
     if stored.stop is not None:
         notify(f"job {job} is over; {stored.stop.outcome}: {stored.stop.reason}")
         if save_seconds is not None and stored.stop.outcome not in {"saved", "completed"}:
             notify("it saved no checkpoint; started again, it goes on from the one before")
+        if is_allocated and stored.is_held:
+            return
     try:
         async with claimed(store, job, lease_seconds, notify):
             notify(f"the name {job} is free")
@@ -246,19 +258,21 @@ async def end_job(
 async def _until_ended(
     store: Store,
     job: str,
-    stored: _StoredJob,
+    stored: StoredJob,
     revision: int,
     lease_seconds: float,
     patience: float,
     notify: Notify,
+    is_allocated: bool,
 ) -> None:
-    """Return once nobody holds the job. Raises Unanswered if nothing happens for `patience` s."""
+    """Return once nobody holds the job; in an allocation, once it is over. Raises Unanswered if
+    nothing happens for `patience` s."""
     loop = asyncio.get_running_loop()
     changes = store.watch(job_prefix(job), after=revision)
     progress = asyncio.create_task(_show_progress(job, stored, notify))
     try:
         async with asyncio.timeout(patience) as deadline:
-            while stored.is_held:
+            while stored.is_held and not (is_allocated and stored.stop):
                 if not stored.may_be_led and stored.stop is None:
                     stored.stop = await _end_in_place_of_leader(store, job, lease_seconds)
                 if stored.update(await anext(changes)):
@@ -272,7 +286,7 @@ async def _until_ended(
         progress.cancel()
 
 
-async def _show_progress(job: str, stored: _StoredJob, notify: Notify) -> None:
+async def _show_progress(job: str, stored: StoredJob, notify: Notify) -> None:
     while True:
         await asyncio.sleep(PROGRESS_SECONDS)
         notify(f"job {job} is still {stored}")

@@ -9,6 +9,7 @@ from __future__ import annotations
 import ctypes
 import os
 import signal
+import sys
 
 PIDFD_OPEN = 434
 """Number of the system call, on all architectures."""
@@ -49,3 +50,21 @@ def call(function: str, *arguments: int | bytes) -> int:
         number = ctypes.get_errno()
         raise OSError(number, f"{function}: {os.strerror(number)}")
     return result
+
+
+def as_child(*command: str, is_deaf: bool = False) -> tuple[str, ...]:
+    """A command that the kernel kills with the thread that starts it. `is_deaf`: it ignores the
+    signals by which a job is asked to end.
+
+    A small program asks for that and then becomes the command: asking between fork and exec would
+    run Python in the child of a process that has threads.
+    """
+    program = f"""
+import ctypes, os, signal, sys
+for name in {("SIGINT", "SIGTERM", "SIGUSR1", "SIGUSR2") if is_deaf else ()}:
+    signal.signal(getattr(signal, name), signal.SIG_IGN)
+ctypes.CDLL(None).prctl(1, {signal.SIGKILL:d})  # PR_SET_PDEATHSIG
+if os.getppid() == {os.getpid()}:
+    os.execv(sys.argv[1], sys.argv[1:])
+"""
+    return sys.executable, "-I", "-S", "-c", program, *command

@@ -115,6 +115,16 @@ def settings_key(job: str) -> str:
     return f"{job_prefix(job)}settings"
 
 
+def protocol_key(job: str) -> str:
+    """The protocol that the job's processes speak; see `elastic.launch.upgrade`."""
+    return f"{job_prefix(job)}protocol"
+
+
+def start_key(job: str) -> str:
+    """For which start in an allocation the store was made ready."""
+    return f"{job_prefix(job)}start"
+
+
 def folder_key(job: str, setting: str) -> str:
     """By what the processes of the job know the folder that `setting` names."""
     return f"{job_prefix(job)}folders/{setting}"

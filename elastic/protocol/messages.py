@@ -34,6 +34,10 @@ from everstep.health.heartbeat import Heartbeat
 from everstep.health.liveness import Stalled
 from everstep.ntp.layout.ranges import Range
 
+PROTOCOL = 2
+"""Rises with a release whose processes cannot work with those of the one before: for a new kind of
+message, or where workers exchange anything else (`elastic.launch.upgrade`)."""
+
 
 class RecoveryPhase(StrEnum):
     """The parts of a recovery that workers time; the controller times what comes before them."""

@@ -3,13 +3,26 @@
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from everstep.trainer.cli.exit_codes import ExitCode, refuse
-from everstep.trainer.cli.options import ConfigFile, FaultsFile, Overrides, load_job, refusing
+from everstep.trainer.cli.options import (
+    ConfigFile,
+    FaultsFile,
+    Overrides,
+    Slurm,
+    load_job,
+    own_allocation,
+    read_job,
+    refusing,
+)
 
 Linger = Annotated[
     bool,
@@ -52,21 +65,29 @@ def controller(
 def agent(
     config: ConfigFile,
     node: Annotated[
-        str,
+        str | None,
         typer.Option(
             metavar="NUMBER|auto",
             help="Number of this node, from 0 to cluster.nodes - 1. auto: EVERSTEP_NODE, "
-            "JOB_COMPLETION_INDEX, or the number at the end of the host's name.",
+            "JOB_COMPLETION_INDEX, SLURM_NODEID, or the number at the end of the "
+            "host's name.",
         ),
-    ],
-    run_dir: Annotated[Path, typer.Option(help="Where this node's logs go.")],
+    ] = None,
+    run_dir: Annotated[
+        Path | None,
+        typer.Option(help="Where this node's logs go; default runs/ and the name of CONFIG."),
+    ] = None,
+    slurm: Slurm = False,
+    torchrun: Annotated[
+        bool, typer.Option("--torchrun", help="The same for the nodes that variables PET_* name.")
+    ] = False,
     overrides: Overrides = None,
     faults: FaultsFile = None,
     host: Annotated[
         str | None,
         typer.Option(
             envvar="EVERSTEP_HOST",
-            help="Address of this node for the others; default its own towards the store.",
+            help="Address of this node for the others; default that in cluster.network.",
             show_default=False,
         ),
     ] = None,
@@ -83,9 +104,13 @@ def agent(
 ) -> None:
     """Run the workers of one node, until the job is over. Start one on every node.
 
-    Needs store.endpoints. SIGTERM and SIGINT ask it to leave: the step in flight is finished and
-    the node's work handed over, for which others have health.drain_timeout_seconds; a second signal
-    ends it at once. If the others cannot go on without it, the job is saved and ends.
+    `srun everstep agent --slurm job.yaml` and `torchrun OPTIONS -m everstep job.yaml` are a whole
+    job: the first nodes also run controllers and, without store.endpoints, an etcd. Exit codes are
+    then those of run, and 5 for a node that has left or has lost the store.
+
+    With `--node` it needs store.endpoints. SIGTERM and SIGINT ask it to leave: the step in flight
+    is finished and the node's work handed over, within health.drain_timeout_seconds; a second
+    signal ends it at once. If the others cannot go on without it, the job is saved and ends.
 
     Exit codes: 0 the job is over or the work was handed over, 2 refused, 5 the work was not handed
     over, 18 the job was saved, and goes on when it is started again.
@@ -95,6 +120,19 @@ def agent(
     from everstep.elastic.agent.events import Departure
     from everstep.trainer.cli.parts import node_number, run_agent
 
+    run_dir = run_dir or Path("runs", config.stem)
+    if node is not None and (slurm or torchrun):
+        refuse("--node: the nodes of an allocation have their numbers; leave it out")
+    if node is None:
+        from everstep.trainer.cli.allocated import run_node
+
+        if (allocation := own_allocation(slurm=slurm, torchrun=torchrun)) is None:
+            refuse("which node is this? Give --node, or --slurm under srun, or use torchrun")
+        if linger or drained_exit_code:
+            refuse("--linger and --drained-exit-code are for an agent with --node; leave them out")
+        allocation = replace(allocation, host=host or allocation.host)
+        read = partial(read_job, config, overrides or [], faults, allocation)
+        raise typer.Exit(run_node(allocation, read, run_dir))
     loaded, injected = load_job(config, overrides or [], faults)
     with refusing(ValueError, RuntimeError, OSError):
         number = node_number(node, os.environ, socket.gethostname())
@@ -163,3 +201,39 @@ def drain(
         drain_node(loaded, node, "" if undo else reason)
     asked = "may work again" if undo else "is to hand its work over"
     typer.echo(f"asked job {loaded.job}: node{node} {asked}; everstep status shows what follows")
+
+
+def slurm(
+    config: ConfigFile,
+    options: Annotated[
+        list[str] | None, typer.Argument(help="Options of sbatch.", show_default=False)
+    ] = None,
+    run_dir: Annotated[
+        Path | None,
+        typer.Option(help="A directory that all nodes see; default runs/ and the name of CONFIG."),
+    ] = None,
+    overrides: Overrides = None,
+    submit: Annotated[bool, typer.Option("--submit", help="Give it to sbatch instead.")] = False,
+) -> None:
+    """Print the batch script of a job, which survives lost nodes and goes on behind time limits.
+
+    For example: `everstep slurm job.yaml -N 34 --gpus-per-node 8 --time 4:00:00 > job.sh`
+
+    Nodes beyond those that the job needs are spares. The job reads CONFIG at each start.
+    """
+    from everstep.trainer.cli.batch_script import batch_script
+
+    loaded, _ = load_job(config, overrides or [], None)
+    command = [sys.executable, "-m", "everstep", "agent", "--slurm", str(config)]
+    command += [f"--set={each}" for each in overrides or []]
+    with refusing(ValueError):
+        script = batch_script(loaded, command, run_dir or Path("runs", config.stem), options or [])
+    if not submit:
+        typer.echo(script, nl=False)
+        return
+    try:
+        subprocess.run(["sbatch"], input=script, text=True, check=True)
+    except OSError as error:
+        refuse(f"--submit: sbatch cannot be started ({error.strerror}); call this on a login node")
+    except subprocess.CalledProcessError:
+        refuse("sbatch did not take the script; leave --submit out to read it")

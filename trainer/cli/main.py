@@ -7,6 +7,7 @@
 from __future__ import annotations
 
 import os
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -24,7 +25,16 @@ from everstep.trainer.cli.console import console
 from everstep.trainer.cli.data import app as data
 from everstep.trainer.cli.exit_codes import ExitCode, refuse
 from everstep.trainer.cli.health import app as health
-from everstep.trainer.cli.options import ConfigFile, FaultsFile, Overrides, load_job, refusing
+from everstep.trainer.cli.options import (
+    TORCHRUN,
+    ConfigFile,
+    FaultsFile,
+    Overrides,
+    Slurm,
+    load_job,
+    own_allocation,
+    refusing,
+)
 from everstep.trainer.cli.weights import export, sample
 
 if TYPE_CHECKING:
@@ -142,7 +152,10 @@ def megatron(
             show_default=False,
         ),
     ] = 0,
-    nnodes: Annotated[int, typer.Option(min=1, help="Nodes of the job.")] = 1,
+    nnodes: Annotated[
+        int | None,
+        typer.Option(min=1, help="Nodes of the job; default 1, or all of an allocation."),
+    ] = None,
     overrides: Overrides = None,
     faults: FaultsFile = None,
     run_dir: Annotated[
@@ -152,21 +165,31 @@ def megatron(
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Print the job file, and train nothing.")
     ] = False,
+    slurm: Slurm = False,
 ) -> None:
     """Run a script of Megatron-LM or Megatron Bridge, unchanged, as a job on this machine.
 
     In the place of torchrun: `everstep megatron --nproc-per-node 8 pretrain_gpt.py --num-layers
-    ...`. These options come before the script. The same command goes on with the job. For many
-    hosts, give the job file of `--dry-run` to controllers and agents. Exit codes: those of run.
+    ...`. These options come before the script. The same command goes on with the job. On many
+    hosts: `srun everstep megatron --slurm ...` or `torchrun OPTIONS -m everstep megatron ...`, with
+    a `--run-dir` that all see. Exit codes: those of run.
     """
-    from everstep.trainer.cli.script import job_file
+    from everstep.trainer.cli.script import job_file, read_fitted
 
     own = [each for each in arguments or [] if each != "--dry-run"]
+    dry_run |= own != (arguments or [])
+    if not dry_run and (allocation := own_allocation(slurm=slurm)):
+        from everstep.trainer.cli.allocated import run_node
+
+        devices = nproc_per_node or allocation.devices or 0
+        file = job_file(script, own, devices, nnodes or allocation.nodes, overrides or [])
+        read = partial(read_fitted, file, faults, allocation)
+        raise typer.Exit(run_node(allocation, read, run_dir or Path("runs", script.stem)))
     with (
         refusing(ValueError),
-        job_file(script, own, nproc_per_node, nnodes, overrides or []) as job,
+        job_file(script, own, nproc_per_node, nnodes or 1, overrides or []) as job,
     ):
-        if dry_run or own != (arguments or []):
+        if dry_run:
             typer.echo(job.notes + job.path.read_text(), nl=False)
             return
         typer.echo(job.notes, nl=False)
@@ -387,6 +410,7 @@ def check_model(config: ConfigFile, overrides: Overrides = None) -> None:
 
 for command in (hosts.controller, hosts.agent, hosts.stop, hosts.drain, sample):
     app.command()(command)
+app.command(context_settings={"ignore_unknown_options": True})(hosts.slurm)
 checkpoint.command()(export)
 app.add_typer(model, name="model", help="Measure and check a model.")
 app.add_typer(data, name="data", help="Make data sets from text, and look into them.")
@@ -426,7 +450,14 @@ def main() -> None:
 
         heed_sigterm()
     survive_lost_output()
-    app()
+    words = sys.argv[1:]
+    if TORCHRUN in os.environ and words:
+        # torchrun starts this for each device, and `run` would be a job for each.
+        if words[0] == "run":
+            words[0] = "agent"
+        elif Path(words[0]).suffix or Path(words[0]).is_file():
+            words.insert(0, "agent")
+    app(words)
 
 
 @contextmanager

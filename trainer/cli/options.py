@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -12,9 +13,19 @@ import typer
 from everstep.trainer.cli.exit_codes import refuse
 
 if TYPE_CHECKING:
+    from everstep.elastic.allocation.allocation import Allocation
     from everstep.elastic.faults.schema import Fault
     from everstep.trainer.config.run import RunConfig
 
+TORCHRUN = "TORCHELASTIC_RUN_ID"
+"""Environment variable of a process that torchrun has started."""
+
+Slurm = Annotated[
+    bool,
+    typer.Option(
+        "--slurm", help="Under srun: all nodes of the allocation find each other in --run-dir."
+    ),
+]
 ConfigFile = Annotated[Path, typer.Argument(help="YAML file with the job's configuration.")]
 Overrides = Annotated[
     list[str] | None,
@@ -28,28 +39,54 @@ FaultsFile = Annotated[
 def load_job(
     config: Path, overrides: list[str], faults: Path | None
 ) -> tuple[RunConfig, tuple[Fault, ...]]:
-    from everstep.elastic.faults.checks import check_allowed, check_faults
-    from everstep.elastic.faults.schema import FaultsError, load_faults
-    from everstep.ntp.layout.description import ModelRefused
-    from everstep.trainer.cli.script_job import use_checkout
-    from everstep.trainer.config.file import ConfigError, load
+    """`read_job`, or refuse the command."""
+    with refusing(ValueError):
+        return read_job(config, overrides, faults)
 
-    with refusing(ConfigError, FaultsError, ModelRefused):
-        loaded = load(config, overrides)
-        if loaded.script.path:
-            use_checkout(loaded.script.path)
-        injected = load_faults(faults) if faults is not None else ()
-        check_allowed(injected, loaded.faults, loaded.store)
-        check_faults(
-            injected,
-            loaded.parallel,
-            loaded.cluster,
-            loaded.train.steps,
-            loaded.train.global_batch_size,
-            loaded.store,
-            loaded.checkpoint,
-        )
+
+def read_job(
+    config: Path, overrides: list[str], faults: Path | None, allocation: Allocation | None = None
+) -> tuple[RunConfig, tuple[Fault, ...]]:
+    """The job of these options, and its faults. Raises ValueError."""
+    from everstep.elastic.faults.checks import check_allowed, check_faults
+    from everstep.elastic.faults.schema import load_faults
+    from everstep.trainer.cli.script_job import use_checkout
+    from everstep.trainer.config.file import load
+
+    loaded = load(config, overrides, allocation)
+    if loaded.script.path:
+        use_checkout(loaded.script.path)
+    injected = load_faults(faults) if faults is not None else ()
+    if injected and allocation and not loaded.faults.allowed:
+        raise ValueError("--faults: a job on many hosts takes them only with faults.allowed: true")
+    check_allowed(injected, loaded.faults, loaded.store)
+    check_faults(
+        injected,
+        loaded.parallel,
+        loaded.cluster,
+        loaded.train.steps,
+        loaded.train.global_batch_size,
+        loaded.store,
+        loaded.checkpoint,
+    )
     return loaded, injected
+
+
+def own_allocation(*, slurm: bool, torchrun: bool = False) -> Allocation | None:
+    """That of this process, if there is one. Ends all processes of a node but the first."""
+    if not (slurm or torchrun or TORCHRUN in os.environ):
+        return None
+    from everstep.elastic.allocation.slurm import slurm_allocation
+    from everstep.elastic.allocation.torchrun import torchrun_allocation
+    from everstep.trainer.cli.needs import count_accelerators
+
+    if slurm and (torchrun or TORCHRUN in os.environ):
+        refuse("--slurm needs no torchrun; leave one of them out")
+    with refusing(ValueError):
+        found = slurm_allocation(os.environ) if slurm else torchrun_allocation(count_accelerators())
+    if found is None:
+        raise typer.Exit
+    return found
 
 
 @contextmanager

@@ -89,7 +89,8 @@ def run_agent(
 
     Raises ValueError for a node that the job lacks.
     """
-    from everstep.elastic.launch.serve import address_towards, serve_agent
+    from everstep.elastic.launch.addresses import own_address
+    from everstep.elastic.launch.serve import serve_agent
 
     is_launched = _end_with_parent()
     outlive_terminal()
@@ -100,7 +101,7 @@ def run_agent(
         config = padded_as_before(config, Resumable(None, found.checkpoints))
     start = Start(config, faults, run_dir, nodes=range(node, node + 1), host=host)
     run = dataclasses.replace(checked_run(start, missing(start)), is_launched=is_launched)
-    own = host or address_towards(config.store.endpoints[0])
+    own = host or own_address(config.cluster.network, config.store.endpoints[0].rpartition(":")[0])
     kube_node = os.environ.get(KUBE_NODE, "")
     ended = asyncio.run(
         serve_agent(run, config.store, node, own, notify, lingers=lingers, kube_node=kube_node)
@@ -123,6 +124,9 @@ def node_number(node: str, environment: Mapping[str, str], host_name: str) -> in
             raise ValueError(f"--node auto: {name} is {value!r}, and must be a number")
         if value is not None:
             return int(value)
+    # Not where each node has a step or an allocation of its own.
+    if environment.get("SLURM_STEP_NUM_NODES", "1") != "1":
+        return int(environment["SLURM_NODEID"])
     if number := re.search(r"\d+$", host_name):
         return int(number[0])
     missing = ", ".join(found)

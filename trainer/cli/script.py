@@ -5,15 +5,19 @@ from __future__ import annotations
 import re
 import tempfile
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
 import yaml
 
+from everstep.elastic.allocation.allocation import Allocation
+from everstep.elastic.faults.schema import Fault
 from everstep.trainer.cli.needs import count_accelerators
+from everstep.trainer.cli.options import read_job
 from everstep.trainer.cli.script_job import job_of
 from everstep.trainer.config.file import ConfigError, load
+from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script
 
 ARGUMENTS = {
@@ -58,6 +62,15 @@ def job_file(
         location = Path(config.checkpoint.location)
         notes = "".join(f"# {note}\n" for note in dict.fromkeys(found.notes))
         yield JobFile(path, notes, location / "run" if location.is_absolute() else None)
+
+
+def read_fitted(
+    file: AbstractContextManager[JobFile], faults: Path | None, allocation: Allocation
+) -> tuple[RunConfig, tuple[Fault, ...]]:
+    """The job of a script in an allocation. Raises ValueError."""
+    with file as job:
+        print(job.notes, end="")
+        return read_job(job.path, [], faults, allocation)
 
 
 def with_arguments(refusal: str) -> str:

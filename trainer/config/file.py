@@ -15,6 +15,8 @@ from typing import Any
 from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
+from everstep.elastic.allocation.allocation import Allocation
+from everstep.elastic.config.cluster import ClusterConfig, ParallelConfig
 from everstep.elastic.config.yaml_file import (
     YamlRefused,
     as_number,
@@ -39,23 +41,39 @@ class ConfigError(ValueError):
     """A configuration cannot be used; the message has one line per problem."""
 
 
-def load(path: Path, overrides: Sequence[str] = ()) -> RunConfig:
+def load(
+    path: Path, overrides: Sequence[str] = (), allocation: Allocation | None = None
+) -> RunConfig:
     """Read a run's configuration from a YAML file.
 
     `overrides` are settings as `section.name=value`, applied in order; values are read as YAML,
-    but for text without quotes.
+    but for text without quotes. The job is fitted into an `allocation`.
     Raises ConfigError if the file, an override or a setting cannot be used.
     """
     tree = _read(path)
     for override in overrides:
         _apply(tree, override)
     try:
-        return RunConfig.model_validate(_with_hf(_meant(tree, ())))
+        tree = _with_hf(_meant(tree, ()))
+        return RunConfig.model_validate(_fitted(tree, allocation) if allocation else tree)
     except ValidationError as error:
         lines = [line for detail in error.errors() for line in _explain(detail)]
         # A setting that may be of several types has an error for each of them.
         lines = list(dict.fromkeys([f"{path} cannot be used:", *lines]))
         raise ConfigError("\n".join(lines)) from None
+
+
+def _fitted(tree: dict[str, Any], allocation: Allocation) -> dict[str, Any]:
+    try:
+        cluster = ClusterConfig.model_validate(tree.get("cluster", {}))
+        parallel = ParallelConfig.model_validate(tree.get("parallel", {}))
+        fitted = allocation.fit(cluster, parallel)
+    except ValidationError:
+        # That is refused with all other settings.
+        return tree
+    except ValueError as error:
+        raise ConfigError(str(error)) from None
+    return tree | {name: tree.get(name, {}) | settings for name, settings in fitted.items()}
 
 
 def _with_hf(tree: dict[str, Any]) -> dict[str, Any]:

@@ -24,6 +24,7 @@ from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.config.kubernetes import KubernetesConfig
 from everstep.elastic.config.metrics import MetricsConfig
 from everstep.elastic.config.numerics import RerunConfig, SdcConfig, SpikeConfig
+from everstep.elastic.config.slurm import SlurmConfig
 from everstep.elastic.config.store import StoreConfig
 from everstep.trainer.config.model import ModelConfig
 from everstep.trainer.config.script import ScriptConfig
@@ -267,6 +268,8 @@ class RunConfig(Settings):
     """Figures for Prometheus."""
     kubernetes: KubernetesConfig = Field(default_factory=KubernetesConfig)
     """What the job hears of its Kubernetes nodes."""
+    slurm: SlurmConfig = Field(default_factory=SlurmConfig)
+    """What the job hears of Slurm, and tells it."""
     faults: FaultsConfig = Field(default_factory=FaultsConfig)
     """Failures on purpose."""
 

@@ -1,0 +1,65 @@
+# A job on four nodes. For Kueue, add the label kueue.x-k8s.io/queue-name.
+apiVersion: jobset.x-k8s.io/v1alpha2
+kind: JobSet
+metadata:
+  name: run1
+spec:
+  replicatedJobs:
+    - name: node
+      template:
+        spec:
+          completionMode: Indexed
+          completions: 4
+          parallelism: 4
+          # A pod that ends is replaced alone, and the others train on.
+          backoffLimit: 1000000
+          podReplacementPolicy: Failed
+          podFailurePolicy:
+            rules:
+              - action: Ignore
+                onPodConditions: [{type: DisruptionTarget, status: "True"}]
+              # Refused, halted, failed, wrong results: another start would end the same way.
+              - action: FailJob
+                onExitCodes: {containerName: node, operator: In, values: [2, 3, 4, 17]}
+          template:
+            spec:
+              restartPolicy: Never
+              # For a drain or, when all pods are ended as by Kueue, a save.
+              terminationGracePeriodSeconds: 150
+              automountServiceAccountToken: false
+              securityContext: {runAsNonRoot: true, fsGroup: 10001, fsGroupChangePolicy: OnRootMismatch}
+              containers:
+                - name: node
+                  image: everstep:0.1.0-cuda # yours; see docs/images.md
+                  command:
+                    - everstep
+                    - agent
+                    - --torchrun
+                    - --run-dir=/shared/runs/$(NAME)
+                    - --set=health.drain_timeout_seconds=120
+                    # Some pods wait long for their image.
+                    - --set=health.spawn_timeout_seconds=900
+                  args: [/shared/job.yaml]
+                  env:
+                    - name: NAME
+                      valueFrom:
+                        fieldRef: {fieldPath: "metadata.labels['jobset.sigs.k8s.io/jobset-name']"}
+                    - name: EVERSTEP_HOST
+                      valueFrom:
+                        fieldRef: {fieldPath: status.podIP}
+                    - {name: PET_NNODES, value: "4"}
+                    - {name: PET_MASTER_ADDR, value: $(NAME)-node-0-0.$(NAME)}
+                    - name: PET_NODE_RANK
+                      valueFrom:
+                        fieldRef: {fieldPath: "metadata.annotations['batch.kubernetes.io/job-completion-index']"}
+                  resources:
+                    limits: {nvidia.com/gpu: "8"}
+                  volumeMounts:
+                    - {name: shared, mountPath: /shared}
+                    - {name: shared-memory, mountPath: /dev/shm}
+              volumes:
+                # ReadWriteMany, with the job's file and data.
+                - name: shared
+                  persistentVolumeClaim: {claimName: everstep}
+                - name: shared-memory
+                  emptyDir: {medium: Memory}

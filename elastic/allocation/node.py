@@ -1,0 +1,233 @@
+"""All that runs on one node of an allocation: its agent and, on a server, a controller and a member
+of the job's private etcd.
+
+Slurm signals all processes of a job, so there a signal saves and ends the job. Elsewhere it may be
+for one node, which drains, unless the store cannot do without it. Controllers ignore signals. etcd
+cannot, and is started again at once.
+
+A node that comes late runs no etcd: a member that has forgotten its votes must not vote again. A
+private etcd that has lost its majority never answers again, and the job ends without it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import threading
+from collections.abc import Callable, Coroutine
+from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from everstep.elastic.agent.agent import Agent
+from everstep.elastic.agent.events import Departure
+from everstep.elastic.allocation.allocation import Allocation
+from everstep.elastic.allocation.roll import NODES_LOST, End, Roll
+from everstep.elastic.allocation.roll_call import StartFolder
+from everstep.elastic.allocation.slurm import follow_drains, report_broken
+from everstep.elastic.config.slurm import SlurmConfig
+from everstep.elastic.config.store import StoreConfig
+from everstep.elastic.launch.init_process import init_duties
+from everstep.elastic.launch.job_end import END_SECONDS, cancel, wait_until_over
+from everstep.elastic.launch.process_keeper import ProcessKeeper, ProcessSpec
+from everstep.elastic.launch.run_spec import RunSpec
+from everstep.elastic.launch.serve import joined_agent, reached, until_drained
+from everstep.elastic.launch.signals import StopSignals, stop_signals
+from everstep.elastic.launch.stored_job import NoJob, Notify, claimed, read_job, request_stop
+from everstep.elastic.protocol.keys import start_key
+from everstep.elastic.protocol.messages import Stop, StopRequested
+from everstep.elastic.store.port import Store
+from everstep.elastic.store.private_etcd import PrivateEtcd
+
+LOOK_SECONDS = 1.0
+READER_SECONDS = 70.0
+"""A controller may wait so long for Prometheus to read its last figures."""
+
+
+@dataclass(frozen=True, slots=True)
+class NodeWork:
+    """What a node runs. `controller` is the command of its own, but for the name; empty: it has
+    none. `is_private`: the store is on the members of the roll, and `etcd` is this node's."""
+
+    run: RunSpec
+    allocation: Allocation
+    folder: StartFolder
+    roll: Roll
+    host: str
+    store: StoreConfig
+    slurm: SlurmConfig
+    controller: tuple[str, ...]
+    is_private: bool
+    is_late: bool
+    etcd: PrivateEtcd | None
+    kube_node: str
+
+
+async def serve_node(work: NodeWork, notify: Notify) -> Stop | End | None:
+    """Serve until the job is over, or cannot go on in this allocation; None: the node has left.
+
+    Raises what keeps its agent, controller or etcd from taking part.
+    """
+    return await _Node(work, notify).run()
+
+
+class _Node:
+    def __init__(self, work: NodeWork, notify: Notify) -> None:
+        self._work, self._notify = work, notify
+        self._job = work.run.job
+        self._loop = asyncio.get_running_loop()
+        self._result: asyncio.Future[Stop | End | None] = self._loop.create_future()
+        self._signal: asyncio.Future[str] = self._loop.create_future()
+        self._tasks: list[asyncio.Task[Any]] = []
+        self._controller: asyncio.Task[None] | None = None
+        self._held = AsyncExitStack()
+        self._is_over = threading.Event()
+        self._has_store = True
+        self._patience = work.run.health.spawn_timeout_seconds
+
+    async def run(self) -> Stop | End | None:
+        work, requests = self._work, StopSignals(self._asked)
+        for number in stop_signals():
+            self._loop.add_signal_handler(number, self._signalled, requests, number)
+        # Nothing waits for it, as a file system may not answer.
+        threading.Thread(target=self._watch_folder, daemon=True).start()
+        async with init_duties(), self._held:
+            if work.etcd is not None:
+                self._held.push_async_callback(work.etcd.stop)
+                self._start(work.etcd.serve(lambda how: self._notify(f"etcd starts again ({how})")))
+            self._start(self._serve())
+            try:
+                result = await self._result
+                if self._controller and work.run.metrics.port and not self._signal.done():
+                    await asyncio.wait([self._controller], timeout=READER_SECONDS)
+                return result
+            finally:
+                self._is_over.set()
+                await cancel(*self._tasks)
+
+    async def _serve(self) -> None:
+        work, run = self._work, self._work.run
+        lost = self._loop.call_later(self._patience, self._lose_store)
+        opening = reached(work.store, run.logs / "etcd.log", self._notify)
+        store = await self._held.enter_async_context(opening)
+        await self._await_start(store)
+        lost.cancel()
+        over = self._start(wait_until_over(store, self._job))
+        if work.is_private:
+            self._start(self._watch_store(store))
+        if work.controller:
+            self._start_controller(store)
+        node = work.allocation.node
+        async with joined_agent(
+            run, store, node, work.host, self._notify, work.kube_node
+        ) as joined:
+            agent, metrics = joined
+            self._start(self._leave_on_signal(store, agent))
+            if work.allocation.is_slurm and work.slurm.report_broken:
+                self._start(report_broken(agent, work.allocation.node_name, LOOK_SECONDS))
+            departure = await agent.run()
+            metrics.job_is_over = departure in (Departure.JOB_OVER, Departure.SAVED)
+        if not metrics.job_is_over and work.controller:
+            # The others may have got the signal too, and need a leader and a store to be saved.
+            drained = self._start(until_drained(store, self._job))
+            await asyncio.wait([over, drained], return_when=asyncio.FIRST_COMPLETED)
+        if not metrics.job_is_over and not over.done():
+            self._end(None)
+            return
+        with suppress(TimeoutError, NoJob):
+            # The leader writes the last files meanwhile. Other nodes leave it to the servers.
+            async with asyncio.timeout(END_SECONDS if work.controller else 2 * END_SECONDS):
+                while not work.controller or (await read_job(store, self._job))[0].is_held:
+                    await asyncio.sleep(LOOK_SECONDS / 4)
+        self._end(await over)
+
+    async def _await_start(self, store: Store) -> None:
+        """Return once the store has nothing of an earlier start. Raises OtherJob if that lives."""
+        work, run = self._work, self._work.run
+        start = f"{work.roll.allocation} {work.folder.path} {work.roll.cards[0].ports}".encode()
+        if work.allocation.node == work.roll.caller and not work.is_late:
+            async with claimed(store, self._job, run.lease_seconds, self._notify):
+                if run.restart is not None:
+                    await run.restart.prepare(store, self._job)
+                await store.put(start_key(self._job), start)
+        while await store.get(start_key(self._job)) != start:
+            await asyncio.sleep(LOOK_SECONDS / 4)
+
+    def _start_controller(self, store: Store) -> None:
+        work = self._work
+        name = f"controller{work.allocation.node}"
+        spec = ProcessSpec(name, (*work.controller, "--name", name))
+        self._controller = self._start(ProcessKeeper(spec, work.run.logs, os.environ).run())
+        if work.allocation.is_slurm and (seconds := work.slurm.sinfo_seconds):
+            names = {card.node: card.name for card in work.roll.cards}
+            self._start(follow_drains(store, self._job, name, names, seconds))
+
+    # Signals.
+
+    def _signalled(self, requests: Callable[[int], None], number: int) -> None:
+        work = self._work
+        if work.etcd is not None and work.allocation.is_slurm and number == signal.SIGTERM:
+            # It has got that too, and would take seconds to end in good order.
+            work.etcd.send(signal.SIGKILL)
+        requests(number)
+
+    def _asked(self, name: str) -> None:
+        if not self._signal.done():
+            self._signal.set_result(name)
+        elif name == "SIGINT" or not self._work.allocation.is_slurm:
+            self._end(None)
+
+    async def _leave_on_signal(self, store: Store, agent: Agent) -> None:
+        work, name = self._work, await asyncio.shield(self._signal)
+        is_needed = work.etcd is not None and not await work.etcd.others_suffice()
+        if work.allocation.is_slurm or is_needed:
+            reason = f"{work.allocation.node_name} received {name}"
+            await request_stop(store, self._job, StopRequested(reason, save=True))
+        else:
+            agent.drain()
+
+    # The end.
+
+    def _watch_folder(self) -> None:
+        work = self._work
+        seconds = LOOK_SECONDS * (1 if work.controller else 1 + work.allocation.nodes / 200)
+        while not self._is_over.wait(seconds):
+            if work.controller and self._has_store:
+                work.folder.show_life()
+            if (end := work.folder.read(End)) is not None and not self._is_over.is_set():
+                self._loop.call_soon_threadsafe(self._end, end)
+
+    async def _watch_store(self, store: Store) -> None:
+        """A node that is cut off cannot tell that from the loss of the store, and ends the job only
+        if no server shows life either; these do while they have the store."""
+        while True:
+            asking = self._start(store.get(start_key(self._job)))
+            while not (await asyncio.wait([asking], timeout=self._patience / 4))[0]:
+                self._has_store = False
+                if not await asyncio.to_thread(self._work.folder.lives) and not asking.done():
+                    self._lose_store()
+            self._has_store = True
+            self._tasks.remove(asking)
+            await asyncio.sleep(self._patience / 20)
+
+    def _lose_store(self) -> None:
+        work = self._work
+        where = ", ".join(each.name for each in work.roll.members) if work.is_private else ""
+        says = f"failed: the job's etcd on {where or work.store.endpoints[0]} does not answer"
+        self._end(End(NODES_LOST, f"{says}; see {work.run.logs}"))
+
+    def _end(self, result: Stop | End | None) -> None:
+        if not self._result.done():
+            self._result.set_result(result)
+
+    def _start(self, coroutine: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
+        self._tasks.append(task := asyncio.create_task(coroutine))
+        task.add_done_callback(partial(_pass_error, self._result))
+        return task
+
+
+def _pass_error(result: asyncio.Future[Any], task: asyncio.Task[Any]) -> None:
+    if not task.cancelled() and (error := task.exception()) and not result.done():
+        result.set_exception(error)

@@ -1,0 +1,141 @@
+"""What Slurm says of an allocation and its nodes, and what it is told.
+
+Its commands may be missing, as in a container, or fail: training needs none of them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+import subprocess
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+
+import psutil
+
+from everstep.elastic.agent.agent import Agent
+from everstep.elastic.agent.machine import DeviceState
+from everstep.elastic.allocation.allocation import Allocation
+from everstep.elastic.launch.kube_nodes import drain_requests
+from everstep.elastic.protocol.keys import decode, encode, job_prefix, key_of, leader_key
+from everstep.elastic.protocol.messages import DrainRequested
+from everstep.elastic.store.port import Store
+from everstep.health.node_signals import NodeState
+
+SRUN_OPTIONS = ("--no-kill", "--kill-on-bad-exit=0", "--wait=0")
+"""With these, the other tasks go on when one ends or its node is lost."""
+REPORTED = "everstep: "
+"""Begins the reason of a node that a job had drained. The job keeps its other devices."""
+COMMAND_SECONDS = 20.0
+
+_log = logging.getLogger(__name__)
+
+
+def slurm_allocation(environment: Mapping[str, str]) -> Allocation | None:
+    """That of a task of srun; None for all of its node but the first. Raises ValueError."""
+    if "SLURM_STEP_NUM_NODES" not in environment:
+        raise ValueError(
+            "--slurm: srun has not started this process; put srun before the command, or have "
+            "everstep slurm write the batch script"
+        )
+    if environment["SLURM_LOCALID"] != "0":
+        return None
+    step = f"{environment['SLURM_JOB_ID']}.{environment['SLURM_STEP_ID']}"
+    return Allocation(
+        name=f"Slurm job {step} (start {environment.get('SLURM_RESTART_COUNT', 0)})",
+        nodes=int(environment["SLURM_STEP_NUM_NODES"]),
+        node=int(environment["SLURM_NODEID"]),
+        node_name=environment["SLURMD_NODENAME"],
+        devices=int(environment.get("SLURM_GPUS_ON_NODE", 0)) or None,
+        peer=environment["SLURM_LAUNCH_NODE_IPADDR"],
+        is_slurm=True,
+    )
+
+
+def step_nodes(environment: Mapping[str, str]) -> list[NodeState]:
+    """The nodes of this step by their numbers; none if Slurm does not say."""
+    names = (
+        _ask("scontrol", "show", "hostnames", environment["SLURM_STEP_NODELIST"]) or ""
+    ).split()
+    states = node_states() or {}
+    return [states.get(name, NodeState(name)) for name in names]
+
+
+def node_states() -> dict[str, NodeState] | None:
+    """Those of all nodes by name; None if Slurm does not say."""
+    if (listed := _ask("sinfo", "--all", "--Node", "--noheader", "--format=%N|%T|%E")) is None:
+        return None
+    states = {}
+    for name, state, why in re.findall(r"^([^|\n]+)\|([^|\n]+)\|(.*)", listed, re.M):
+        leaves = state.startswith(("drain", "fail")) and not why.startswith(REPORTED)
+        is_lost = state.startswith("down") or state.endswith("*")
+        states[name] = NodeState(name, why if leaves else "", is_lost)
+    return states
+
+
+def missing_options(environment: Mapping[str, str]) -> Iterator[str]:
+    """Warnings of what the job will not survive, as far as the node with srun can tell. Slurm shows
+    these options nowhere, so they are looked for where people write them."""
+    job = environment["SLURM_JOB_ID"]
+    if script := _ask("scontrol", "write", "batch_script", job, "-"):
+        for option, pattern, loss in (
+            ("--no-kill", r"(--no-kill|-k)(\s|$)", "a lost node ends the job"),
+            (
+                "--signal=USR1@120",
+                r"--signal[= ](?!R?B)",
+                "a save at the time limit may be too late",
+            ),
+        ):
+            if not re.search(rf"^#SBATCH.*\s{pattern}", script, re.M):
+                yield f"the batch script lacks #SBATCH {option}: unless sbatch got it, {loss}"
+    step = _ask("scontrol", "show", "step", f"{job}.{environment['SLURM_STEP_ID']}") or ""
+    for pid in re.findall(r"SrunHost:Pid=\S+:(\d+)", step):
+        with suppress(psutil.Error):
+            srun = psutil.Process(int(pid))
+            has_it = {"--no-kill", "-k"} & {*srun.cmdline()} or "SLURM_NO_KILL" in environment
+            if srun.name() == "srun" and not has_it:
+                yield f"a lost node ends the job: give srun {' '.join(SRUN_OPTIONS)}"
+
+
+async def follow_drains(
+    store: Store, job: str, controller: str, names: Mapping[int, str], seconds: float
+) -> None:
+    """While `controller` leads, have the job leave the nodes that Slurm drains, and use them again
+    once they are resumed."""
+    while True:
+        await asyncio.sleep(seconds)
+        if await store.get(leader_key(job)) != controller.encode():
+            continue
+        if (states := await asyncio.to_thread(node_states)) is None:
+            continue
+        found = await store.get_prefix(f"{job_prefix(job)}requests/drain/")
+        requests = (decode(job, key, value) for key, value in found.values.items())
+        asked = {each.node: each.reason for each in requests if isinstance(each, DrainRequested)}
+        for request in drain_requests(names, states, asked, ours="Slurm: "):
+            await store.put(key_of(job, request), encode(request))
+
+
+async def report_broken(agent: Agent, name: str, seconds: float) -> None:
+    """Have Slurm drain the node `name` as soon as a device of its agent is broken."""
+    broken: list[str] = []
+    while not broken:
+        await asyncio.sleep(seconds)
+        figures = agent.figures()
+        broken = [
+            f"device {device.index} {kind}"
+            for device, kind in figures.failures
+            if figures.devices[device] is DeviceState.FAILED
+        ]
+    update = f"NodeName={name}", "State=DRAIN", f"Reason={REPORTED}{', '.join(broken)}"
+    await asyncio.to_thread(_ask, "scontrol", "update", *update)
+
+
+def _ask(*command: str) -> str | None:
+    try:
+        return subprocess.run(
+            command, capture_output=True, errors="replace", check=True, timeout=COMMAND_SECONDS
+        ).stdout
+    except (OSError, subprocess.SubprocessError) as error:
+        _log.warning("%s: %s", " ".join(command), getattr(error, "stderr", None) or error)
+        return None

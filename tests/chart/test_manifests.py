@@ -1,0 +1,41 @@
+"""The manifests beside the chart, against the schemas that their projects publish."""
+
+from pathlib import Path
+
+import yaml
+from charts import validate
+from kubeflow_trainer_api import models
+from typer.main import get_command
+
+from everstep.elastic.allocation.torchrun import of_variables
+from everstep.trainer.cli.main import app
+from everstep.trainer.config.file import load
+
+
+def manifest(name):
+    return yaml.safe_load(Path(f"deploy/kubernetes/{name}.yaml").read_text())
+
+
+def test_kubeflow_knows_every_field():
+    for found in manifest("runtime"), manifest("trainjob"):
+        model = getattr(models, f"TrainerV1alpha1{found['kind']}")
+
+        def within(ours, theirs):
+            if isinstance(ours, dict):
+                return all(within(value, theirs[name]) for name, value in ours.items())
+            return all(map(within, ours, theirs)) if isinstance(ours, list) else ours == theirs
+
+        assert within(found, model.from_dict(found).to_dict())
+
+
+def test_both_job_sets_are_valid_and_start_an_agent():
+    own = manifest("jobset")
+    for found in own | manifest("runtime")["spec"]["template"], own:
+        validate(found, "1.34")
+        job = found["spec"]["replicatedJobs"][0]["template"]["spec"]
+        (node,) = job["template"]["spec"]["containers"]
+        _, name, *words = node["command"] + node["args"]
+        options = get_command(app).commands[name].make_context(name, words).params
+        assert options["torchrun"] and load(Path("configs/job.yaml"), options["overrides"])
+    variables = {each["name"]: each.get("value", "0") for each in node["env"]}
+    assert of_variables(variables, 8).nodes == job["completions"] == job["parallelism"]

@@ -1,0 +1,165 @@
+"""What Slurm does to a job."""
+
+import asyncio
+import json
+import shlex
+import subprocess
+import sys
+from types import SimpleNamespace
+
+import pytest
+
+from everstep.elastic.agent.machine import DeviceState
+from everstep.elastic.allocation.slurm import node_states, report_broken
+from everstep.health.events import DeviceId
+from tests.allocation.jobs import Job, until
+from tests.chaos.launcher import EVERSTEP
+from tests.chaos.paced import PACED
+
+
+def submit(slurm, job, *options):
+    script = slurm(EVERSTEP, "slurm", *job.words, "-o", f"{job.folder}/%j.out", *options)
+    slurm("bash", "-n", input=script)
+    slurm("sbatch", "--test-only", input=script)
+    paced = script.replace(f"{sys.executable} -m everstep", shlex.join(PACED))
+    return slurm("sbatch", "--parsable", input=paced)
+
+
+def ends(slurm, job, number):
+    """State, exit code and restarts, once nothing of the job runs."""
+    until(lambda: slurm.job(number)["JobState"] not in ("RUNNING", "COMPLETING"), job.logs)
+    until(lambda: not slurm.tasks(0, 1, 2), lambda: slurm.tasks(0, 1, 2))
+    return tuple(slurm.job(number)[name] for name in ("JobState", "ExitCode", "Restarts"))
+
+
+def start_again(slurm, number):
+    """Slurm would wait two minutes."""
+    slurm("scontrol", "update", f"JobId={number}", "TimeLimit=60", "StartTime=now")
+    until(lambda: slurm.job(number)["JobState"] != "PENDING", lambda: slurm.job(number))
+
+
+def leader(job):
+    command = [EVERSTEP, "status", job.run_dir / "config.yaml", "--json"]
+    name = until(lambda: json.loads(subprocess.run(command, capture_output=True).stdout)["leader"])
+    return int(name[-1])
+
+
+def depose(slurm, job, node):
+    """Have the controller of another node lead; returns that node."""
+    while (leading := leader(job)) == node:
+        for each in slurm.tasks(node):
+            if f"controller{node}" in each.cmdline():
+                each.kill()
+    return leading
+
+
+def test_a_job_through_drain_lost_nodes_requeue_and_time_limit(slurm, tmp_path):
+    job = Job(tmp_path).write()
+    number = submit(slurm, job, "-N", "2-3", "--time=60")
+    job.trains_on(0, 1)
+
+    slurm("scontrol", "update", "NodeName=n1", "State=DRAIN", "Reason=new fans")
+    job.trains_on(0, 2)
+    slurm("scontrol", "update", "NodeName=n1", "State=RESUME")
+    asked = ["Slurm: new fans on n1", ""]
+    until(lambda: [each["reason"] for each in job.entries("drain_requested")] == asked, job.logs)
+    assert not job.entries("failure")
+
+    depose(slurm, job, 2)
+    slurm.lose(2)
+    job.trains_on(0, 1)
+    until(lambda: slurm.state(2).startswith("down"))
+    slurm.boot(2)
+
+    slurm("scontrol", "requeue", number)
+    assert ends(slurm, job, number)[::2] == ("PENDING", "1")
+    job.write(replicas=3)
+    start_again(slurm, number)
+    job.trains_on(0, 1, 2)
+
+    slurm.lose(lost := depose(slurm, job, 0))
+    job.trains_on(0, 3 - lost)
+    until(lambda: slurm.state(lost).startswith("down"))
+
+    # Between one and two minutes are left: less than the notice.
+    minutes = int(slurm.job(number)["RunTime"].split(":")[1]) + 2
+    slurm("scontrol", "update", f"JobId={number}", f"TimeLimit={minutes}")
+    assert ends(slurm, job, number)[::2] == ("PENDING", "2"), job.logs()
+    job.write(steps=len(job.steps()) + 3)
+    start_again(slurm, number)
+
+    assert ends(slurm, job, number) == ("COMPLETED", "0:0", "2"), job.logs()
+    assert [card["name"] for card in job.roll(3)["cards"]] == ["n0", f"n{3 - lost}"]
+    finishes = [(each["outcome"], each["reason"].split()[-1]) for each in job.entries("finish")]
+    assert finishes == [("saved", "SIGTERM"), ("saved", "SIGUSR1"), ("completed", "committed")]
+    assert "WARNING" not in (tmp_path / f"{number}.out").read_text()
+    job.check_like_calm()
+
+
+def test_a_refused_job_says_so_once_and_is_not_queued_again(slurm, tmp_path):
+    job = Job(tmp_path).write(replicas=4)
+    options = "--submit", "-N3", "--parsable", f"--output={tmp_path}/1.out"
+    number = slurm(EVERSTEP, "slurm", *job.words, *options).split()[-1]
+    until((tmp_path / "1.out").exists)
+    assert ends(slurm, job, number) == ("FAILED", "2:0", "0"), job.logs()
+    assert (tmp_path / "1.out").read_text().count("on n0, n1, n2: the job needs 4 nodes") == 1
+
+
+def test_a_node_that_sees_another_directory_is_named_and_so_are_missing_options(slurm, tmp_path):
+    job = Job(tmp_path).write(health={"spawn_timeout_seconds": 15})
+    task = f"exec {EVERSTEP} agent --slurm {job.config} --run-dir {tmp_path}/$((SLURM_NODEID / 2))"
+    wrapped = f"srun sh -c {shlex.quote(task)}"
+    number = slurm("sbatch", "--parsable", "-N3", f"-o{tmp_path}/1.out", "--wrap", wrapped)
+    until((tmp_path / "1.out").exists)
+    assert ends(slurm, job, number) == ("FAILED", "2:0", "0"), job.logs()
+    said = (tmp_path / "1.out").read_text()
+    assert said.count("refused") == 1 and f"refused: n2: no sign in {tmp_path}/0" in said
+    assert "lacks #SBATCH --no-kill" in said and "give srun --no-kill" in said
+
+
+def test_a_broken_device_is_reported_and_its_node_is_not_left(slurm, monkeypatch):
+    monkeypatch.setenv("SLURM_CONF", slurm.environment["SLURM_CONF"])
+    device = DeviceId(1, 5)
+    figures = SimpleNamespace(devices={device: DeviceState.FAILED}, failures={(device, "xid"): 1})
+    asyncio.run(report_broken(SimpleNamespace(figures=lambda: figures), "n1", 0))
+    assert slurm("sinfo", "-h", "-n", "n1", "-o", "%T %E") == "drained everstep: device 5 xid"
+    assert node_states()["n1"].reason == ""
+
+
+@pytest.mark.chaos
+def test_the_loss_of_the_batch_host_a_second_allocation_and_scancel(slurm, tmp_path):
+    job = Job(tmp_path).write(checkpoint={"every_steps": 10})
+    number = submit(slurm, job, "-N", "2-3")
+    job.trains_on(0, 1)
+    until(lambda: job.entries("checkpoint"))
+    slurm.lose(0)
+    assert ends(slurm, job, number)[::2] == ("PENDING", "1"), job.logs()
+    start_again(slurm, number)
+    until(lambda: job.entries("restart"), job.logs)
+    job.trains_on(0, 1)
+
+    slurm.boot(0)
+    second = submit(slurm, job, "-N1")
+    until(lambda: slurm.job(second)["ExitCode"] == "2:0", job.logs)
+    assert f"Slurm job {number}.0 (start 1) runs in" in (tmp_path / f"{second}.out").read_text()
+
+    slurm("scancel", number)
+    assert ends(slurm, job, number) == ("CANCELLED", "18:0", "1"), job.logs()
+    job.check_like_calm(may_lose=True)
+
+
+@pytest.mark.chaos
+def test_a_job_that_loses_its_etcd_is_queued_again_and_one_that_is_stopped_is_not(slurm, tmp_path):
+    job = Job(tmp_path).write(checkpoint={"every_steps": 10})
+    number = submit(slurm, job, "-N3")
+    job.trains_on(0, 1)
+    slurm.lose(1)
+    slurm.lose(2)
+    assert ends(slurm, job, number)[::2] == ("PENDING", "1"), job.logs()
+    assert "etcd on n0, n1, n2 does not answer" in (tmp_path / f"{number}.out").read_text()
+    slurm.boot(1, 2)
+    start_again(slurm, number)
+    job.trains_on(0, 1)
+    slurm(EVERSTEP, "stop", job.run_dir / "config.yaml", "--save", timeout=60)
+    assert ends(slurm, job, number) == ("FAILED", "18:0", "1"), job.logs()
+    job.check_like_calm(may_lose=True)

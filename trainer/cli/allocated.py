@@ -1,0 +1,278 @@
+"""One node of an allocation, from the command line to its exit code.
+
+Every node checks the job for itself, and brings what is wrong to the roll call, so that the user
+gets one message. Only node 0 shows the job; the others write to their logs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import sys
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+
+import msgspec
+import yaml
+from xxhash import xxh3_64_hexdigest
+
+import everstep
+from everstep.elastic.allocation.allocation import Allocation
+from everstep.elastic.allocation.node import NodeWork, serve_node
+from everstep.elastic.allocation.roll import SERVERS, Card, End, Roll, reachable, verdict
+from everstep.elastic.allocation.roll_call import StartFolder, current_start
+from everstep.elastic.allocation.slurm import missing_options, step_nodes
+from everstep.elastic.config.health import HealthConfig
+from everstep.elastic.config.store import StoreConfig
+from everstep.elastic.faults.schema import Fault, dump_faults
+from everstep.elastic.launch.addresses import interfaces, own_address
+from everstep.elastic.launch.process_keeper import ProcessRefused
+from everstep.elastic.launch.run_spec import RunSpec
+from everstep.elastic.launch.signals import outlive_terminal
+from everstep.elastic.launch.stored_job import ASKED
+from everstep.elastic.linux.system_calls import as_child
+from everstep.elastic.protocol.messages import PROTOCOL, Stop
+from everstep.elastic.run_files.output import STDERR, STDOUT, open_log
+from everstep.elastic.run_files.tail import RunTail
+from everstep.elastic.store.etcd_members import EtcdMembers, check_programs
+from everstep.elastic.store.port import StoreRefused, StoreUnavailable
+from everstep.elastic.store.private_etcd import PrivateEtcd, find_etcd, free_ports
+from everstep.health.node_signals import NodeState
+from everstep.trainer.cli.console import console
+from everstep.trainer.cli.exit_codes import ExitCode
+from everstep.trainer.cli.launch import PASSWORD, all_settings, checked_run, going_on
+from everstep.trainer.cli.live import view
+from everstep.trainer.cli.needs import Start, missing
+from everstep.trainer.cli.parts import KUBE_NODE
+from everstep.trainer.cli.resume import Resumable, look_at_newest, look_beside_job, padded_as_before
+from everstep.trainer.config.run import RunConfig
+
+END_FILE = "EVERSTEP_END_FILE"
+"""Environment variable with a file that gets the job's exit code, and `again` if it is to be queued
+again: the exit code of srun is that of its worst task, such as one that was lost a week ago."""
+FINAL = (ExitCode.COMPLETED, ExitCode.REFUSED, ExitCode.FAILED_ON_RESULT_VALIDATION)
+
+ReadJob = Callable[[], tuple[RunConfig, tuple[Fault, ...]]]
+
+
+@dataclass(frozen=True, slots=True)
+class _Job:
+    config: RunConfig
+    run: RunSpec
+    found: Resumable
+
+
+def run_node(allocation: Allocation, read_job: ReadJob, run_dir: Path) -> int:
+    """Serve this node until the job ends there; returns the exit code."""
+    outlive_terminal()
+    run_dir = run_dir.absolute()
+    with os.fdopen(os.dup(STDERR), "w", errors="replace") as output:
+        if allocation.node:
+            log = open_log(run_dir / "logs" / f"agent{allocation.node}.log")
+            os.dup2(log, STDOUT)
+            os.dup2(log, STDERR)
+        try:
+            end, tells = _take_part(allocation, read_job, run_dir)
+        except OSError as error:
+            says = f"refused: {allocation.node_name} cannot use --run-dir {run_dir}: {error}"
+            end, tells = End(ExitCode.REFUSED, says), not allocation.node
+        if tells or allocation.node:
+            print(end.says, file=output if tells else sys.stderr)
+    if tells and (path := os.environ.get(END_FILE)):
+        with suppress(OSError):
+            Path(path).write_text(f"{end.exit_code:d} {'again' if end.again else ''}\n")
+    return end.exit_code
+
+
+def _take_part(allocation: Allocation, read_job: ReadJob, run_dir: Path) -> tuple[End, bool]:
+    """How it ended for this node, and whether this one is to tell the user."""
+    is_first = not allocation.node
+    _say(f"{allocation.name}: {allocation.nodes} nodes check the job, and meet in {run_dir}")
+    for warning in missing_options(os.environ) if is_first and allocation.is_slurm else ():
+        _say(f"WARNING: {warning}")
+    folder = current_start(run_dir)
+    card, job = _check(allocation, read_job, run_dir)
+    seconds = (job.config.health if job else HealthConfig()).spawn_timeout_seconds
+    seconds = (job and job.config.cluster.start_timeout_seconds) or seconds
+    was_called = folder.read(Roll)
+    call = partial(_call, allocation, job, folder, f"in {run_dir} within {seconds:g} s")
+    roll = was_called or folder.attend(allocation, card, seconds, call)
+    if roll.allocation != allocation.name:
+        says = (
+            f"refused: {roll.allocation} runs in {run_dir}; end it, wait for it (sbatch "
+            "--dependency=singleton), or choose another --run-dir"
+        )
+        return End(ExitCode.REFUSED, says), is_first
+    if roll.end is not None:
+        # Nodes that see another directory have a roll of their own.
+        is_heard = 2 * len(roll.cards) > allocation.nodes or not roll.cards[0].node
+        return roll.end, is_heard and roll.caller == allocation.node
+    own = None if was_called else next((c for c in roll.cards if c.node == card.node), None)
+    if job is None:
+        return End(ExitCode.REFUSED, f"refused: {card.problem}"), True
+    host = (own or reachable([card, *roll.cards])[0]).host
+    try:
+        work = _work(allocation, job, folder, roll, host, is_late=own is None)
+        with _shown(job) if is_first else ExitStack():
+            result = asyncio.run(serve_node(work, _say))
+    except (ValueError, OSError, ProcessRefused, StoreRefused, StoreUnavailable) as error:
+        result = End(ExitCode.REFUSED, f"refused: on {allocation.node_name}: {error}")
+    if result is None:
+        return End(ExitCode.UNDRAINED, f"{allocation.node_name} has left the job"), False
+    if (end := folder.read(End)) is not None:
+        return end, False
+    if own is None and isinstance(result, End):
+        # What keeps a latecomer out does not end the job.
+        return result, True
+    end = _judged(result, job, allocation)
+    with suppress(OSError):
+        return end, folder.decide(end)
+    return end, is_first
+
+
+def _check(allocation: Allocation, read_job: ReadJob, run_dir: Path) -> tuple[Card, _Job | None]:
+    """This node's card, and the job unless it has a problem."""
+    node = allocation.node
+    card = Card(node, allocation.node_name, f"{everstep.__version__} (protocol {PROTOCOL})")
+    try:
+        if allocation.problem:
+            raise ValueError(allocation.problem)
+        config, faults = read_job()
+        endpoints = config.store.endpoints
+        peer = endpoints[0].rpartition(":")[0] if endpoints else allocation.peer
+        host = allocation.host or own_address(config.cluster.network, peer)
+        is_server = node < SERVERS
+        # Not by each of thousands.
+        looks = is_server or config.model.make_vocab_size_divisible_by
+        found = look_beside_job(config, run_dir) if looks else Resumable()
+        config = padded_as_before(config, Resumable(None, found.checkpoints))
+        start = Start(config, faults, run_dir, range(node, node + 1), host)
+        problems = missing(start) + (missing(replace(start, nodes=range(0))) if is_server else [])
+        run = going_on(checked_run(start, list(dict.fromkeys(problems)), found), config, found)
+        if not endpoints:
+            find_etcd()
+            check_programs()
+        address = str(socket.getaddrinfo(host, 0)[0][4][0])
+        card = msgspec.structs.replace(
+            card,
+            host=address,
+            addresses=tuple(interfaces()),
+            ports=free_ports(2, address),
+            settings=xxh3_64_hexdigest(run.payload.encode()),
+        )
+    except (ValueError, OSError) as error:
+        return msgspec.structs.replace(card, problem=str(error)), None
+    return card, _Job(config, run, found)
+
+
+def _call(
+    allocation: Allocation, job: _Job | None, folder: StartFolder, where: str, cards: Sequence[Card]
+) -> Roll:
+    """The roll of these cards, and the certificate of its etcd."""
+    absent = sorted({*range(allocation.nodes)} - {card.node for card in cards})
+    known = dict(enumerate(step_nodes(os.environ) if absent and allocation.is_slurm else ()))
+    needed = None
+    if job is not None and job.config.cluster.start_timeout_seconds is None:
+        needed = -(-job.config.parallel.devices // job.config.cluster.devices_per_node)
+    cards = reachable(cards)
+    end = verdict(cards, [known.get(n, NodeState(f"node{n}")) for n in absent], needed, where)
+    if end is None and job is not None and job.found.is_done(job.config):
+        says = f"completed: all {job.config.train.steps} steps were committed before"
+        end = End(ExitCode.COMPLETED, says)
+    roll = Roll(allocation.name, allocation.node, cards, end)
+    if end is None and job is not None and not job.config.store.endpoints:
+        _members(folder, roll).make_certificate()
+    return roll
+
+
+def _members(folder: StartFolder, roll: Roll) -> EtcdMembers:
+    places = {card.node: (card.host, card.ports[0], card.ports[1]) for card in roll.members}
+    # Whoever calls a roll makes one, and only that of the first is used.
+    name = xxh3_64_hexdigest(f"{roll.allocation} {roll.caller}".encode())
+    return EtcdMembers(places, folder.path / f"etcd-{name}.pem")
+
+
+def _work(
+    allocation: Allocation, job: _Job, folder: StartFolder, roll: Roll, host: str, *, is_late: bool
+) -> NodeWork:
+    node, run, members = allocation.node, job.run, _members(folder, roll)
+    is_private = not job.config.store.endpoints
+    store = members.access() if is_private else job.config.store
+    is_server = any(card.node == node for card in roll.servers)
+    etcd = None
+    if is_private and node in members.places and not is_late:
+        etcd = PrivateEtcd(run.logs / f"etcd{node}.log", among=(members, node))
+    return NodeWork(
+        run=run,
+        allocation=allocation,
+        folder=folder,
+        roll=roll,
+        host=host,
+        store=store,
+        slurm=job.config.slurm,
+        controller=_controller(job, store, folder.path / f"job{node}.yaml") if is_server else (),
+        is_private=is_private,
+        is_late=is_late,
+        etcd=etcd,
+        kube_node=os.environ.get(KUBE_NODE, ""),
+    )
+
+
+def _controller(job: _Job, store: StoreConfig, path: Path) -> tuple[str, ...]:
+    """The command of a controller, whose configuration is written to `path`."""
+    if store.password is not None:
+        os.environ[PASSWORD] = store.password.get_secret_value()
+        store = store.model_copy(update={"password_env": PASSWORD})
+    path.write_text(yaml.safe_dump(all_settings(job.config.model_copy(update={"store": store}))))
+    words = ["controller", str(path), "--run-dir", str(job.run.run_dir)]
+    if job.run.faults:
+        (faults := path.with_suffix(".faults.yaml")).write_text(dump_faults(job.run.faults))
+        words += ["--faults", str(faults)]
+    return as_child(sys.executable, "-m", "everstep", *words, is_deaf=True)
+
+
+def _judged(result: Stop | End, job: _Job, allocation: Allocation) -> End:
+    """The end of the job. It is to go on only if this allocation brought it further or lost nodes:
+    nothing else would be different next time."""
+    if isinstance(result, End):
+        code, says = result.exit_code, result.says
+    else:
+        code, says = ExitCode.of(result.outcome), f"{result.outcome}: {result.reason}"
+    if code in FINAL or ASKED in says or not allocation.is_slurm:
+        return End(code, says)
+    before, now = job.found.newest, look_at_newest(job.config, job.run.run_dir).newest
+    is_further = now is not None and (before is None or now.step > before.step)
+    if is_further or any(each.is_unreachable for each in step_nodes(os.environ)):
+        return End(code, says, again=True)
+    return End(code, f"{says}; it has saved no new step, and is not to be queued again")
+
+
+@contextmanager
+def _shown(job: _Job) -> Iterator[None]:
+    """Show what the files of the run record, within the block."""
+    config, run_dir, over = job.config, job.run.run_dir, threading.Event()
+    if sentence := job.found.describe(run_dir):
+        _say(sentence)
+    with view(console(), config.job, config.parallel, config.train.steps) as listener:
+        tail = RunTail(run_dir, listener)
+
+        def follow() -> None:
+            while not over.wait(0.5):
+                tail.deliver()
+            tail.deliver()
+
+        (following := threading.Thread(target=follow, daemon=True)).start()
+        try:
+            yield
+        finally:
+            over.set()
+            following.join(5.0)
+
+
+def _say(sentence: str) -> None:
+    print(sentence, flush=True)

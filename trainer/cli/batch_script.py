@@ -1,0 +1,69 @@
+"""``everstep slurm``: the batch script of a job."""
+
+from __future__ import annotations
+
+import math
+import shlex
+from collections.abc import Sequence
+from pathlib import Path
+
+from everstep.elastic.allocation.slurm import SRUN_OPTIONS
+from everstep.trainer.config.run import RunConfig
+
+SCRIPT = """\
+#!/bin/bash
+#SBATCH --job-name={job}
+#SBATCH --exclusive
+# Nodes beyond those that the job needs are spares.
+#SBATCH --nodes={nodes}
+# A lost node does not end the job.
+#SBATCH --no-kill
+# Before the time limit the job is saved. With B: only this shell would hear of it.
+#SBATCH --signal=USR1@{notice}
+# It goes on in another allocation, and in the same file of output.
+#SBATCH --requeue
+#SBATCH --open-mode=append
+{options}
+cd {folder} || exit 2
+# All nodes must see this directory. Each has its log there.
+run_dir={run_dir}
+# The job writes here how it ended: srun only knows how its worst task did.
+export EVERSTEP_END_FILE=$run_dir/allocations/end-$SLURM_JOB_ID-${{SLURM_RESTART_COUNT:-0}}
+
+# After scancel or a preemption this shell has to stay until the job is saved.
+trap : TERM USR1 USR2
+srun {srun} --ntasks-per-node=1 --cpu-bind=none --label \\
+  {command} --run-dir "$run_dir"
+code=$? again=
+[ -s "$EVERSTEP_END_FILE" ] && read -r code again < "$EVERSTEP_END_FILE"
+
+# Not what was cancelled, or what Slurm queues again by itself.
+if [ "$again" ] && [ "$(squeue --noheader --format=%T --jobs "$SLURM_JOB_ID")" = RUNNING ]; then
+  scontrol requeue "$SLURM_JOB_ID"
+fi
+exit "$code"
+"""
+
+
+def batch_script(
+    config: RunConfig, command: Sequence[str], run_dir: Path, options: Sequence[str]
+) -> str:
+    """The script that runs `command` on each node. `options` of sbatch overrule its own.
+
+    Raises ValueError for words that are none.
+    """
+    if options and (not options[0].startswith("-") or "\n" in "".join(options)):
+        raise ValueError(
+            f"{shlex.join(options)}: these are no options of sbatch, such as -t 4:00:00"
+        )
+    lines = (("\n#SBATCH " if word[:1] == "-" else " ") + shlex.quote(word) for word in options)
+    return SCRIPT.format(
+        job=config.job,
+        nodes=config.cluster.nodes,
+        notice=min(2**16 - 1, max(120, math.ceil(config.checkpoint.grace_seconds) + 30)),
+        options=f"# Your own options, such as --gpus-per-node and --time:{''.join(lines)}\n",
+        folder=shlex.quote(str(Path.cwd())),
+        run_dir=shlex.quote(str(run_dir.absolute())),
+        srun=" ".join(SRUN_OPTIONS),
+        command=shlex.join(command),
+    )
