@@ -36,9 +36,9 @@ from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.launch.serve import joined_agent, reached, until_drained
 from everstep.elastic.launch.signals import StopSignals, stop_signals
 from everstep.elastic.launch.stored_job import NoJob, Notify, claimed, read_job, request_stop
-from everstep.elastic.protocol.keys import start_key
+from everstep.elastic.protocol.keys import leader_key, start_key
 from everstep.elastic.protocol.messages import Stop, StopRequested
-from everstep.elastic.store.port import Store
+from everstep.elastic.store.port import AlreadyExists, Store
 from everstep.elastic.store.private_etcd import PrivateEtcd
 
 LOOK_SECONDS = 1.0
@@ -85,7 +85,8 @@ class _Node:
         self._held = AsyncExitStack()
         self._is_over = threading.Event()
         self._has_store = True
-        self._patience = work.run.health.spawn_timeout_seconds
+        # Servers judge first, so that not thousands do.
+        self._patience = work.run.health.spawn_timeout_seconds + (0 if work.controller else 20)
 
     async def run(self) -> Stop | End | None:
         work, requests = self._work, StopSignals(self._asked)
@@ -117,6 +118,8 @@ class _Node:
         over = self._start(wait_until_over(store, self._job))
         if work.is_private:
             self._start(self._watch_store(store))
+        elif not work.controller:
+            self._start(self._watch_leader(store))
         if work.controller:
             self._start_controller(store)
         node = work.allocation.node
@@ -181,12 +184,22 @@ class _Node:
 
     async def _leave_on_signal(self, store: Store, agent: Agent) -> None:
         work, name = self._work, await asyncio.shield(self._signal)
-        is_needed = work.etcd is not None and not await work.etcd.others_suffice()
-        if work.allocation.is_slurm or is_needed:
+        if work.allocation.is_slurm or not await self._may_leave(store):
             reason = f"{work.allocation.node_name} received {name}"
             await request_stop(store, self._job, StopRequested(reason, save=True))
         else:
             agent.drain()
+
+    async def _may_leave(self, store: Store) -> bool:
+        work = self._work
+        if work.etcd is None:
+            return True
+        try:
+            # Two that are asked at once still see each other.
+            await store.create(f"{start_key(self._job)}/left", b"%d" % work.allocation.node)
+        except AlreadyExists:
+            return False
+        return await work.etcd.others_suffice()
 
     # The end.
 
@@ -211,6 +224,14 @@ class _Node:
             self._has_store = True
             self._tasks.remove(asking)
             await asyncio.sleep(self._patience / 20)
+
+    async def _watch_leader(self, store: Store) -> None:
+        """End the job once all servers are gone: nobody else would start a controller."""
+        while True:
+            await asyncio.sleep(self._patience / 4)
+            is_led = await store.get(leader_key(self._job))
+            if not is_led and not await asyncio.to_thread(self._work.folder.lives):
+                self._end(End(NODES_LOST, "failed: all nodes with a controller are lost"))
 
     def _lose_store(self) -> None:
         work = self._work

@@ -24,7 +24,7 @@ class Card(msgspec.Struct, frozen=True):
 
     Others reach it at `host`, one of its `addresses`, where two `ports` are free. `settings` is a
     digest of its job. `ahead` are the seconds by which its clock is ahead of the file server's.
-    `problem` is why it cannot take part.
+    `problem` is why it cannot take part. `saved` is the step of the newest checkpoint.
     """
 
     node: int
@@ -36,6 +36,7 @@ class Card(msgspec.Struct, frozen=True):
     settings: str = ""
     ahead: float = 0.0
     problem: str = ""
+    saved: int = -1
 
 
 class End(msgspec.Struct, frozen=True):
@@ -76,7 +77,7 @@ def verdict(
     # Only a majority may begin: the others may see another directory, and think the same.
     is_enough = len(cards) > len(missing) and len(cards) >= (needed or 0)
     are_lost = all(each.is_unreachable for each in missing)
-    if is_enough and (are_lost or needed is None):
+    if is_enough and (are_lost or needed is None or _has_run(cards)):
         return None
     names = ", ".join(few(each.name for each in missing))
     if are_lost:
@@ -86,6 +87,17 @@ def verdict(
         f"refused: {names}: no sign {where}; all nodes must see that directory. If they are only "
         "late, raise health.spawn_timeout_seconds",
     )
+
+
+def without_unfit(cards: Sequence[Card], nodes: int, needed: int | None) -> Sequence[Card]:
+    """The cards without those that have a problem, if the job has run before and can do without."""
+    fit = [card for card in cards if not card.problem]
+    return fit if _has_run(fit) and len(fit) >= max(needed or 0, nodes // 2 + 1) else cards
+
+
+def _has_run(cards: Sequence[Card]) -> bool:
+    """Then its settings are right, and one bad node is no reason to end months of training."""
+    return any(card.saved >= 0 for card in cards)
 
 
 def reachable(cards: Sequence[Card]) -> tuple[Card, ...]:

@@ -98,7 +98,9 @@ class StartFolder:
                 replace_file(cards / f"{card.node}.json", msgspec.json.encode(card))
             is_late = time.monotonic() > until
             found = self._fresh(cards, allocation.nodes) if is_late or card.node < SERVERS else {}
-            if is_late or len(found) == allocation.nodes:
+            # One with a problem does not know whether the job can do without it.
+            defers = card.problem and any(n < SERVERS and not found[n].problem for n in found)
+            if (is_late or len(found) == allocation.nodes) and not defers:
                 found[card.node] = card
                 if self.decide(roll := call([found[node] for node in sorted(found)])):
                     shutil.rmtree(cards, ignore_errors=True)
@@ -125,12 +127,12 @@ class StartFolder:
 def current_start(run_dir: Path) -> StartFolder:
     """The folder of the start that lives, or else of the next one. Raises OSError."""
     parent = run_dir.absolute() / "allocations"
-    number = max((int(each.parent.name) for each in parent.glob("[0-9]*/roll.json")), default=0)
-    newest = StartFolder(parent / str(number))
-    roll = newest.read(Roll)
-    if roll is not None and roll.end is None and newest.lives():
-        return newest
-    return StartFolder(parent / str(number + 1))
+    numbers = sorted(int(each.parent.name) for each in parent.glob("[0-9]*/roll.json"))
+    folders = (StartFolder(parent / str(number)) for number in reversed(numbers))
+    begun = next((each for each in folders if (roll := each.read(Roll)) and not roll.end), None)
+    if begun is not None and begun.lives():
+        return begun
+    return StartFolder(parent / str(max(numbers, default=0) + 1))
 
 
 def _changed_at(path: Path) -> float:

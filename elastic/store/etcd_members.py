@@ -7,6 +7,7 @@ its own authority. Only the job's user can read its key.
 from __future__ import annotations
 
 import shutil
+import socket
 import subprocess
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -20,6 +21,16 @@ SERVER_NAME = "everstep"
 def endpoint(host: str, port: int) -> str:
     """Both as they stand in a URL."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def reserved_port(host: str) -> int:
+    """A port on which etcd can listen, and which no connection takes while this process lives."""
+    held = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
+    held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    held.bind((host, 0))
+    port: int = held.getsockname()[1]
+    held.detach()
+    return port
 
 
 def check_programs() -> None:

@@ -87,7 +87,7 @@ class PrivateEtcd:
         self._data, self._lock = _claim_data(parent or memory)
         self._among = among
         if among is None:
-            self._host, (self._client_port, self._peer_port) = host, free_ports(2, host)
+            self._host, (self._client_port, self._peer_port) = host, _free_ports(2, host)
         else:
             self._host, self._client_port, self._peer_port = among[0].places[among[1]]
         self._process: subprocess.Popen[bytes] | None = None
@@ -265,7 +265,7 @@ def _claim_data(parent: Path) -> tuple[Path, int]:
     return unlocked.rename(parent / unlocked.name.removeprefix(".")), lock
 
 
-def free_ports(count: int, host: str) -> tuple[int, ...]:
+def _free_ports(count: int, host: str) -> tuple[int, ...]:
     """Ports of `host` that were free a moment ago."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     sockets = [socket.create_server((host, 0), family=family) for _ in range(count)]

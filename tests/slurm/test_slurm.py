@@ -97,12 +97,12 @@ def test_a_job_through_drain_lost_nodes_requeue_and_time_limit(slurm, tmp_path):
 
 
 def test_a_refused_job_says_so_once_and_is_not_queued_again(slurm, tmp_path):
-    job = Job(tmp_path).write(replicas=4)
+    job = Job(tmp_path).write(cluster={"network": "ib9"}, replicas=3)
     options = "--submit", "-N3", "--parsable", f"--output={tmp_path}/1.out"
     number = slurm(EVERSTEP, "slurm", *job.words, *options).split()[-1]
     until((tmp_path / "1.out").exists)
     assert ends(slurm, job, number) == ("FAILED", "2:0", "0"), job.logs()
-    assert (tmp_path / "1.out").read_text().count("on n0, n1, n2: the job needs 4 nodes") == 1
+    assert (tmp_path / "1.out").read_text().count("on n0, n1, n2: cluster.network: this host") == 1
 
 
 def test_a_node_that_sees_another_directory_is_named_and_so_are_missing_options(slurm, tmp_path):
@@ -139,7 +139,7 @@ def test_the_loss_of_the_batch_host_a_second_allocation_and_scancel(slurm, tmp_p
     job.trains_on(0, 1)
 
     slurm.boot(0)
-    second = submit(slurm, job, "-N1")
+    second = submit(slurm, job, "-N1", "--set=parallel.replicas=1")
     until(lambda: slurm.job(second)["ExitCode"] == "2:0", job.logs)
     assert f"Slurm job {number}.0 (start 1) runs in" in (tmp_path / f"{second}.out").read_text()
 

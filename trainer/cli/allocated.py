@@ -24,7 +24,16 @@ from xxhash import xxh3_64_hexdigest
 import everstep
 from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.allocation.node import NodeWork, serve_node
-from everstep.elastic.allocation.roll import SERVERS, Card, End, Roll, reachable, verdict
+from everstep.elastic.allocation.roll import (
+    NODES_LOST,
+    SERVERS,
+    Card,
+    End,
+    Roll,
+    reachable,
+    verdict,
+    without_unfit,
+)
 from everstep.elastic.allocation.roll_call import StartFolder, current_start
 from everstep.elastic.allocation.slurm import missing_options, step_nodes
 from everstep.elastic.config.health import HealthConfig
@@ -36,12 +45,15 @@ from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.launch.signals import outlive_terminal
 from everstep.elastic.launch.stored_job import ASKED
 from everstep.elastic.linux.system_calls import as_child
+from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.messages import PROTOCOL, Stop
+from everstep.elastic.run_files.lines import read_summary
 from everstep.elastic.run_files.output import STDERR, STDOUT, open_log
+from everstep.elastic.run_files.run_dir import STEPS
 from everstep.elastic.run_files.tail import RunTail
-from everstep.elastic.store.etcd_members import EtcdMembers, check_programs
+from everstep.elastic.store.etcd_members import EtcdMembers, check_programs, reserved_port
 from everstep.elastic.store.port import StoreRefused, StoreUnavailable
-from everstep.elastic.store.private_etcd import PrivateEtcd, find_etcd, free_ports
+from everstep.elastic.store.private_etcd import PrivateEtcd, find_etcd
 from everstep.health.node_signals import NodeState
 from everstep.trainer.cli.console import console
 from everstep.trainer.cli.exit_codes import ExitCode
@@ -97,6 +109,9 @@ def _take_part(allocation: Allocation, read_job: ReadJob, run_dir: Path) -> tupl
         _say(f"WARNING: {warning}")
     folder = current_start(run_dir)
     card, job = _check(allocation, read_job, run_dir)
+    if job is not None and job.found.is_done(job.config):
+        says = f"completed: all {job.config.train.steps} steps were committed before"
+        return End(ExitCode.COMPLETED, says), is_first
     seconds = (job.config.health if job else HealthConfig()).spawn_timeout_seconds
     seconds = (job and job.config.cluster.start_timeout_seconds) or seconds
     was_called = folder.read(Roll)
@@ -112,27 +127,40 @@ def _take_part(allocation: Allocation, read_job: ReadJob, run_dir: Path) -> tupl
         # Nodes that see another directory have a roll of their own.
         is_heard = 2 * len(roll.cards) > allocation.nodes or not roll.cards[0].node
         return roll.end, is_heard and roll.caller == allocation.node
+    if absent := [f"node{n}" for n in {*range(allocation.nodes)} - {c.node for c in roll.cards}]:
+        _say(f"WARNING: the job begins without {', '.join(few(absent))}")
     own = None if was_called else next((c for c in roll.cards if c.node == card.node), None)
     if job is None:
-        return End(ExitCode.REFUSED, f"refused: {card.problem}"), True
+        return End(ExitCode.UNDRAINED, f"{card.name} takes no part: {card.problem}"), True
     host = (own or reachable([card, *roll.cards])[0]).host
+    return _serve(_work(allocation, job, folder, roll, host, is_late=own is None), job)
+
+
+def _serve(work: NodeWork, job: _Job) -> tuple[End, bool]:
+    name, is_first = work.allocation.node_name, not work.allocation.node
+    before = _steps_bytes(job)
     try:
-        work = _work(allocation, job, folder, roll, host, is_late=own is None)
         with _shown(job) if is_first else ExitStack():
             result = asyncio.run(serve_node(work, _say))
     except (ValueError, OSError, ProcessRefused, StoreRefused, StoreUnavailable) as error:
-        result = End(ExitCode.REFUSED, f"refused: on {allocation.node_name}: {error}")
-    if result is None:
-        return End(ExitCode.UNDRAINED, f"{allocation.node_name} has left the job"), False
-    if (end := folder.read(End)) is not None:
+        if work.is_late or _steps_bytes(job) != before:
+            # The job runs, and goes on without this node.
+            return End(ExitCode.UNDRAINED, f"{name} has left the job: {error}"), True
+        result = End(ExitCode.REFUSED, f"refused: on {name}: {error}")
+    if (end := work.folder.read(End)) is not None:
         return end, False
-    if own is None and isinstance(result, End):
-        # What keeps a latecomer out does not end the job.
-        return result, True
-    end = _judged(result, job, allocation)
+    if result is None or (work.is_late and isinstance(result, End)):
+        return result or End(ExitCode.UNDRAINED, f"{name} has left the job"), False
+    end = _judged(result, job, work, has_trained=_steps_bytes(job) != before)
     with suppress(OSError):
-        return end, folder.decide(end)
+        return end, work.folder.decide(end)
     return end, is_first
+
+
+def _steps_bytes(job: _Job) -> int:
+    with suppress(OSError):
+        return (job.run.run_dir / STEPS).stat().st_size
+    return 0
 
 
 def _check(allocation: Allocation, read_job: ReadJob, run_dir: Path) -> tuple[Card, _Job | None]:
@@ -148,7 +176,8 @@ def _check(allocation: Allocation, read_job: ReadJob, run_dir: Path) -> tuple[Ca
         host = allocation.host or own_address(config.cluster.network, peer)
         is_server = node < SERVERS
         # Not by each of thousands.
-        looks = is_server or config.model.make_vocab_size_divisible_by
+        may_be_done = read_summary(run_dir).get("outcome") == "completed"
+        looks = is_server or may_be_done or config.model.make_vocab_size_divisible_by
         found = look_beside_job(config, run_dir) if looks else Resumable()
         config = padded_as_before(config, Resumable(None, found.checkpoints))
         start = Start(config, faults, run_dir, range(node, node + 1), host)
@@ -162,7 +191,8 @@ def _check(allocation: Allocation, read_job: ReadJob, run_dir: Path) -> tuple[Ca
             card,
             host=address,
             addresses=tuple(interfaces()),
-            ports=free_ports(2, address),
+            ports=(reserved_port(address), reserved_port(address)),
+            saved=found.newest.step if found.newest else -1,
             settings=xxh3_64_hexdigest(run.payload.encode()),
         )
     except (ValueError, OSError) as error:
@@ -174,16 +204,14 @@ def _call(
     allocation: Allocation, job: _Job | None, folder: StartFolder, where: str, cards: Sequence[Card]
 ) -> Roll:
     """The roll of these cards, and the certificate of its etcd."""
-    absent = sorted({*range(allocation.nodes)} - {card.node for card in cards})
-    known = dict(enumerate(step_nodes(os.environ) if absent and allocation.is_slurm else ()))
     needed = None
     if job is not None and job.config.cluster.start_timeout_seconds is None:
         needed = -(-job.config.parallel.devices // job.config.cluster.devices_per_node)
+    cards = without_unfit(cards, allocation.nodes, needed) if job else cards
+    absent = sorted({*range(allocation.nodes)} - {card.node for card in cards})
+    known = dict(enumerate(step_nodes(os.environ) if absent and allocation.is_slurm else ()))
     cards = reachable(cards)
     end = verdict(cards, [known.get(n, NodeState(f"node{n}")) for n in absent], needed, where)
-    if end is None and job is not None and job.found.is_done(job.config):
-        says = f"completed: all {job.config.train.steps} steps were committed before"
-        end = End(ExitCode.COMPLETED, says)
     roll = Roll(allocation.name, allocation.node, cards, end)
     if end is None and job is not None and not job.config.store.endpoints:
         _members(folder, roll).make_certificate()
@@ -236,18 +264,23 @@ def _controller(job: _Job, store: StoreConfig, path: Path) -> tuple[str, ...]:
     return as_child(sys.executable, "-m", "everstep", *words, is_deaf=True)
 
 
-def _judged(result: Stop | End, job: _Job, allocation: Allocation) -> End:
+def _judged(result: Stop | End, job: _Job, work: NodeWork, *, has_trained: bool) -> End:
     """The end of the job. It is to go on only if this allocation brought it further or lost nodes:
     nothing else would be different next time."""
     if isinstance(result, End):
         code, says = result.exit_code, result.says
     else:
         code, says = ExitCode.of(result.outcome), f"{result.outcome}: {result.reason}"
-    if code in FINAL or ASKED in says or not allocation.is_slurm:
+    if not work.allocation.is_slurm:
+        # torchrun and Kubernetes start again whatever fails.
+        return End(ExitCode.COMPLETED if ASKED in says else code, says)
+    if code in FINAL or ASKED in says:
         return End(code, says)
-    before, now = job.found.newest, look_at_newest(job.config, job.run.run_dir).newest
-    is_further = now is not None and (before is None or now.step > before.step)
-    if is_further or any(each.is_unreachable for each in step_nodes(os.environ)):
+    now = look_at_newest(job.config, job.run.run_dir).newest
+    is_further = now is not None and now.step > max(card.saved for card in work.roll.cards)
+    # Slurm takes minutes to notice.
+    lost_servers = code == NODES_LOST and has_trained
+    if is_further or lost_servers or any(each.is_unreachable for each in step_nodes(os.environ)):
         return End(code, says, again=True)
     return End(code, f"{says}; it has saved no new step, and is not to be queued again")
 

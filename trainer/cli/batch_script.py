@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import math
+import re
 import shlex
 from collections.abc import Sequence
 from pathlib import Path
 
+from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.allocation.slurm import SRUN_OPTIONS
+from everstep.trainer.config.file import load
 from everstep.trainer.config.run import RunConfig
 
 SCRIPT = """\
 #!/bin/bash
 #SBATCH --job-name={job}
-#SBATCH --exclusive
+#SBATCH --exclusive{memory}
 # Nodes beyond those that the job needs are spares.
 #SBATCH --nodes={nodes}
 # A lost node does not end the job.
@@ -45,6 +48,17 @@ exit "$code"
 """
 
 
+def planned(path: Path, overrides: Sequence[str], options: Sequence[str]) -> RunConfig:
+    """The job in the most nodes that `options` ask for. Raises ValueError if it does not fit."""
+    words = " ".join(("", *options, ""))
+    nodes = re.findall(r" (?:-N|--nodes)[= ]?(?:\d+-)?(\d+) ", words)
+    gpus = re.findall(r" (?:--gpus-per-node[= ]|--gres[= ]gpu:)(?:\S+:)?(\d+) ", words)
+    devices = int(gpus[-1]) if gpus else None
+    count = max(1, int(nodes[-1])) if nodes else load(path, overrides).cluster.nodes
+    asked = Allocation("the allocation (-N)", count, 0, "", devices or None, "", is_slurm=True)
+    return load(path, overrides, asked)
+
+
 def batch_script(
     config: RunConfig, command: Sequence[str], run_dir: Path, options: Sequence[str]
 ) -> str:
@@ -59,6 +73,7 @@ def batch_script(
     lines = (("\n#SBATCH " if word[:1] == "-" else " ") + shlex.quote(word) for word in options)
     return SCRIPT.format(
         job=config.job,
+        memory="" if any(word.startswith("--mem") for word in options) else " --mem=0",
         nodes=config.cluster.nodes,
         notice=min(2**16 - 1, max(120, math.ceil(config.checkpoint.grace_seconds) + 30)),
         options=f"# Your own options, such as --gpus-per-node and --time:{''.join(lines)}\n",

@@ -221,12 +221,12 @@ def slurm(
 
     Nodes beyond those that the job needs are spares. The job reads CONFIG at each start.
     """
-    from everstep.trainer.cli.batch_script import batch_script
+    from everstep.trainer.cli.batch_script import batch_script, planned
 
-    loaded, _ = load_job(config, overrides or [], None)
     command = [sys.executable, "-m", "everstep", "agent", "--slurm", str(config)]
     command += [f"--set={each}" for each in overrides or []]
     with refusing(ValueError):
+        loaded = planned(config, overrides or [], options or [])
         script = batch_script(loaded, command, run_dir or Path("runs", config.stem), options or [])
     if not submit:
         typer.echo(script, nl=False)

@@ -4,6 +4,7 @@ import asyncio
 import os
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 from hypothesis import given, settings
@@ -11,7 +12,7 @@ from hypothesis import strategies as st
 
 from everstep.elastic.allocation import roll_call
 from everstep.elastic.allocation.allocation import Allocation
-from everstep.elastic.allocation.roll import Card, End, Roll, reachable, verdict
+from everstep.elastic.allocation.roll import Card, End, Roll, reachable, verdict, without_unfit
 from everstep.elastic.allocation.rounds import Round, Seat, next_round
 from everstep.elastic.allocation.torchrun import of_torchrun, of_variables
 from everstep.elastic.config.cluster import ClusterConfig, ParallelConfig
@@ -21,6 +22,7 @@ from everstep.elastic.launch.stored_job import OtherJob
 from everstep.elastic.protocol.keys import agent_key, protocol_key, settings_key
 from everstep.elastic.store.memory import MemoryStore
 from everstep.health.node_signals import NodeState
+from everstep.trainer.cli.batch_script import planned
 
 GIVEN = Allocation("job 7", 34, 0, "gpu-0123", 8, "127.0.0.1", is_slurm=True)
 
@@ -87,6 +89,21 @@ def test_nodes_that_do_not_come():
     assert verdict(cards(), [lost], 4, "").again
     assert verdict(cards(), [silent], 3, "").exit_code == 2
     assert verdict(cards(), [silent] * 3, None, "").exit_code == 2, "the others might begin too"
+
+
+def test_a_job_that_has_run_goes_on_without_a_bad_spare():
+    bad = Card(3, "n3", "1", problem="no GPU")
+    assert bad in without_unfit([*cards(), bad], 4, 3)
+    assert bad in without_unfit([*cards(saved=7), bad], 4, 4)
+    fit = without_unfit([*cards(saved=7), bad], 4, 3)
+    assert verdict(fit, [NodeState("n3")], 3, "") is None
+
+
+def test_a_batch_script_is_held_against_its_options():
+    job, large = Path("configs/job.yaml"), ["parallel.replicas=8", "parallel.tensor=2"]
+    assert planned(job, large, ["-N", "4-5", "--gres=gpu:h100:4"]).cluster.spare_devices == 4
+    with pytest.raises(ValueError, match="needs 4 nodes of 4 devices"):
+        planned(job, large, ["-N3", "--gpus-per-node", "4"])
 
 
 def test_addresses():
