@@ -71,7 +71,9 @@ def test_a_job_through_drain_lost_nodes_requeue_and_time_limit(slurm, tmp_path):
     until(lambda: slurm.state(2).startswith("down"))
     slurm.boot(2)
 
-    slurm("scontrol", "requeue", number)
+    # Between one and two minutes are left: less than the notice.
+    minutes = int(slurm.job(number)["RunTime"].split(":")[1]) + 2
+    slurm("scontrol", "update", f"JobId={number}", f"TimeLimit={minutes}")
     assert ends(slurm, job, number)[::2] == ("PENDING", "1")
     job.write(replicas=3)
     start_again(slurm, number)
@@ -81,9 +83,7 @@ def test_a_job_through_drain_lost_nodes_requeue_and_time_limit(slurm, tmp_path):
     job.trains_on(0, 3 - lost)
     until(lambda: slurm.state(lost).startswith("down"))
 
-    # Between one and two minutes are left: less than the notice.
-    minutes = int(slurm.job(number)["RunTime"].split(":")[1]) + 2
-    slurm("scontrol", "update", f"JobId={number}", f"TimeLimit={minutes}")
+    slurm("scontrol", "requeue", number)
     assert ends(slurm, job, number)[::2] == ("PENDING", "2"), job.logs()
     job.write(steps=len(job.steps()) + 3)
     start_again(slurm, number)
@@ -91,7 +91,7 @@ def test_a_job_through_drain_lost_nodes_requeue_and_time_limit(slurm, tmp_path):
     assert ends(slurm, job, number) == ("COMPLETED", "0:0", "2"), job.logs()
     assert [card["name"] for card in job.roll(3)["cards"]] == ["n0", f"n{3 - lost}"]
     finishes = [(each["outcome"], each["reason"].split()[-1]) for each in job.entries("finish")]
-    assert finishes == [("saved", "SIGTERM"), ("saved", "SIGUSR1"), ("completed", "committed")]
+    assert finishes == [("saved", "SIGUSR1"), ("saved", "SIGTERM"), ("completed", "committed")]
     assert "WARNING" not in (tmp_path / f"{number}.out").read_text()
     job.check_like_calm()
 
