@@ -144,6 +144,8 @@ class _Node:
             async with asyncio.timeout(END_SECONDS if work.controller else 2 * END_SECONDS):
                 while not work.controller or (await read_job(store, self._job))[0].is_held:
                     await asyncio.sleep(LOOK_SECONDS / 4)
+        # The first node has the job's output, so it comes first in telling of the end.
+        await asyncio.sleep(2 * LOOK_SECONDS if node else 0.0)
         self._end(await over)
 
     async def _await_start(self, store: Store) -> None:

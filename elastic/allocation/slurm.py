@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
+import socket
 import subprocess
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -96,6 +97,20 @@ def missing_options(environment: Mapping[str, str]) -> Iterator[str]:
             has_it = {"--no-kill", "-k"} & {*srun.cmdline()} or "SLURM_NO_KILL" in environment
             if srun.name() == "srun" and not has_it:
                 yield f"a lost node ends the job: give srun {' '.join(SRUN_OPTIONS)}"
+
+
+def end_if_script_is_lost(environment: Mapping[str, str], *, again: bool) -> None:
+    """Requeue or cancel the job if its srun is gone. With --no-kill, Slurm 22.05 lets a job run on
+    whose batch script was lost with its node, and keeps it until the time limit."""
+    job, host = environment["SLURM_JOB_ID"], environment["SLURM_SRUN_COMM_HOST"]
+    try:
+        socket.create_connection((host, int(environment["SLURM_SRUN_COMM_PORT"])), 10.0).close()
+    except OSError:
+        shown = _ask("scontrol", "show", "job", job) or ""
+        if "JobState=RUNNING" not in shown or "BatchFlag=0" in shown:
+            return
+        if not again or _ask("scontrol", "requeue", job) is None:
+            _ask("scancel", job)
 
 
 async def follow_drains(

@@ -5,8 +5,11 @@ import json
 import shlex
 import subprocess
 import sys
+from contextlib import suppress
+from functools import partial
 from types import SimpleNamespace
 
+import psutil
 import pytest
 
 from everstep.elastic.agent.machine import DeviceState
@@ -38,18 +41,21 @@ def start_again(slurm, number):
     until(lambda: slurm.job(number)["JobState"] != "PENDING", lambda: slurm.job(number))
 
 
-def leader(job):
-    command = [EVERSTEP, "status", job.run_dir / "config.yaml", "--json"]
-    name = until(lambda: json.loads(subprocess.run(command, capture_output=True).stdout)["leader"])
+def leader(job, start):
+    command = [EVERSTEP, "status", job.run_dir / f"allocations/{start}/job0.yaml", "--json"]
+    until(command[2].exists, job.logs)
+    asked = partial(subprocess.run, command, capture_output=True)
+    name = until(lambda: json.loads(asked().stdout or "{}").get("leader"), job.logs)
     return int(name[-1])
 
 
-def depose(slurm, job, node):
+def depose(slurm, job, node, start):
     """Have the controller of another node lead; returns that node."""
-    while (leading := leader(job)) == node:
+    while (leading := leader(job, start)) == node:
         for each in slurm.tasks(node):
-            if f"controller{node}" in each.cmdline():
-                each.kill()
+            with suppress(psutil.NoSuchProcess):
+                if f"controller{node}" in each.cmdline():
+                    each.kill()
     return leading
 
 
@@ -65,31 +71,29 @@ def test_a_job_through_drain_lost_nodes_requeue_and_time_limit(slurm, tmp_path):
     until(lambda: [each["reason"] for each in job.entries("drain_requested")] == asked, job.logs)
     assert not job.entries("failure")
 
-    depose(slurm, job, 2)
-    slurm.lose(2)
-    job.trains_on(0, 1)
-    until(lambda: slurm.state(2).startswith("down"))
-    slurm.boot(2)
-
-    # Between one and two minutes are left: less than the notice.
+    # Between one and two minutes are left: less than the notice. Without accounting, Slurm changes
+    # no job that has lost a node, so this comes first.
     minutes = int(slurm.job(number)["RunTime"].split(":")[1]) + 2
     slurm("scontrol", "update", f"JobId={number}", f"TimeLimit={minutes}")
-    assert ends(slurm, job, number)[::2] == ("PENDING", "1")
-    job.write(replicas=3)
+    assert ends(slurm, job, number)[::2] == ("PENDING", "1"), job.logs()
     start_again(slurm, number)
-    job.trains_on(0, 1, 2)
 
-    slurm.lose(lost := depose(slurm, job, 0))
-    job.trains_on(0, 3 - lost)
-    until(lambda: slurm.state(lost).startswith("down"))
-
+    depose(slurm, job, 1, start=2)
+    job.trains_on(0, 1)
+    slurm.lose(1)
+    job.trains_on(0, 2)
+    until(lambda: slurm.state(1).startswith("down"))
+    slurm.boot(1)
     slurm("scontrol", "requeue", number)
     assert ends(slurm, job, number)[::2] == ("PENDING", "2"), job.logs()
-    job.write(steps=len(job.steps()) + 3)
-    start_again(slurm, number)
 
+    job.write(steps=len(job.steps()) + 60, replicas=3)
+    start_again(slurm, number)
+    leading = depose(slurm, job, 0, start=3)
+    job.trains_on(0, 1, 2)
+    slurm.lose(leading)
     assert ends(slurm, job, number) == ("COMPLETED", "0:0", "2"), job.logs()
-    assert [card["name"] for card in job.roll(3)["cards"]] == ["n0", f"n{3 - lost}"]
+    assert job.entries("took_over") and job.entries("failure")[-1]["device"] == f"node{leading}/0"
     finishes = [(each["outcome"], each["reason"].split()[-1]) for each in job.entries("finish")]
     assert finishes == [("saved", "SIGUSR1"), ("saved", "SIGTERM"), ("completed", "committed")]
     assert "WARNING" not in (tmp_path / f"{number}.out").read_text()
@@ -131,8 +135,10 @@ def test_the_loss_of_the_batch_host_a_second_allocation_and_scancel(slurm, tmp_p
     job = Job(tmp_path).write(checkpoint={"every_steps": 10})
     number = submit(slurm, job, "-N", "2-3")
     job.trains_on(0, 1)
-    until(lambda: job.entries("checkpoint"))
     slurm.lose(0)
+    job.trains_on(1, 2)
+    until(lambda: slurm.state(0).startswith("down"))
+    slurm("scancel", "--signal=USR1", number)
     assert ends(slurm, job, number)[::2] == ("PENDING", "1"), job.logs()
     start_again(slurm, number)
     until(lambda: job.entries("restart"), job.logs)
@@ -145,7 +151,8 @@ def test_the_loss_of_the_batch_host_a_second_allocation_and_scancel(slurm, tmp_p
 
     slurm("scancel", number)
     assert ends(slurm, job, number) == ("CANCELLED", "18:0", "1"), job.logs()
-    job.check_like_calm(may_lose=True)
+    assert [card["name"] for card in job.roll(2)["cards"]] == ["n1", "n2"]
+    job.check_like_calm()
 
 
 @pytest.mark.chaos

@@ -35,7 +35,7 @@ from everstep.elastic.allocation.roll import (
     without_unfit,
 )
 from everstep.elastic.allocation.roll_call import StartFolder, current_start
-from everstep.elastic.allocation.slurm import missing_options, step_nodes
+from everstep.elastic.allocation.slurm import end_if_script_is_lost, missing_options, step_nodes
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.faults.schema import Fault, dump_faults
@@ -152,9 +152,12 @@ def _serve(work: NodeWork, job: _Job) -> tuple[End, bool]:
     if result is None or (work.is_late and isinstance(result, End)):
         return result or End(ExitCode.UNDRAINED, f"{name} has left the job"), False
     end = _judged(result, job, work, has_trained=_steps_bytes(job) != before)
+    tells = is_first
     with suppress(OSError):
-        return end, work.folder.decide(end)
-    return end, is_first
+        tells = work.folder.decide(end)
+    if tells and not is_first and work.allocation.is_slurm:
+        end_if_script_is_lost(os.environ, again=end.again)
+    return end, tells
 
 
 def _steps_bytes(job: _Job) -> int:
