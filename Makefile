@@ -202,6 +202,7 @@ bench: $(STAMP) $(KUBE) $(PEERS)/.installed ## Measure recovery, overhead, wrong
 	$(BIN)/python -m benchmarks.data
 	$(BIN)/python -m benchmarks.optimizer
 	$(BIN)/python -m benchmarks.health
+	$(BIN)/python -m benchmarks.stragglers
 	$(BIN)/python -m benchmarks.observe
 	$(BIN)/python -m benchmarks.kubernetes
 	$(BIN)/python -m benchmarks.checkpoint

@@ -318,6 +318,13 @@ FAILURES = Board(
                 span=12,
             ),
             Panel(
+                "Slowest devices",
+                "Time for their own work over that of their peers. Above 1.1 others wait for it.",
+                {"{{device}}": "max by (job, device) (everstep_device_slowness_ratio{JOB})"},
+                look=Look.BARS,
+                span=12,
+            ),
+            Panel(
                 "Workers that are ready",
                 "On all nodes. It falls with each failure, and should rise again.",
                 {"{{job}}": "sum by (job) (everstep_workers{JOB})"},

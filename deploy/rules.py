@@ -9,7 +9,7 @@ recorded as one series first, and `increase` looks at that: what happens togethe
 the leader is not missed.
 
 Severity `critical` is for what a person must look at now; with `warning` the job goes on, and the
-day is soon enough.
+day is soon enough; `info` asks for nothing.
 """
 
 from __future__ import annotations
@@ -248,6 +248,25 @@ def alerts(selector: str, limits: Thresholds) -> Iterator[Alert]:
         "Training goes on, and what is to be written waits in memory. The job's metrics come from "
         "the files, and stand still meanwhile.",
     )
+    yield Alert(
+        "EverstepSlowDevice",
+        f"max by ({JOB}, device) (everstep_straggler_slowness_ratio{{{selector}}})",
+        "5m",
+        "warning",
+        "{{ $labels.device }} is slow",
+        "It takes {{ $value }} times as long as its peers.",
+    )
+    # The line of a failure is complete once the job has recovered.
+    for what, lasts, severity in (("hang", "0m", "warning"), ("failure", "1m", "info")):
+        last = f"everstep_last_{what}_timestamp_seconds{{{selector}}}"
+        yield Alert(
+            f"Everstep{what.title()}",
+            f"time() - max by ({JOB}, line) ({last}) < 600",
+            lasts,
+            severity,
+            "{{ $labels.job }} had a " + what,
+            "{{ $labels.line }}",
+        )
 
 
 def rule_file(selector: str, limits: Thresholds, runbook: str) -> dict[str, Any]:

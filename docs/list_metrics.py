@@ -32,6 +32,14 @@ RUN: tuple[dict[str, Any], ...] = (
         "grad_norm": 1.0, "generation": 1,
     },
     {"event": "checkpoint", "at": 3.0, "step": 0, "stall_seconds": 0.0},
+    {"event": "straggler", "at": 3.0, "device": "node0/0", "slowness": 2.0},
+    {"event": "device_speeds", "at": 3.0, "slowest": {"node0/0": 2.0}},
+    {"event": "hang", "at": 3.0, "reason": "node0/0 did not arrive"},
+    {
+        "event": "failure", "at": 3.0, "id": "1", "kind": "hang", "severity": "transient",
+        "device": "node0/0", "member": None, "evidence": "", "fault_at": None, "fault_phase": None,
+        "phase": "running", "at_step": 1, "placed": False, "generation": 1, "detected_at": 3.0,
+    },
 )  # fmt: skip
 """A run that has everything of which there are series."""
 

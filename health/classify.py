@@ -6,7 +6,7 @@ Pure: a signal goes in, a FailureEvent comes out.
 from __future__ import annotations
 
 import signal as signals
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from everstep.health.events import DeviceId, FailureEvent, FaultKind, Scope, Severity
 from everstep.health.heartbeat import Activity
@@ -23,7 +23,7 @@ class ProcessExited:
 
     `status` is its exit code, or minus the number of the signal.
     `last_words` is the end of its log, empty where it left none; `raised` the exception that ended
-    it, as its error file has it.
+    it, as its error file has it, and `log` the lines that say where.
     """
 
     device: DeviceId
@@ -31,6 +31,7 @@ class ProcessExited:
     status: int
     last_words: str
     raised: str = ""
+    log: tuple[str, ...] = field(default=(), compare=False)
 
 
 @dataclass(frozen=True, slots=True)

@@ -81,7 +81,8 @@ class FailureEvent:
     `id` is unique within a run; `incarnation` is the worker process that failed, 0 if it is not
     about one; `at` is when it was seen, by the job's clock; `evidence` is what a person would want
     to read. With the scope of a node, `device` is one of its devices. `signals` are the names of
-    the signs behind it. `same_as` are earlier failures that turned out to be the same one.
+    the signs behind it. `same_as` are earlier failures that turned out to be the same one. `log`
+    are the lines of the worker that say it.
     """
 
     id: str
@@ -94,6 +95,7 @@ class FailureEvent:
     scope: Scope = Scope.PROCESS
     signals: tuple[str, ...] = ()
     same_as: tuple[str, ...] = ()
+    log: tuple[str, ...] = ()
 
     @property
     def subject(self) -> str | None:

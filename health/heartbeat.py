@@ -26,6 +26,7 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from everstep.health.events import DeviceId
+from everstep.health.hangs import Whereabouts
 
 RECENT_SPANS = 64
 """How many of the latest spans of an activity count."""
@@ -66,7 +67,8 @@ class Heartbeat:
     """A report of process `incarnation` on `device` that it is alive.
 
     `waiting_seconds` is the age of the wait that the training thread is in, None outside of one.
-    `finished` are the spans that ended since the previous heartbeat, oldest first.
+    `finished` are the spans that ended since the previous heartbeat, oldest first. Where there
+    are none, it says its `whereabouts`.
     """
 
     device: DeviceId
@@ -74,6 +76,7 @@ class Heartbeat:
     current: Span
     waiting_seconds: float | None
     finished: tuple[Span, ...]
+    whereabouts: Whereabouts | None = None
 
 
 class _Running(NamedTuple):

@@ -28,10 +28,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Collection
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from everstep.health.classify import HeartbeatLost, NoProgress, NotReady, Signal, Stopped
 from everstep.health.events import DeviceId
+from everstep.health.hangs import Cause, Hang, Whereabouts
 from everstep.health.heartbeat import RECENT_SPANS, Activity, Heartbeat, Span
 from everstep.health.policy import (
     Deadline,
@@ -46,7 +47,8 @@ from everstep.health.policy import (
 class Stalled:
     """All workers of a node wait for others, each longer than it ever should; no failure in itself.
 
-    The fields are those of the worker that has waited longest in the oldest generation.
+    The fields are those of the worker that has waited longest in the oldest generation, but for
+    the whereabouts of all `workers`.
     """
 
     device: DeviceId
@@ -56,6 +58,7 @@ class Stalled:
     generation: int
     waiting_seconds: float
     deadline: Deadline
+    workers: tuple[Whereabouts, ...] = ()
 
 
 @dataclass(slots=True)
@@ -128,6 +131,22 @@ class Liveness:
         worker.newest = heartbeat
         for span in heartbeat.finished:
             worker.learn(span)
+        if heartbeat.whereabouts is not None and heartbeat.whereabouts.is_rare:
+            worker.spans.pop(heartbeat.current.activity, None)
+
+    def hang_of(self, signal: Signal) -> Hang | None:
+        """Where the worker of a signal stands, and who of its node waits; None: it never ran."""
+        if isinstance(signal, NotReady):
+            return None
+        known, is_stuck = self._whereabouts(), isinstance(signal, NoProgress)
+        own = tuple(each for each in known if each.device == signal.device and is_stuck)
+        others = tuple(each for each in known if each.device != signal.device and each.wait)
+        cause = Cause.STUCK if is_stuck else Cause.SILENT
+        return Hang(cause, own or (Whereabouts(signal.device),), others)
+
+    def _whereabouts(self) -> tuple[Whereabouts, ...]:
+        newest = (worker.newest for worker in self._workers.values())
+        return tuple(each.whereabouts for each in newest if each and each.whereabouts)
 
     def expired(self, now: float, stopped: Collection[DeviceId]) -> list[Signal]:
         """The processes that hang. `stopped`: the devices whose processes are in state T."""
@@ -155,7 +174,8 @@ class Liveness:
         stalls = [verdict for verdict in verdicts if verdict is not None]
         if len(stalls) < len(verdicts) or any(worker.is_signaled for worker in workers):
             return None
-        return min(stalls, key=lambda s: (s.generation, -s.waiting_seconds), default=None)
+        longest = min(stalls, key=lambda s: (s.generation, -s.waiting_seconds), default=None)
+        return longest and replace(longest, workers=self._whereabouts())
 
     def _attend(self, now: float) -> None:
         self._attention += min(now - self._called_at, 2 * look_seconds(self._settings))
@@ -215,6 +235,10 @@ class Liveness:
         deadline = worker.exceeded(
             self._settings, current, waiting, lambda span: span.longest_wait_seconds
         )
+        wait = newest.whereabouts.wait if newest.whereabouts else None
+        if deadline is None and wait and wait.limit_seconds and waiting > 0.8 * wait.limit_seconds:
+            # Afterwards nobody would know any more who was missing.
+            deadline = Deadline(0.8 * wait.limit_seconds, "shortly before the collective's timeout")
         if deadline is None:
             return None
         return Stalled(

@@ -194,3 +194,33 @@ tests:
       - expr: sum by (alertname, job) (ALERTS{alertstate="firing", alertname="EverstepFilesNotWritten"})
         eval_time: 18m
         exp_samples: [{labels: '{alertname="EverstepFilesNotWritten", job="fires"}', value: 1}]
+
+  - name: EverstepSlowDevice
+    interval: 1m
+    input_series:
+      - {series: 'everstep_straggler_slowness_ratio{job="fires", device="node1/2"}', values: '1.3x20'}
+      - {series: 'everstep_straggler_slowness_ratio{job="nearly", device="node1/2"}', values: '1.3x3 stale'}
+    promql_expr_test:
+      - expr: sum by (job, device) (ALERTS{alertstate="firing", alertname="EverstepSlowDevice"})
+        eval_time: 12m
+        exp_samples: [{labels: '{job="fires", device="node1/2"}', value: 1}]
+
+  - name: EverstepHang
+    interval: 1m
+    input_series:
+      - {series: 'everstep_last_hang_timestamp_seconds{job="fires", line="node1/2"}', values: '500x20'}
+      - {series: 'everstep_last_hang_timestamp_seconds{job="nearly", line="node1/2"}', values: '100x20'}
+    promql_expr_test:
+      - expr: sum by (job, line) (ALERTS{alertstate="firing", alertname="EverstepHang"})
+        eval_time: 12m
+        exp_samples: [{labels: '{job="fires", line="node1/2"}', value: 1}]
+
+  - name: EverstepFailure
+    interval: 1m
+    input_series:
+      - {series: 'everstep_last_failure_timestamp_seconds{job="fires", line="node1/2"}', values: '500x20'}
+      - {series: 'everstep_last_failure_timestamp_seconds{job="nearly", line="node1/2"}', values: '100x20'}
+    promql_expr_test:
+      - expr: sum by (job, line) (ALERTS{alertstate="firing", alertname="EverstepFailure"})
+        eval_time: 12m
+        exp_samples: [{labels: '{job="fires", line="node1/2"}', value: 1}]

@@ -33,6 +33,7 @@ from everstep.elastic.agent.machine import AgentMachine, DeviceState, State
 from everstep.elastic.agent.node_disk import NodeDisk
 from everstep.elastic.agent.processes import NodeProcesses, NodeSpec
 from everstep.elastic.agent.spawn import ServerEvent, Spawner
+from everstep.elastic.faults.injection import injected
 from everstep.elastic.faults.schema import Fault, strikes_one
 from everstep.elastic.protocol.keys import (
     agent_key,
@@ -43,7 +44,7 @@ from everstep.elastic.protocol.keys import (
     life_key,
     whole_plan_key,
 )
-from everstep.elastic.protocol.messages import AgentRecord, StoreMessage
+from everstep.elastic.protocol.messages import AgentRecord, NewFault, StoreMessage
 from everstep.elastic.rendezvous.server import RendezvousServer
 from everstep.elastic.store.port import (
     AlreadyExists,
@@ -264,9 +265,18 @@ class _Life:
             if change.value is not None:
                 for message in self._decoded({change.key: change.value}):
                     self._deliver(message)
+                    if isinstance(message, NewFault) and (fault := injected(message)) is not None:
+                        self._add_fault(fault, message)
             elif change.key == agent_key(self._spec.job, self._spec.node):
                 self._deliver(Notice.RECORD_GONE)
         raise AssertionError("a watch of an agent ended")
+
+    def _add_fault(self, fault: Fault, order: NewFault) -> None:
+        if fault.heal_at_step and not self.machine.needs_progress:
+            self._start(self._read(self._store.watch(f"{job_prefix(self._spec.job)}progress/")))
+        self._processes.faults.append(fault)
+        self._hardware.add_fault(fault)
+        self._deliver(events.FaultAdded(_injected(fault), order, fault.at_step is not None))
 
     def _hear_of_server(self, event: ServerEvent) -> None:
         self._call(self._deliver, event)

@@ -12,6 +12,7 @@ from typing import TypeAlias
 from everstep.elastic.checkpoint.parts import Part
 from everstep.elastic.protocol.messages import (
     AgentMessage,
+    NewFault,
     RemoveOld,
     StoreMessage,
     WorkerMessage,
@@ -19,6 +20,7 @@ from everstep.elastic.protocol.messages import (
 from everstep.elastic.protocol.topology import Member
 from everstep.health.classify import ProcessExited, Signal
 from everstep.health.events import DeviceId
+from everstep.health.hangs import Hang
 from everstep.health.liveness import Stalled
 from everstep.health.signals import HardwareSignal, ProbeChange
 
@@ -104,6 +106,16 @@ class WorkerHangs:
     """A worker hangs, according to `health.liveness`."""
 
     signal: Signal
+    hang: Hang | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class FaultAdded:
+    """The `fault` of an `order`. `waits`: it is for a later step, and so for later workers too."""
+
+    fault: InjectedFault
+    order: NewFault
+    waits: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,6 +173,7 @@ Event: TypeAlias = (
     | NotForked
     | WorkerWrote
     | WorkerHangs
+    | FaultAdded
     | WorkerEnded
     | DiskListed
     | HardwareSeen

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import math
 import socket
 from collections.abc import Callable
 from pathlib import Path
@@ -14,6 +15,7 @@ from everstep.elastic.agent import events
 from everstep.elastic.agent.events import Event
 from everstep.elastic.agent.processes import NodeSpec
 from everstep.elastic.faults.hardware import signs_of
+from everstep.elastic.faults.schema import Fault
 from everstep.health.events import DeviceId
 from everstep.health.monitor import Monitor, News
 from everstep.health.probes.base import HardwareProbe
@@ -45,7 +47,7 @@ class NodeHardware:
         self._loop = asyncio.get_running_loop()
         self._names = DeviceNames(spec.devices)
         self._faults = {fault.id: fault for fault in spec.faults if fault.is_of_hardware}
-        self._scripted = Scripted() if self._faults else None
+        self._scripted: tuple[Scripted, Monitor] | None = None
         self._root = root
         self._monitor: Monitor | None = None
         self._claim: socket.socket | None = None
@@ -78,11 +80,18 @@ class NodeHardware:
 
     def inject(self, device: DeviceId, fault: int | None) -> None:
         """Report an injected fault of a device; None: it is well again."""
-        assert self._scripted is not None, "a fault was injected, and there are none"
+        if self._scripted is None:
+            probe = Scripted()
+            self._scripted = probe, Monitor([probe], math.inf, self._hear)
+            self._scripted[1].start()
         if fault is None:
-            self._scripted.forget(device)
+            self._scripted[0].forget(device)
         else:
-            self._scripted.tell(signs_of(self._faults[fault], device))
+            self._scripted[0].tell(signs_of(self._faults[fault], device))
+
+    def add_fault(self, fault: Fault) -> None:
+        """One more may be injected."""
+        self._faults[fault.id] = fault
 
     def identify(self, device: DeviceId, accelerator: str) -> None:
         """The worker of `device` says which accelerator that is."""
@@ -92,6 +101,8 @@ class NodeHardware:
         """End the monitor, which does not keep anybody waiting."""
         if self._monitor is not None:
             self._monitor.close()
+        if self._scripted is not None:
+            self._scripted[1].close()
         if self._claim is not None:
             self._claim.close()
 
@@ -100,7 +111,7 @@ class NodeHardware:
         health = spec.health
         seconds = health.probe_seconds
         disks = [spec.logs, *([Path(spec.checkpoints)] if spec.checkpoints is not None else [])]
-        probes: list[HardwareProbe] = [self._scripted] if self._scripted is not None else []
+        probes: list[HardwareProbe] = []
         if health.probes:
             nvml = Nvml(names)
             probes += [

@@ -55,7 +55,9 @@ from everstep.elastic.protocol.messages import (
     Fence,
     ForkServerLost,
     ForkServerReady,
+    Hung,
     Leave,
+    NewFault,
     NodeAlive,
     NodeNotice,
     NodeProgress,
@@ -313,8 +315,13 @@ class AgentMachine:
                 return self._end(None)
             case events.WorkerWrote():
                 return self._worker_wrote(event.member, event.message)
-            case events.WorkerHangs(signal):
-                return self._kill(Member(signal.device, signal.incarnation), signal)
+            case events.WorkerHangs(signal, hang):
+                named = self._notify(Hung(hang)) if hang is not None else []
+                return named + self._kill(Member(signal.device, signal.incarnation), signal)
+            case events.FaultAdded(fault, order, waits):
+                self._faults[fault.id] = fault
+                self._may_strike |= {fault.id} if waits else set()
+                return [events.SendToWorkers(order, tuple(each.member for each in self._workers()))]
             case events.WorkerEnded():
                 return self._worker_ended(event)
             case events.HardwareSeen(signals, at):
@@ -329,7 +336,7 @@ class AgentMachine:
                 return self._drain()
             case events.TimerExpired(timer):
                 return self._timer_expired(timer)
-            case WholePlan() | StopRequested() | DrainRequested() | ComponentFault():
+            case WholePlan() | StopRequested() | DrainRequested() | ComponentFault() | NewFault():
                 return []
             case AgentRecord() | Failed() | NodeAlive() | NodeReport():
                 return []
@@ -381,6 +388,7 @@ class AgentMachine:
             return []
         effects: list[Effect] = []
         before = self.hardware.degraded
+        self._progress.brakes.observe(signals)
         for outcome in self.hardware.observe(signals, at):
             match outcome:
                 case FailureEvent():
@@ -579,6 +587,7 @@ class AgentMachine:
         failure = classify(
             worker.killed_for or event.exited, device_healthy=heal == 0, now=event.at
         )
+        failure = replace(failure, log=event.exited.log)
         if worker.killed_for is None:
             same_as = self.hardware.exited(member.device, failure.id, event.at)
             failure = replace(failure, same_as=same_as)

@@ -8,6 +8,7 @@ is delivered as an event, so that a reported failure is a fenced one.
 from __future__ import annotations
 
 import asyncio
+import os
 import select
 import time
 from collections.abc import Callable, Collection, Iterator
@@ -15,6 +16,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from multiprocessing.connection import Connection
 from pathlib import Path
+from signal import SIGURG
 from typing import TypeAlias
 
 import msgspec
@@ -27,12 +29,16 @@ from everstep.elastic.faults.schema import Fault
 from everstep.elastic.protocol.messages import AgentMessage, WorkerHeartbeat, WorkerMessage
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.store.job_clock import JobClock
+from everstep.health.classify import HeartbeatLost
 from everstep.health.events import DeviceId
 from everstep.health.liveness import Liveness
 from everstep.health.policy import look_seconds
 from everstep.health.probes.base import Probe
 from everstep.health.probes.process import ProcessProbe, error_file, read_exit
 from everstep.health.rules import NO_RULES, Rules
+
+PRINT_STACKS, STACKS_SECONDS = SIGURG, 0.1
+"""A worker that holds Python's lock writes its stacks to its log on this signal, in this time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,6 +122,7 @@ class NodeProcesses:
         call: Callable[..., None],
     ) -> None:
         self._spec = spec
+        self.faults = list(spec.faults)
         self._spawner = spawner
         self._deliver = deliver
         self._call = call
@@ -132,11 +139,19 @@ class NodeProcesses:
         while True:
             await asyncio.sleep(seconds)
             self._left = set(filter(reap_orphans, self._left))
-            for signal in self._probe.poll(time.monotonic()):
-                if self._processes[Member(signal.device, signal.incarnation)].child is None:
+            signals = self._probe.poll(time.monotonic())
+            for signal in signals:
+                child = self._processes[Member(signal.device, signal.incarnation)].child
+                if child is None:
                     # It was not even forked in time.
                     self._spawner.replace_server()
-                self._deliver(events.WorkerHangs(signal))
+                elif isinstance(signal, HeartbeatLost):
+                    with suppress(ProcessLookupError):
+                        os.kill(child.pid, PRINT_STACKS)
+            if any(isinstance(signal, HeartbeatLost) for signal in signals):
+                await asyncio.sleep(STACKS_SECONDS)
+            for signal in signals:
+                self._deliver(events.WorkerHangs(signal, self._liveness.hang_of(signal)))
             self._deliver(events.StallChecked(self._liveness.stalled()))
 
     def spawn(self, member: Member, faults: Collection[int], *, thorough: bool) -> None:
@@ -148,7 +163,7 @@ class NodeProcesses:
             member=member,
             host=spec.host,
             health=spec.health,
-            faults=tuple(fault for fault in spec.faults if fault.id in faults),
+            faults=tuple(fault for fault in self.faults if fault.id in faults),
             clock=spec.clock,
             started_at=spec.started_at,
             payload=spec.payload,

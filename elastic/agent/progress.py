@@ -27,6 +27,7 @@ from everstep.elastic.protocol.messages import (
     WorkerStatus,
 )
 from everstep.elastic.protocol.topology import Member
+from everstep.health.brakes import Brakes
 from everstep.health.liveness import Stalled
 
 WorkerReport: TypeAlias = PhaseDone | ConnectionLost | StepDone | FaultFired | SaveReport | Anomaly
@@ -38,6 +39,7 @@ class PendingProgress:
 
     def __init__(self, node: int) -> None:
         self._node = node
+        self.brakes = Brakes()
         self._reports: list[WorkerReport | NodeNotice] = []
         self._statuses: dict[Member, WorkerStatus] = {}
         self._stall: Stalled | None = None
@@ -79,7 +81,8 @@ class PendingProgress:
         if self.is_empty:
             return None
         reports, self._reports, self._stall_is_reported = tuple(self._reports), [], True
-        return NodeProgress(self._node, reports, tuple(self._statuses.values()), self._stall)
+        statuses = tuple(self._statuses.values())
+        return NodeProgress(self._node, reports, statuses, self._stall, self.brakes.by_device())
 
 
 def _generation(stall: Stalled | None) -> int:

@@ -10,4 +10,7 @@ class FaultsConfig(Settings):
 
     allowed: bool = False
     """Take --faults in a job with store.endpoints. A run on one machine, without store.endpoints,
-    always does. No job takes faults that others write to its store."""
+    always does. everstep inject and chaos need no --yes then."""
+    partitions: bool = False
+    """Give everstep run with its own etcd a network in which nodes can be cut off, also where its
+    faults file has no partition. It needs root."""

@@ -95,6 +95,9 @@ class HealthConfig(Settings):
     """Seconds of the first quarantine; each further one is twice as long."""
     quarantine_max_seconds: Seconds = 3600.0
     """Seconds that no quarantine exceeds."""
+    straggler_seconds: Seconds | None = 60.0
+    """Seconds that a device may be slow before a spare takes its place, or its slot is vacated, if
+    that makes the job faster by cluster.least_gain. null: never."""
 
     probes: bool = True
     """Watch the hardware of each node: devices, their links and network cards, and the host."""

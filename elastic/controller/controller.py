@@ -53,6 +53,7 @@ from everstep.elastic.protocol.messages import (
     Fence,
     ForkServerLost,
     ForkServerReady,
+    Hung,
     NodeAlive,
     NodeProgress,
     NodeReport,
@@ -247,11 +248,13 @@ class Controller:
         """Record commits, saves and stalls."""
         job = self._job
         result: list[Effect] = []
+        job.slow.brakes[event.node], plan = event.brakes, job.plan
         for note in event.reports:
             match note:
                 case StepDone() if note.generation >= job.history_since:
                     job.commits.record_commit(note.member, note.step)
                     job.speeds.add_measurement(note)
+                    result += job.slow.add(note, plan, now) if plan else ()
                     job.skipped.record(note)
                     result += job.anomalies.record_difference(note)
                     for saves in job.tiers.values():
@@ -276,6 +279,8 @@ class Controller:
                     continue
                 case DeviceNotice():
                     result.append(job.failure_entry(note))
+                case Hung(hang):
+                    result.append(journal_entries.hang_entry(hang, job.step_in_flight()))
                 case ProbeChanged():
                     result.append(journal_entries.probe_entry(note))
                 case SignsDropped():
@@ -368,7 +373,8 @@ class Controller:
         """Announce as while adopting, or if a better plan is possible; ask for a due save."""
         job = self._job
         result = self._check_waits(job.commits.behind, now)
-        for check in (self._draining.improve, self._draining.end_before_drain, job.save_if_due):
+        by_choice = self._draining.improve, self._draining.relieve, self._draining.end_before_drain
+        for check in (*by_choice, job.save_if_due):
             result = result if self._job.phases.is_interrupted else result + check(now)
         return result
 

@@ -1,4 +1,4 @@
-"""Generations that no failure forces: nodes hand their work over, and ready workers take places.
+"""Generations that no failure forces: nodes drain, ready workers take places, slow ones do less.
 
 Pure. Such a generation begins after the step in flight. A node that drains may leave once no plan
 needs it; if nobody comes who could replace it, the job saves a checkpoint first.
@@ -14,7 +14,9 @@ from everstep.elastic.controller.generations import Job
 from everstep.elastic.controller.journal_entries import (
     drained_entry,
 )
+from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.planner import can_replace, newcomers, still_needed
+from everstep.elastic.planning.relief import best_left_out, gain_of_new_shares
 from everstep.elastic.planning.situation import Situation
 from everstep.elastic.protocol.messages import (
     Leave,
@@ -33,6 +35,7 @@ class Draining:
         self._job = job
         self._considered: tuple[int, _Available] = (0, (0, frozenset()))
         self._drain_considered = self._considered[1]
+        self._relieved: object = None
         self._drain_waits_until = math.inf
         self._in_use: tuple[tuple[int, int], frozenset[int]] = ((0, 0), frozenset())
 
@@ -64,6 +67,35 @@ class Draining:
             return waits
         names = ", ".join(str(member.device) for member in wanted)
         return [*waits, *job.announce(f"{names} can take a place", False, now)]
+
+    def relieve(self, now: float) -> list[Effect]:
+        """Announce the next generation if the job is faster without slow devices, or with other
+        shares of the batch."""
+        job, plan, slow = self._job, self._job.plan, self._job.slow
+        if (
+            not slow.changes
+            or not plan
+            or job.ending
+            or job.step_in_flight() >= job.shape.steps - 1
+        ):
+            return []
+        if released := slow.release(job.step_in_flight(), now):
+            job.members.changes += 1
+            return released
+        overdue = slow.overdue(now)
+        # Once for what is known, so that no plan that gains less than was expected is repeated.
+        if self._relieved == (known := (slow.changes, job.members.changes, overdue)):
+            return []
+        self._relieved, least = known, job.shape.rules.least_gain
+        placed = [member.device for member in job.placed if member.device in overdue]
+        devices, gain = best_left_out(job.shape, job.situation(now), plan, slow.slowness, placed)
+        if gain > least:
+            slow.leave_out(devices, now)
+            names = ", ".join(few(map(str, devices)))
+            return job.announce(f"the job is {gain:.0%} faster without {names}", False, now)
+        if (gain := gain_of_new_shares(job.shape, plan, slow.slowness)) > least:
+            return job.announce(f"the job is {gain:.0%} faster with other shares", False, now)
+        return []
 
     def _give_up_draining(self, situation: Situation, plan: Plan, now: float) -> list[Effect]:
         """Announce the next generation if it can do without nodes that are to leave, or without

@@ -32,6 +32,7 @@ from everstep.elastic.controller.events import Effect, ForgetPlan, JournalEntry,
 from everstep.elastic.controller.journal_entries import (
     describe_first,
     failure_entry,
+    hang_entry,
     plan_entries,
     quiesce_entry,
     restored_entry,
@@ -41,11 +42,13 @@ from everstep.elastic.controller.phases import Move, Phases
 from everstep.elastic.controller.quiescence import Quiescence
 from everstep.elastic.controller.same_error import SameError
 from everstep.elastic.controller.skipped_updates import SkippedUpdates
+from everstep.elastic.controller.slow_devices import SlowDevices
 from everstep.elastic.controller.stalls import Stalls
 from everstep.elastic.controller.tiers import Tiers
-from everstep.elastic.planning.job_shape import JobShape, home_devices
+from everstep.elastic.planning.job_shape import JobShape, SplitBatchBy, home_devices
 from everstep.elastic.planning.planner import plan_generation
-from everstep.elastic.planning.replica_speed import ReplicaSpeeds
+from everstep.elastic.planning.relief import speeds_by_devices
+from everstep.elastic.planning.replica_speed import ReplicaSpeed, ReplicaSpeeds
 from everstep.elastic.planning.situation import Situation
 from everstep.elastic.protocol.anomalies import Diagnosis, Remedy
 from everstep.elastic.protocol.messages import (
@@ -115,6 +118,7 @@ class Job:
         self.adoption = Adoption(())
         self.stalls = Stalls()
         self.speeds = ReplicaSpeeds(self.plans)
+        self.slow = SlowDevices(shape, limits.straggler_seconds)
         self.skipped = SkippedUpdates()
         self.same_error = SameError(shape.workers)
         self.anomalies = Anomalies(reruns)
@@ -173,9 +177,13 @@ class Job:
 
     def break_stall(self, awaited: Iterable[Member], now: float) -> list[Effect]:
         """Announce the next generation if the `awaited` workers all wait for each other."""
-        cause = self.stalls.cause(awaited, now, self.limits.corroboration_seconds)
+        known = self.stalls.hang
+        # Behind a failure they wait for what is named already.
+        names = self._announced is None or not self._announced.urgent
+        cause = self.stalls.cause(awaited, now, self.limits.corroboration_seconds, names)
         if cause is None:
-            return []
+            hang = self.stalls.hang
+            return [hang_entry(hang, self.step_in_flight())] if hang and not known else []
         self.stalls.watch(0)
         entry = JournalEntry("stalled", {"generation": max(self.plans), "reason": cause})
         return [entry, *self.announce(cause, True, now, ask_agents=True, sever_all=True)]
@@ -374,6 +382,7 @@ class Job:
 
     def situation(self, now: float) -> Situation:
         degraded, asked = self.members.degraded(), self.members.asked_to_leave()
+        asked = asked.union(self.slow.left_out)
         leaving = self.members.leaving() | self.doubts.devices
         return Situation(
             generation=self.generation,
@@ -382,7 +391,7 @@ class Job:
             history=self.plans,
             rendezvous=self.members.rendezvous,
             homes=self.members.homes,
-            replica_speeds=self.speeds.by_replica,
+            replica_speeds=self._replica_speeds(),
             quarantined=self._quarantined(now),
             leaving=leaving | asked | degraded,
             degraded=degraded - asked - leaving,
@@ -393,6 +402,14 @@ class Job:
             silent=self.quiescence.lost,
             idle=self.members.idle,
         )
+
+    def _replica_speeds(self) -> Mapping[int, ReplicaSpeed]:
+        """Once a device was slow, what is known of devices counts: it has no noise and no lag."""
+        plan = self.plan
+        if not self.slow.changes or not plan or self.shape.split_batch_by is not SplitBatchBy.SPEED:
+            return self.speeds.by_replica
+        slowness = {d: each for d, each in self.slow.slowness.items() if self.members.is_ready(d)}
+        return speeds_by_devices(self.shape, plan.layout, plan.rows, slowness)
 
     def _await_disks(self, resume_step: int, now: float) -> list[Effect] | None:
         """Wait for a node if its disk has a part of a checkpoint behind `resume_step`; None: none

@@ -30,6 +30,7 @@ from everstep.elastic.protocol.plan import Plan, changed_places
 from everstep.elastic.protocol.session import Standing
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import FailureEvent, FaultKind
+from everstep.health.hangs import Hang
 from everstep.ntp.layout.atoms import AtomSizes
 
 EntryId: TypeAlias = tuple[Any, ...]
@@ -50,6 +51,7 @@ _IDENTIFYING_FIELDS: Mapping[str, tuple[str, ...]] = {
     "resumed": ("generation",),
     "replicas_differ": ("step",),
     "non_finite": ("step",),
+    "straggler": ("device", "step"),
     "anomaly": ("id",),
     "runs_compared": ("step",),
     "drained": ("node", "life"),
@@ -97,8 +99,19 @@ def failure_entry(
             "at_step": step_in_flight if event.fault_step is None else event.fault_step,
             "placed": placed,
             "generation": generation,
-        },
+        }
+        | ({"log": failure.log} if failure.log else {}),
     )
+
+
+def hang_entry(hang: Hang, step: int) -> JournalEntry:
+    """Who holds the job up, and where they and some others stand."""
+    workers = {
+        str(each.device): {"waits_in": each.wait and str(each.wait), "stack": each.stack}
+        for each in (*hang.named, *hang.others)
+    }
+    fields = {"cause": hang.cause, "devices": [str(each.device) for each in hang.named]}
+    return JournalEntry("hang", fields | {"step": step, "reason": str(hang), "workers": workers})
 
 
 def probe_entry(change: ProbeChanged) -> JournalEntry:

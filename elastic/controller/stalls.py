@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from everstep.elastic.protocol.topology import Member
+from everstep.health.hangs import Hang, diagnose
 from everstep.health.liveness import Stalled
 from everstep.health.words import duration
 
@@ -28,6 +29,8 @@ class Stalls:
     def __init__(self) -> None:
         self._stalled: dict[int, Stalled] = {}
         self._watched = 0
+        self.hang: Hang | None = None
+        """Who is to blame, while all are stalled."""
         self._all_stalled_at: float | None = None
 
     def watch(self, generation: int) -> None:
@@ -37,7 +40,7 @@ class Stalls:
         the first steps of a generation may precede one that its groups are built.
         """
         self._watched = generation
-        self._all_stalled_at = None
+        self._all_stalled_at = self.hang = None
 
     def record_stall(self, node: int, stall: Stalled | None) -> None:
         """`node` is stalled now; None: it is not."""
@@ -51,24 +54,29 @@ class Stalls:
         if self._all_stalled_at is not None:
             self._all_stalled_at += seconds
 
-    def cause(self, awaited: Iterable[Member], now: float, grace_seconds: float) -> str | None:
+    def cause(
+        self, awaited: Iterable[Member], now: float, grace_seconds: float, names: bool = True
+    ) -> str | None:
         """Why none of `awaited` can go on, naming the longest wait.
 
         None: one of them may go on, or all have been waiting for less than `grace_seconds`.
+        `names`: it is found out who is to blame.
         """
         longest = self._longest(awaited)
         if longest is None:
-            self._all_stalled_at = None
+            self._all_stalled_at = self.hang = None
             return None
         if self._all_stalled_at is None:
             self._all_stalled_at = now
+            stalls = (each for each in self._stalled.values() if each.generation == self._watched)
+            self.hang = diagnose([w for each in stalls for w in each.workers]) if names else None
         if now - self._all_stalled_at < grace_seconds:
             return None
         return (
             f"everybody waits for others, {longest.device} in {longest.activity} of step "
             f"{longest.step} for {duration(longest.waiting_seconds)}, more than "
             f"{duration(longest.deadline.seconds)} ({longest.deadline.basis})"
-        )
+        ) + (f"; {self.hang}" if self.hang else "")
 
     def _longest(self, awaited: Iterable[Member]) -> Stalled | None:
         """The longest wait; None: one of `awaited` may go on, or `awaited` is empty."""

@@ -249,6 +249,8 @@ def _learn_history(job: Job, recorded: JobSnapshot, journaled: Collection[EntryI
         if plan.goes_back:
             job.tiers.take_back(plan.generation, plan.resume_step)
     for event, *fields in journaled:
+        # Shares are even again, and who is still slow is found anew.
+        job.slow.changes += event == "straggler" and recorded.generation > 0
         if event == "taken_back":
             job.tiers.take_back(*fields)
         if event == "checkpoint" and fields[-1] == Tier.LOCAL:

@@ -105,6 +105,8 @@ def _without_process(fault: Fault, store: StoreConfig) -> Iterable[str]:
 
 
 def _without_saves(fault: Fault, checkpoint: CheckpointConfig) -> Iterable[str]:
+    if fault.fills_scratch and checkpoint.local.directory is None:
+        yield "target: nothing is saved on the disks of nodes; set checkpoint.local.directory"
     if fault.phase is FaultPhase.CHECKPOINT and not checkpoint.is_on:
         yield (
             "phase: a fault in a save never strikes a run that saves no checkpoints; set "

@@ -12,12 +12,15 @@ one in a save strikes in the first save of its step or of a later one.
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import os
+import resource
 import signal
 import threading
 import time
 from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
 from math import nan
 from typing import Final
 
@@ -64,6 +67,19 @@ class FaultHook:
         self._changing = threading.Lock()
         # The faults of samples that this worker had.
         self._met: set[int] = set()
+        self._slowed: Fault | None = None
+
+    def add(self, fault: Fault) -> None:
+        """One more fault."""
+        with self._changing:
+            self._faults = [*self._faults, fault]
+
+    def slowness(self, step: int) -> float:
+        """How many times as long this worker is to take for its work in `step`."""
+        fault = self._slowed
+        if fault is None or step >= (fault.heal_at_step or step + 1):
+            return 1.0
+        return fault.argument("factor") or 1.0
 
     @property
     def is_empty(self) -> bool:
@@ -96,7 +112,11 @@ class FaultHook:
             in_run = (fault.argument("run") or 1) == run
             in_moment = in_run and (phase is not FaultPhase.CHECKPOINT or fault.moment is moment)
             is_then = in_step and in_phase and in_moment and self._is_time(fault, now)
-            strikes_process = fault.kind not in (*WRONG_NUMBERS, FaultInjection.BITFLIP)
+            strikes_process = fault.kind not in (
+                *WRONG_NUMBERS,
+                FaultInjection.BITFLIP,
+                FaultInjection.DISK_FULL,
+            )
             if is_then and strikes_process and self._is_target(fault, coordinate):
                 return fault
         return None
@@ -109,15 +129,28 @@ class FaultHook:
         now: float,
         moment: SaveMoment = SaveMoment.STAGING,
         run: int = 1,
-    ) -> None:
-        """Carry out the fault that is due, if any. Raises InjectedFault for kind ``raise``."""
+    ) -> Fault | None:
+        """Carry out the fault that is due, if any, and return it. Raises as `carry_out`."""
         with self._changing:
             fault = self.due(coordinate, step, phase, now, moment, run)
             if fault is None:
-                return
+                return None
             self._faults.remove(fault)
         self._announce(fault, step, phase)
+        if fault.argument("factor"):
+            self._slowed = fault
         carry_out(fault)
+        return fault
+
+    def take_for_scratch(self, step: int, now: float) -> Fault | None:
+        """As `take_for_writer`, for a save of `step` to the disk of this node."""
+        here = NodeTarget(self._node)
+        return self._take(
+            step,
+            FaultPhase.CHECKPOINT,
+            now,
+            lambda fault: fault.fills_scratch and fault.target == here and _has_come(fault, step),
+        )
 
     def take(
         self, kinds: Collection[FaultInjection], coordinate: Coordinate, step: int, now: float
@@ -211,9 +244,27 @@ def carry_out(fault: Fault, file: str = "") -> None:
         case FaultInjection.DISK_FULL:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), file)
         case FaultInjection.SLOW | FaultInjection.DISK_SLOW:
-            seconds = fault.argument("seconds")
-            assert seconds is not None, "slow without seconds is refused when read"
-            time.sleep(seconds)
+            time.sleep(fault.argument("seconds") or 0.0)
+        case FaultInjection.STUCK:
+            time.sleep(1e9)
+        case FaultInjection.LOCK_GIL:
+            # A lock that it takes twice, in a library that keeps Python's.
+            mutex = ctypes.create_string_buffer(128)
+            for _ in range(2):
+                ctypes.PyDLL(None).pthread_mutex_lock(mutex)
+        case FaultInjection.SEGFAULT | FaultInjection.ABORT:
+            resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+            os.abort() if fault.kind is FaultInjection.ABORT else ctypes.string_at(0)
+        case FaultInjection.OOM:
+            bytes(2**60)
+        case FaultInjection.EXCEPTION_IN_THREAD:
+            raising = replace(fault, kind=FaultInjection.RAISE)
+            threading.Thread(target=carry_out, args=(raising,)).start()
+        case FaultInjection.NOFILE:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (os.dup(1),) * 2)
+        case FaultInjection.SKIP_COLLECTIVE:
+            # The step does it.
+            return
         case FaultInjection.SIGSTOP:
             os.kill(os.getpid(), signal.SIGSTOP)
         case FaultInjection.EXIT:

@@ -89,6 +89,14 @@ class FaultInjection(StrEnum):
     NVLINK = "nvlink"
     THERMAL = "thermal"
     NIC_DOWN = "nic_down"
+    SEGFAULT = "segfault"
+    ABORT = "abort"
+    OOM = "oom"
+    LOCK_GIL = "lock_gil"
+    EXCEPTION_IN_THREAD = "exception_in_thread"
+    NOFILE = "nofile"
+    STUCK = "stuck"
+    SKIP_COLLECTIVE = "skip_collective"
 
 
 RECOVERY_PHASES: Final = (FaultPhase.REBUILD, FaultPhase.RESHARD)
@@ -98,6 +106,7 @@ DAMAGES: Final = (FaultInjection.TORN_FILE, FaultInjection.BITFLIP)
 """What is done to the stored bytes of a checkpoint."""
 WRONG_NUMBERS: Final = (FaultInjection.NAN_LOSS, FaultInjection.SPIKE)
 """What a device, or bad samples, make of a loss and its gradient."""
+HARMLESS: Final = (FaultInjection.SLOW, FaultInjection.SKIP_COLLECTIVE, FaultInjection.DISK_FULL)
 PHASES, NAMES = ", ".join(FaultPhase), ", ".join(FaultInjection)
 NO_OTHERS: Final = ConfigDict(extra="forbid")
 
@@ -253,6 +262,11 @@ class Fault:
         return self.target == ComponentTarget(Component.WRITER)
 
     @property
+    def fills_scratch(self) -> bool:
+        """Whether it is for the next save to the disk of a node."""
+        return self.kind is FaultInjection.DISK_FULL and isinstance(self.target, NodeTarget)
+
+    @property
     def spoils_products(self) -> bool:
         """Whether it makes a device fail the checks before its worker takes part."""
         return self.kind is FaultInjection.BITFLIP and self.text("state") == PRODUCT
@@ -265,7 +279,7 @@ class Fault:
     @property
     def fails_worker(self) -> bool:
         """Whether the worker that it strikes fails of it."""
-        harmless = self.kind is FaultInjection.SLOW or isinstance(self.target, SampleTarget)
+        harmless = self.kind in HARMLESS or isinstance(self.target, SampleTarget)
         once = self.kind in (*WRONG_NUMBERS, FaultInjection.BITFLIP) and not self.is_persistent
         return not (harmless or once or self.strikes_writer or self.is_of_hardware)
 
@@ -314,7 +328,7 @@ def load_faults(path: Path) -> tuple[Fault, ...]:
     problems: list[str] = []
     for number, entry in enumerate(entries, start=1):
         try:
-            faults.append(_fault(number, entry))
+            faults.append(fault_of(number, entry))
         except FaultsError as error:
             problems.append(f"fault {number}: {error}")
     if problems:
@@ -357,6 +371,7 @@ ARGUMENTS: Final[Mapping[str, TypeAdapter[Any]]] = {
     ),
     "during": _text("|".join(MOMENTS), f"allowed: {', '.join(MOMENTS)}"),
     "factor": TypeAdapter(Annotated[Number, Field(gt=0), _or("must be a number above 0")]),
+    "slow.factor": TypeAdapter(Annotated[Number, Field(gt=1), _or("must be a number above 1")]),
     "persistent": TypeAdapter(Annotated[bool, _or("must be true or false")]),
     "state": _text("|".join(IN_MEMORY), f"allowed: {', '.join(IN_MEMORY)}"),
     "bit": TypeAdapter(Annotated[int, Strict(), Field(ge=0, le=31), _or("must be a bit in 0..31")]),
@@ -372,7 +387,8 @@ ARGUMENTS: Final[Mapping[str, TypeAdapter[Any]]] = {
 }
 
 
-def _fault(number: int, entry: object) -> Fault:
+def fault_of(number: int, entry: object) -> Fault:
+    """The fault of one entry of a file. Raises FaultsError."""
     if not isinstance(entry, dict):
         raise FaultsError(
             f"entry: {shown(entry)} given; must have the fields {', '.join(ENTRY_FIELDS)}"
@@ -442,6 +458,14 @@ def _check_training(fault: Fault) -> None:
         )
 
 
+def _check_slow(fault: Fault) -> None:
+    _check_training(fault)
+    if (fault.argument("seconds") is None) == (fault.argument("factor") is None):
+        raise FaultsError(f"args: slow {HOW_LONG}, or else {{factor: 1.3}} until it heals")
+    if fault.argument("factor") and fault.heal_at_step == 0:
+        raise FaultsError("heal_at_step: 0 would end it at once; write a later step, or none")
+
+
 def _check_partition(fault: Fault) -> None:
     _check_process(fault)
     if not isinstance(fault.target, NodeTarget):
@@ -456,6 +480,8 @@ def _check_partition(fault: Fault) -> None:
 
 
 def _check_bytes(fault: Fault) -> None:
+    if fault.fills_scratch:
+        return
     if fault.kind is not FaultInjection.BITFLIP or not isinstance(fault.target, SlotTarget):
         raise FaultsError(
             f"target: {fault.kind} is for what is written of checkpoints; write "
@@ -591,7 +617,7 @@ KINDS: Final[Mapping[FaultInjection, Kind]] = {
     FaultInjection.SIGSTOP: Kind(_check_process, is_timed=True),
     FaultInjection.EXIT: Kind(_check_process, ("code",), is_timed=True),
     FaultInjection.RAISE: Kind(_check_training, is_timed=True),
-    FaultInjection.SLOW: Kind(_check_training, ("seconds",), f"slow {HOW_LONG}", is_timed=True),
+    FaultInjection.SLOW: Kind(_check_slow, ("seconds", "factor"), is_timed=True),
     FaultInjection.PARTITION: Kind(_check_partition, ("seconds",), is_timed=True),
     FaultInjection.DISK_FULL: Kind(_check_bytes),
     FaultInjection.DISK_SLOW: Kind(_check_bytes, ("seconds",), f"disk_slow {HOW_LONG}"),
@@ -610,4 +636,12 @@ KINDS: Final[Mapping[FaultInjection, Kind]] = {
     FaultInjection.NVLINK: Kind(_check_hardware),
     FaultInjection.THERMAL: Kind(_check_hardware),
     FaultInjection.NIC_DOWN: Kind(_check_hardware),
+    FaultInjection.SEGFAULT: Kind(_check_training, is_timed=True),
+    FaultInjection.ABORT: Kind(_check_training, is_timed=True),
+    FaultInjection.OOM: Kind(_check_training, is_timed=True),
+    FaultInjection.LOCK_GIL: Kind(_check_training, is_timed=True),
+    FaultInjection.EXCEPTION_IN_THREAD: Kind(_check_training, is_timed=True),
+    FaultInjection.NOFILE: Kind(_check_training, is_timed=True),
+    FaultInjection.STUCK: Kind(_check_training, is_timed=True),
+    FaultInjection.SKIP_COLLECTIVE: Kind(_check_training, is_timed=True),
 }

@@ -19,6 +19,7 @@ from everstep.elastic.agent.spawn import Spawner
 from everstep.elastic.controller.events import Finish
 from everstep.elastic.faults.network import Loopback
 from everstep.elastic.launch.init_process import init_duties
+from everstep.elastic.launch.injections import relayed
 from everstep.elastic.launch.metrics import ProcessMetrics
 from everstep.elastic.launch.run_spec import RunSpec, make_candidate, node_spec
 from everstep.elastic.launch.signals import StopHandler, stop_signals
@@ -78,7 +79,7 @@ async def _run(run: RunSpec, listener: Listener) -> RunResult:
     for received in early:
         handler(received)
     served = metrics.served(clock.now, lambda: candidate.leads, agents)
-    async with init_duties(), served, spawner:
+    async with init_duties(), served, spawner, relayed(run, store, lambda: candidate.leads):
         striking = asyncio.create_task(_strike(run, store, clock))
         finish = await _run_all(candidate, agents, run.logs)
         metrics.job_is_over = True

@@ -25,6 +25,7 @@ from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.faults.network import Loopback, Network, PrivateNetwork
 from everstep.elastic.faults.schema import FaultInjection
 from everstep.elastic.launch.init_process import init_duties
+from everstep.elastic.launch.injections import pass_injected
 from everstep.elastic.launch.job_end import END_SECONDS, JobEnd, cancel
 from everstep.elastic.launch.local import RunResult
 from everstep.elastic.launch.metrics import ProcessMetrics
@@ -68,7 +69,7 @@ def run_processes(
 
 
 def _network(run: RunSpec) -> Network:
-    cuts = any(fault.kind is FaultInjection.PARTITION for fault in run.faults)
+    cuts = run.may_be_cut or any(fault.kind is FaultInjection.PARTITION for fault in run.faults)
     return PrivateNetwork({device.node for device in run.devices}) if cuts else Loopback()
 
 
@@ -113,7 +114,10 @@ async def _run(
         strikes = ComponentStrikes(run.faults_left, run.job, store, processes, etcd, network, clock)
         metrics = ProcessMetrics(run, run.metrics.port)
         noting = pass_notices(store, run.job, metrics.beside(listener))
-        beside = [asyncio.create_task(noting)]
+        beside = [
+            asyncio.create_task(noting),
+            asyncio.create_task(pass_injected(store, run.job, strikes.add)),
+        ]
         if etcd is not None:
             keeping = _keep_etcd(etcd, run.logs / "etcd.log", end, notify)
             beside.append(asyncio.create_task(keeping))

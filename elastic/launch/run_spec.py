@@ -46,7 +46,7 @@ class RunSpec:
     mathematics; a job may go on from an earlier run with equal ones (`restart`). `curves` are
     written for these tools. `flops_per_token` are the operations that training needs for one, and
     `peak_flops` those that all devices could do in a second, if that is known. `is_launched`: a
-    launcher has started this process.
+    launcher has started this process. `may_be_cut`: partitions may be injected later.
     """
 
     job: str
@@ -69,6 +69,7 @@ class RunSpec:
     flops_per_token: float = 0.0
     peak_flops: float | None = None
     is_launched: bool = False
+    may_be_cut: bool = False
 
     @property
     def devices(self) -> tuple[DeviceId, ...]:

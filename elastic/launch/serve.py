@@ -31,6 +31,7 @@ from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.controller.events import Finish
 from everstep.elastic.launch.addresses import interface_of
 from everstep.elastic.launch.init_process import init_duties
+from everstep.elastic.launch.injections import relayed
 from everstep.elastic.launch.job_end import cancel
 from everstep.elastic.launch.kube_nodes import KubeNodes
 from everstep.elastic.launch.metrics import ProcessMetrics
@@ -95,7 +96,11 @@ async def serve_controller(
             try:
                 with suppress(LeaseLost):
                     await store.put(controller_key(run.job, name), name.encode(), lease)
-                async with owned(owners, notify), kube_nodes.followed():
+                async with (
+                    owned(owners, notify),
+                    kube_nodes.followed(),
+                    relayed(run, store, lambda: candidate.leads),
+                ):
                     finish = await candidate.run()
                 for owner in owners:
                     owner.remove()

@@ -95,6 +95,10 @@ class ComponentStrikes:
         self._began = self._clock.now()
         self._healings: list[_Healing] = []
 
+    def add(self, fault: Fault) -> None:
+        """One more fault, if it is the launcher's."""
+        self._due += launcher_faults([fault])
+
     async def poll(self, committed: int, journaled: Collection[int] = ()) -> None:
         """Strike what is due, and heal what is over, now that step `committed` is the last one, and
         the journal has the faults `journaled`."""

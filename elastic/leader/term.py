@@ -61,6 +61,7 @@ from everstep.elastic.protocol.keys import (
     position_key,
 )
 from everstep.elastic.protocol.messages import (
+    FIRST_INJECTED,
     Adopt,
     AgentRecord,
     ComponentFault,
@@ -330,4 +331,8 @@ class Term:
 
 def is_foreign(event: object, faults: Collection[int]) -> TypeGuard[ComponentFault]:
     """Whether somebody injected a fault through the store that is none of the job's `faults`."""
-    return isinstance(event, ComponentFault) and event.fault not in faults
+    return (
+        isinstance(event, ComponentFault)
+        and event.fault not in faults
+        and event.fault < FIRST_INJECTED
+    )

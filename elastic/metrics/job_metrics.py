@@ -34,6 +34,7 @@ from everstep.elastic.metrics.series import (
 from everstep.elastic.protocol.plan import Action
 from everstep.elastic.run_files.job_figures import MINUTE, PHASES, JobFigures
 from everstep.elastic.run_files.ledger import RECOVERING, Entry, Recovery, State
+from everstep.elastic.run_files.summary import summarize_failures
 from everstep.health.events import RANK, FaultKind, Severity
 
 STEP_BOUNDS = (0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25, 50, 100, 250, 1000)
@@ -105,6 +106,7 @@ class JobMetrics:
                 *self._time(),
                 *self._trouble(),
                 *self._devices(),
+                *self._names(),
             ]
 
     def _count(self, event: str, fields: Entry) -> None:
@@ -248,6 +250,26 @@ class JobMetrics:
         yield counters("steps_lost", text, ("reason",), lost.items())
         text = "By how much the wall clock of a host was set, at most."
         yield gauge("clock_skew_seconds", text, self._figures.clock_skew)
+
+    def _names(self) -> Iterator[Metric]:
+        """The few series whose labels change, for the texts of alerts."""
+        figures = self._figures
+        text = "How many times as long as their peers the eight slowest devices take."
+        yield gauges("device_slowness_ratio", text, "device", figures.slowest)
+        slow = {device: each["slowness"] for device, each in list(figures.slow.items())[:8]}
+        yield gauges(
+            "straggler_slowness_ratio", "The same where that counts as slow.", "device", slow
+        )
+        hang = {figures.hang["reason"]: figures.hang["at"]} if figures.hang else {}
+        yield gauges(
+            "last_hang_timestamp_seconds", "When the job hung last, and why.", "line", hang
+        )
+        at = max((each["at"] for each in figures.told if each["event"] == "failure"), default=0.0)
+        first = [each for each in summarize_failures(tuple(figures.told)) if not each["after"]]
+        last = {each["line"]: at for each in first[-1:]}
+        yield gauges(
+            "last_failure_timestamp_seconds", "When something failed last, and what.", "line", last
+        )
 
     def _devices(self) -> Iterator[Metric]:
         figures, plan = self._figures, self._figures.plan

@@ -204,6 +204,17 @@ def can_replace(shape: JobShape, situation: Situation, present: Plan) -> bool:
     return placed >= len(present.placement)
 
 
+def layout_now(
+    shape: JobShape, situation: Situation, present: Plan
+) -> tuple[ParallelLayout, Mapping[int, Row]] | None:
+    """Layout and workers of a plan made now without the leaving devices; None: there is none."""
+    leaving = [each for each in present.placement if each.member.device in situation.leaving]
+    choice = _choose_now(shape, situation, present, _idle(situation, present), leaving)
+    if isinstance(choice, NoPlan):
+        return None
+    return _layout(shape, present.layout, choice.placement), choice.placement.rows
+
+
 def _idle(situation: Situation, present: Plan) -> list[Member]:
     placed = set(map(itemgetter(1), present.placement))
     return [member for member in situation.admitted.values() if member not in placed]

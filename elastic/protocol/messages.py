@@ -30,6 +30,7 @@ from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.session import Standing
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId, FailureEvent, FaultKind
+from everstep.health.hangs import Hang
 from everstep.health.heartbeat import Heartbeat
 from everstep.health.liveness import Stalled
 from everstep.ntp.layout.ranges import Range
@@ -270,7 +271,13 @@ class SignsDropped(msgspec.Struct, frozen=True, tag=True, array_like=True):
     count: int
 
 
-NodeNotice = ForkServerLost | ForkServerReady | DeviceNotice | ProbeChanged | SignsDropped
+class Hung(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """Agent: one of its workers hangs, and is about to be killed."""
+
+    hang: Hang
+
+
+NodeNotice = ForkServerLost | ForkServerReady | DeviceNotice | ProbeChanged | SignsDropped | Hung
 """What an agent reports that no worker does."""
 
 
@@ -312,7 +319,7 @@ class StepDone(msgspec.Struct, frozen=True, tag=True, array_like=True):
     relative one between two runs of the step, where each step runs twice. Training waited for data
     for `data_seconds`. Where the optimizer's state is held in parts, the first digest is of those
     that its replica owns, and `mirror_digests` of those that it holds as first mirror, and so on.
-    `valid_seconds` went into validation.
+    `valid_seconds` went into validation. `own_seconds` of forward and backward were no waits.
     """
 
     generation: int
@@ -330,6 +337,7 @@ class StepDone(msgspec.Struct, frozen=True, tag=True, array_like=True):
     data_seconds: float = 0.0
     mirror_digests: tuple[int, ...] = ()
     valid_seconds: float = 0.0
+    own_seconds: float = 0.0
 
 
 class ShareWritten(msgspec.Struct, frozen=True, tag=True, array_like=True):
@@ -445,6 +453,18 @@ class Struck(msgspec.Struct, frozen=True, tag=True, array_like=True):
     everywhere: bool = False
 
 
+FIRST_INJECTED = 10_001
+"""The number of the first fault that is injected into a job that runs."""
+
+
+class NewFault(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """Leader, to all agents and workers: one more fault, which is the `entry` of a faults file. Key
+    ``commands/inject/<fault>``."""
+
+    fault: int
+    entry: str
+
+
 class AgentRecord(msgspec.Struct, frozen=True, tag=True, array_like=True):
     """Agent: it is alive, and these workers are ready. Key ``agents/<node>``, under its lease.
 
@@ -544,7 +564,7 @@ class NodeProgress(msgspec.Struct, frozen=True, tag=True, array_like=True):
     ``progress/<node>``.
 
     `statuses` sum up all reports, also for a controller that missed some. `stall`: no worker of the
-    node can continue; None: at least one can.
+    node can continue; None: at least one can. `brakes` are why its devices may be slow.
     """
 
     node: int
@@ -554,6 +574,7 @@ class NodeProgress(msgspec.Struct, frozen=True, tag=True, array_like=True):
     ]
     statuses: tuple[WorkerStatus, ...] = ()
     stall: Stalled | None = None
+    brakes: tuple[tuple[DeviceId, str], ...] = ()
 
 
 class WorkerHeartbeat(msgspec.Struct, frozen=True, tag=True, array_like=True):
@@ -573,7 +594,7 @@ WorkerMessage = (
     | SaveReport
     | Anomaly
 )
-AgentMessage = Quiesce | Adopt | PlanChange | SaveRequested | Seal | Stop | Struck
+AgentMessage = Quiesce | Adopt | PlanChange | SaveRequested | Seal | Stop | Struck | NewFault
 Order = (
     Quiesce
     | Adopt
@@ -591,4 +612,4 @@ Reported = AgentRecord | Failed | ComponentFault | NodeAlive | NodeReport | Node
 """What the controller reads, and the run's files are made of."""
 Requested = StopRequested | DrainRequested
 """What others ask of the controller."""
-StoreMessage = Order | Struck | Requested | Reported
+StoreMessage = Order | Struck | NewFault | Requested | Reported

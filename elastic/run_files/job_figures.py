@@ -16,7 +16,7 @@ from everstep.elastic.run_files.progress import RecentSteps
 
 FORMAT = 1
 """Version of the journal's entries: that which is written, and the newest that can be read."""
-TOLD = ("failure", "plan", "resumed", "restart")
+TOLD = ("failure", "plan", "resumed", "restart", "hang")
 """Entries that say what failed, and what became of it."""
 KEPT = 256
 """How many of these are kept whole: the last ones."""
@@ -30,7 +30,7 @@ _NAMES = """
     halt last_checkpoint_awaited late_start non_finite phase_done plan pod_trouble probe
     quarantine_over quarantined quiesce replicas_differ restart restored resumed rollback
     running runs_compared signs_dropped stalled start store_outage taken_back took_over
-    wall_clock_set workers_ready
+    wall_clock_set workers_ready device_speeds hang straggler
 """
 EVENTS = frozenset(_NAMES.split())
 """What a journal of this version may tell of."""
@@ -98,6 +98,11 @@ class JobFigures:
     quarantined: dict[str, Entry] = field(default_factory=dict)
     pods: dict[int, str] = field(default_factory=dict)
     told: deque[Entry] = field(default_factory=lambda: deque(maxlen=KEPT))
+    slow: dict[str, Entry] = field(default_factory=dict)
+    """The newest entry of each straggler."""
+    slowest: dict[str, float] = field(default_factory=dict)
+    """The newest ranking of devices, with their slowness."""
+    hang: Entry | None = None
     unknown: Counter[str] = field(default_factory=Counter)
     clock_skew: float = 0.0
     """Seconds by which times went back from one entry to the next, or a wall clock was set, at
@@ -146,6 +151,17 @@ class JobFigures:
             case "workers_ready":
                 self.ready[fields["node"]] = tuple(fields["ready"])
                 self.pods.pop(fields["node"], None)
+            case "straggler" if fields["slowness"] > 1.0:
+                self.slow[fields["device"]] = fields
+            case "straggler":
+                self.slow.pop(fields["device"], None)
+                self.slowest.pop(fields["device"], None)
+            case "took_over":
+                self.slow.clear()
+            case "device_speeds":
+                self.slowest = dict(fields["slowest"])
+            case "hang":
+                self.hang = fields
             case "pod_trouble":
                 self.pods[fields["node"]] = fields["reason"]
             case "quarantined":
@@ -183,7 +199,14 @@ class JobFigures:
         self.job = fields.get("job", self.job)
         self.workers = fields.get("workers", self.workers)
         self.started_at = fields["at"]
-        for known in (self.members, self.ready, self.quarantined, self.pods):
+        for known in (
+            self.members,
+            self.ready,
+            self.quarantined,
+            self.pods,
+            self.slow,
+            self.slowest,
+        ):
             known.clear()
         self.active = 0
         reason = "it was started again" if event == "restart" else self.reason

@@ -22,7 +22,7 @@ JOURNAL, STEPS = "journal.jsonl", "steps.jsonl"
 SUMMARY, CHECKPOINTS = "summary.json", "checkpoints"
 RECORDS = (JOURNAL, STEPS, SUMMARY)
 FIGURES = "figures.cache"
-PARTS = (*RECORDS, FIGURES, *INPUTS, "logs")
+PARTS = (*RECORDS, FIGURES, *INPUTS, "logs", "injected")
 LOCK = "launcher.lock"
 
 

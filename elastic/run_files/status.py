@@ -67,6 +67,9 @@ class JobStatus(msgspec.Struct, frozen=True):
     standbys: tuple[str, ...] = ()
     progress: Progress | None = None
     slowest_nodes: tuple[str, ...] = ()
+    slowest_devices: dict[str, float] = {}
+    stragglers: tuple[str, ...] = ()
+    hang: str | None = None
 
 
 def job_status(figures: JobFigures, now: float, steps: int | None = None) -> JobStatus:
@@ -111,6 +114,9 @@ def job_status(figures: JobFigures, now: float, steps: int | None = None) -> Job
         pods=tuple(f"node{node}: {why}" for node, why in sorted(figures.pods.items())),
         progress=progress,
         slowest_nodes=tuple(dict.fromkeys(nodes)),
+        slowest_devices=dict(figures.slowest),
+        stragglers=tuple(each["reason"] for each in figures.slow.values()),
+        hang="in step {step}: {reason}".format_map(figures.hang) if figures.hang else None,
     )
 
 

@@ -17,7 +17,8 @@ Pure: it reads the entries of the two files and nothing else, which shows that t
 - ``determinism`` is there where each step ran twice: how many steps did, how many gave the same to
   the last bit, and the relative differences of the others.
 - ``failures`` have one entry for each, however many processes and probes told of it. What was said
-  first names it, unless something worse turned out, or its cause.
+  first names it, unless something worse turned out, or its cause. ``line`` says all in one
+  sentence, ``log`` has the worker's lines, and ``after`` names the first where several failed.
 - ``recover_seconds`` runs from the fault (its injection, or else its detection) to the first step
   that the generation which answers it commits. ``detect_seconds`` is known for injected faults.
 - ``steadiness`` is the time that the committed steps would have taken at the run's median step
@@ -40,6 +41,7 @@ from msgspec.structs import asdict
 
 from everstep.elastic.run_files.ledger import Entry, goodput, ledger_of
 from everstep.health.events import RANK
+from everstep.health.words import duration
 
 
 class SummarizedStep(msgspec.Struct, frozen=True):
@@ -80,6 +82,11 @@ def summarize(
         "anomalies": [_anomaly(entry) for entry in journal if entry["event"] == "anomaly"],
         "generations": len(plans),
         "failures": summarize_failures(journal),
+        "hangs": [
+            {name: entry[name] for name in ("step", "cause", "devices", "reason")}
+            for entry in journal
+            if entry["event"] == "hang"
+        ],
         "final_loss": steps[-1].loss if steps else None,
         "final_weights_digest": digests[-1] if digests else None,
         "replicas_bitwise_equal": not differ if digests else None,
@@ -95,7 +102,22 @@ def summarize_failures(journal: Sequence[Entry]) -> list[dict[str, Any]]:
     """What the summary says of failures, in the order in which they were noticed."""
     plans = _ByGeneration([entry for entry in journal if entry["event"] == "plan"])
     resumed = _ByGeneration([entry for entry in journal if entry["event"] == "resumed"])
-    return [_failure(entry, plans, resumed) for entry in _failures(journal)]
+    found, first = [], dict[int, Entry]()
+    for entry in _failures(journal):
+        # What one plan answers has followed from the first of it, or has the same cause.
+        before = first.setdefault(entry["generation"], entry) if entry["placed"] else entry
+        failure = _failure(entry, plans, resumed) | {"log": entry.get("log", [])}
+        failure["after"] = None if before is entry else before["id"]
+        found.append(failure | {"line": _line(failure, entry["evidence"])})
+    return found
+
+
+def _line(failure: Entry, evidence: str) -> str:
+    what = f"{failure['kind']} of {failure['device'] or 'the program'} in step {failure['at_step']}"
+    after = f", after {failure['after']}" if failure["after"] else ""
+    answer = f"; then {failure['action']}" if failure["action"] else ""
+    took = f" in {duration(failure['recover_seconds'])}" if failure["recover_seconds"] else ""
+    return f"{what}{after}: {evidence}{answer}{took}"
 
 
 class _ByGeneration:

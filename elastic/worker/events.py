@@ -80,6 +80,7 @@ class StepApplied:
 
     outcome: StepOutcome
     valid_seconds: float = 0.0
+    own_seconds: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,13 +17,17 @@ is redone, and its line would be written already.
 
 from __future__ import annotations
 
+import os
 import threading
 import time
+from collections.abc import Callable
+from dataclasses import replace
 
 from everstep.elastic.protocol.messages import WorkerHeartbeat
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.worker.link import AgentLink
-from everstep.health.heartbeat import ActivityLog
+from everstep.health.hangs import Whereabouts
+from everstep.health.heartbeat import Activity, ActivityLog
 
 
 class HeartbeatSender:
@@ -37,11 +41,16 @@ class HeartbeatSender:
         self._link = link
         self._interval_seconds = interval_seconds
 
-    def start(self) -> None:
+    def start(self, locate: Callable[[], Whereabouts]) -> None:
         """Begin to send."""
-        threading.Thread(target=self._send, name="heartbeat", daemon=True).start()
+        threading.Thread(target=self._send, args=(locate,), name="heartbeat", daemon=True).start()
 
-    def _send(self) -> None:
+    def _send(self, locate: Callable[[], Whereabouts]) -> None:
         while True:
-            self._link.send(WorkerHeartbeat(self.log.heartbeat(time.monotonic())))
+            heartbeat = self.log.heartbeat(time.monotonic())
+            if not heartbeat.finished and heartbeat.current.activity is not Activity.AWAITING_PLAN:
+                heartbeat = replace(heartbeat, whereabouts=locate())
+            self._link.send(WorkerHeartbeat(heartbeat))
+            # A process without descriptors ends here with its reason, and not in the next recovery.
+            os.close(os.dup(1))
             time.sleep(self._interval_seconds - time.monotonic() % self._interval_seconds)

@@ -27,6 +27,7 @@ import msgspec
 from everstep.elastic.protocol.messages import (
     Adopt,
     AgentMessage,
+    NewFault,
     Quiesce,
     SaveRequested,
     Seal,
@@ -37,7 +38,7 @@ from everstep.elastic.protocol.messages import (
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import PlanHistory
 
-Received = Quiesce | Adopt | SaveRequested | Seal | Stop | Struck
+Received = Quiesce | Adopt | SaveRequested | Seal | Stop | Struck | NewFault
 """What the agent sends, with changes of plans made whole."""
 
 

@@ -415,6 +415,7 @@ class WorkerMachine:
             data_seconds=outcome.data_seconds,
             mirror_digests=outcome.mirror_digests,
             valid_seconds=event.valid_seconds,
+            own_seconds=event.own_seconds,
         )
         report: Effect = events.Send(done) if awaited else events.SendLater(done)
         if self._adopting:

@@ -13,13 +13,15 @@ from __future__ import annotations
 import hashlib
 import time
 from collections.abc import Callable, Mapping
+from functools import partial
 
 import torch
 import torch.distributed as dist
 
 from everstep.elastic.checkpoint.manifest import Tier
-from everstep.elastic.faults.schema import FaultPhase
-from everstep.elastic.protocol.messages import Anomaly, FaultFired, Ready, Stop
+from everstep.elastic.faults.injection import injected
+from everstep.elastic.faults.schema import Fault, FaultPhase
+from everstep.elastic.protocol.messages import Anomaly, FaultFired, NewFault, Ready, Stop
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.rendezvous.client import RendezvousStore
@@ -30,6 +32,7 @@ from everstep.elastic.worker.heartbeat import HeartbeatSender
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.elastic.worker.machine import WorkerMachine
 from everstep.elastic.worker.trainable import CheckpointUnusable, Trainable
+from everstep.elastic.worker.whereabouts import FlightRecorder, whereabouts
 from everstep.health.heartbeat import Activity
 from everstep.ntp.comm.process_groups import ProcessGroups, connection_error
 from everstep.ntp.comm.stable_group import StableGroup
@@ -69,6 +72,8 @@ class Worker:
         self._device = device
         self._clock = clock
         self._token = token
+        self.add_fault: Callable[[Fault], None] = lambda _: None
+        """Takes the faults that are injected while the job runs, in the link's thread."""
         self._rendezvous: RendezvousStore | None = None
         self._compute_began = self._valid_seconds = 0.0
 
@@ -81,7 +86,9 @@ class Worker:
     def start(self, accelerator: str = "", defect: str = "") -> None:
         """Begin to listen, and say that this worker is ready, or that its device has a `defect`."""
         self._link.start(self._receive)
-        self._heartbeats.start()
+        self._heartbeats.start(
+            partial(whereabouts, self.member.device, self.groups, FlightRecorder())
+        )
         self._link.send(Ready(self.member, accelerator, defect))
 
     def adopt_next(self) -> bool:
@@ -93,7 +100,8 @@ class Worker:
             message = self._link.receive()
             if isinstance(message, Stop):
                 return False
-            self.handle(message)
+            if not isinstance(message, NewFault):
+                self.handle(message)
         return True
 
     def handle(self, event: Event) -> None:
@@ -123,6 +131,7 @@ class Worker:
         self._valid_seconds = valid_seconds
         self._check()
         self._show(self.machine.activity)
+        self.groups.trail.begin_step()
         self._compute_began = time.perf_counter()
 
     def reach_boundary(self, unmixed: bool) -> None:
@@ -130,6 +139,7 @@ class Worker:
 
         `unmixed`: no other replica's gradients may have come into this rank's.
         """
+        self.groups.trail.clock.end()
         # Over NCCL backward may still be under way; if it is aborted, its gradients are anything.
         self._wait_for(self.groups.tensor, self.groups.pipeline)
         seconds = time.perf_counter() - self._compute_began
@@ -176,6 +186,7 @@ class Worker:
 
     def interrupted(self, error: Exception) -> None:
         """The step or the adoption ended with `error`: wake whoever waits for this worker."""
+        self.groups.trail.clock.end()
         # torch's own error of a broken group describes the group; its root says what happened.
         root = connection_error(error) or error
         self.handle(events.Interrupted(f"{type(root).__name__}: {root}"))
@@ -196,6 +207,10 @@ class Worker:
 
     def _receive(self, message: Received) -> None:
         """In the link's thread: what must not wait for the training thread."""
+        fault = injected(message) if isinstance(message, NewFault) else None
+        # What is to strike now is not for a spare, whenever that gets a place.
+        if fault is not None and (fault.at_step is not None or self.machine.plan is not None):
+            self.add_fault(fault)
         for effect in self.machine.receive(message):
             match effect:
                 case events.SeverGroups():
@@ -274,7 +289,8 @@ class Worker:
                 return Progress.BARRIER_PASSED
             case events.Apply(step, vote):
                 trainable.apply(step, vote)
-                return events.StepApplied(trainable.describe(step, vote), self._valid_seconds)
+                own = self.groups.trail.clock.seconds()
+                return events.StepApplied(trainable.describe(step, vote), self._valid_seconds, own)
         return None
 
     def _build(self, effect: events.BuildGroups) -> None:

@@ -39,8 +39,10 @@ FIELDS = {
     "retired_pending": ("NVML_FI_DEV_RETIRED_PENDING", 1.0),
     "pcie_replays": ("NVML_FI_DEV_PCIE_REPLAY_COUNTER", 1.0),
     "power_brake": ("NVML_FI_DEV_CLOCKS_EVENT_REASON_HW_POWER_BRAKE_SLOWDOWN", NANOSECONDS),
+    "power_cap": ("NVML_FI_DEV_PERF_POLICY_POWER", NANOSECONDS),
 }
 """Readings with their field, and what one unit of that is."""
+SM_CLOCK = 1
 THERMAL = (
     "NVML_FI_DEV_CLOCKS_EVENT_REASON_SW_THERM_SLOWDOWN",
     "NVML_FI_DEV_CLOCKS_EVENT_REASON_HW_THERM_SLOWDOWN",
@@ -268,6 +270,10 @@ class NvmlReadings:
         flag = session.optional("nvmlDeviceGetUnrepairableMemoryFlag_v1", handle)
         if flag is not None:
             yield Reading("unrepairable_memory", device, float(flag))
+        names = "nvmlDeviceGetClockInfo", "nvmlDeviceGetMaxClockInfo"
+        clock, highest = (session.optional(name, handle, SM_CLOCK) for name in names)
+        if clock and highest:
+            yield Reading("clock_share", device, clock / highest)
         lanes = session.optional("nvmlDeviceGetCurrPcieLinkWidth", handle)
         most = session.optional("nvmlDeviceGetMaxPcieLinkWidth", handle)
         if lanes is not None and most is not None:

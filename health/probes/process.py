@@ -14,6 +14,7 @@ from everstep.health.liveness import Liveness
 from everstep.health.words import gist
 
 PROC = Path("/proc")
+TAIL_BYTES, LOG_LINES = 1 << 20, 4
 STAT_BYTES = 512
 """More than the first three fields of a process's ``stat`` have."""
 
@@ -41,13 +42,19 @@ def read_exit(device: DeviceId, incarnation: int, status: int, log: Path) -> Pro
 
     Beside the log may be its error file; see `error_file`.
     """
-    last_words = ""
-    if status >= 0:
-        # The log may be gone, or never have been there.
-        with contextlib.suppress(OSError):
-            lines = log.read_text(errors="replace").strip().splitlines()
-            last_words = gist(lines[-1]) if lines else ""
-    return ProcessExited(device, incarnation, status, last_words, _raised(error_file(log)))
+    lines: list[str] = []
+    # The log may be gone, or never have been there.
+    with contextlib.suppress(OSError), log.open("rb") as file:
+        file.seek(max(0, file.seek(0, os.SEEK_END) - TAIL_BYTES))
+        lines = file.read().decode(errors="replace").strip().splitlines()
+    last_words = gist(lines[-1]) if lines and status >= 0 else ""
+    telling = lines[-LOG_LINES:] if status >= 0 else []
+    # Behind a signal faulthandler lists the threads, each with its innermost frame first.
+    for number, line in enumerate(lines if status < 0 else ()):
+        if line.startswith("Current thread"):
+            telling = lines[number : number + LOG_LINES]
+    said = tuple(filter(None, map(gist, telling)))
+    return ProcessExited(device, incarnation, status, last_words, _raised(error_file(log)), said)
 
 
 def error_file(log: Path) -> Path:

@@ -53,7 +53,8 @@ class Communicator(ABC):
 
     `wait_timeout` bounds the wait for a message; None leaves it to the backend. `queues`: see the
     module. `severed` is set before the group is ended, so that who reads a result can tell.
-    `confirmed` counts the results that were read together.
+    `confirmed` counts the results that were read together; `name` and `begun` are for
+    `ntp.comm.trail`.
     """
 
     queues: ClassVar[bool]
@@ -66,6 +67,8 @@ class Communicator(ABC):
         self.wait_timeout = wait_timeout
         self.severed = False
         self.confirmed = 0
+        self.name = ""
+        self.begun: dict[tuple[int, int] | None, int] = {None: 0}
 
     @abstractmethod
     def end(self) -> None:

@@ -20,6 +20,8 @@ import torch.distributed as dist
 from everstep.ntp.comm import communicator, gloo, nccl, staged
 from everstep.ntp.comm.communicator import Communicator, GroupSettings, GroupSevered
 from everstep.ntp.comm.stable_group import NoObserver, StableGroup, WaitObserver
+from everstep.ntp.comm.trail import Trail
+from everstep.ntp.comm.work_clock import CudaWorkClock
 from everstep.ntp.layout.groups import GroupAxis, GroupKey, GroupSpec
 
 Connect = Callable[[GroupSettings, dist.Store, int, tuple[str, ...]], Communicator]
@@ -43,8 +45,9 @@ class ProcessGroups:
         self._settings = settings
         self.observer = observer or NoObserver()
         self._live: dict[GroupKey, Communicator] = {}
-        self.world = StableGroup(GroupAxis.WORLD, observer)
-        self.tensor = StableGroup(GroupAxis.TENSOR, observer)
+        self.trail = Trail(CudaWorkClock() if settings.device.type == "cuda" else None)
+        self.world = StableGroup(GroupAxis.WORLD, observer, self.trail)
+        self.tensor = StableGroup(GroupAxis.TENSOR, observer, self.trail)
         self.meeting = self.world
         self.stage = self.world
         self.pipeline: StableGroup | None = None
@@ -54,6 +57,11 @@ class ProcessGroups:
     def build_timeout_seconds(self) -> float:
         """Seconds that the members of a new group may take to connect."""
         return self._settings.build_timeout_seconds
+
+    @property
+    def communicators(self) -> list[Communicator]:
+        """Those that serve now. Any thread may ask."""
+        return list(self._live.values())
 
     def intact(self, key: GroupKey, members: tuple[str, ...]) -> bool:
         """Whether `key` is served by an unsevered communicator of exactly `members`."""
@@ -102,6 +110,7 @@ class ProcessGroups:
         within the build timeout, and GroupSevered when a communicator that is to be kept broke
         meanwhile.
         """
+        self.trail.forget()
         mine = [spec for spec in specs if rank in spec.ranks]
         # In one order on all ranks, as NCCL's groups part together.
         for key in [key for key in self._live if key not in kept]:
@@ -122,6 +131,7 @@ class ProcessGroups:
                     self._live[key] = connect(self._settings, prefix, spec.ranks.index(rank), names)
                 finally:
                     self.observer.resume(monotonic())
+                self._live[key].name = f"{spec.axis} group {place}".strip()
             self._bind(spec.axis, self._live[key])
 
     def close(self) -> None:
@@ -134,19 +144,21 @@ class ProcessGroups:
             case GroupAxis.WORLD:
                 self.world.communicator = serving
             case GroupAxis.MEETING:
-                self.meeting = StableGroup(GroupAxis.MEETING, self.observer)
+                self.meeting = StableGroup(GroupAxis.MEETING, self.observer, self.trail)
                 self.meeting.communicator = serving
             case GroupAxis.STAGE:
                 if self.stage is self.world:
-                    self.stage = StableGroup(GroupAxis.STAGE, self.observer)
+                    self.stage = StableGroup(GroupAxis.STAGE, self.observer, self.trail)
                 self.stage.communicator = serving
             case GroupAxis.TENSOR:
                 self.tensor.communicator = serving
             case GroupAxis.PIPELINE:
-                self.pipeline = self.pipeline or StableGroup(GroupAxis.PIPELINE, self.observer)
+                self.pipeline = self.pipeline or StableGroup(
+                    GroupAxis.PIPELINE, self.observer, self.trail
+                )
                 self.pipeline.communicator = serving
             case GroupAxis.HOME:
-                self.home = self.home or StableGroup(GroupAxis.HOME, self.observer)
+                self.home = self.home or StableGroup(GroupAxis.HOME, self.observer, self.trail)
                 self.home.communicator = serving
 
 

@@ -22,6 +22,7 @@ from torch import Tensor
 
 from everstep.ntp.comm.communicator import Communicator, GroupSevered
 from everstep.ntp.comm.partial_sums import PartialSums
+from everstep.ntp.comm.trail import Operation, Trail
 from everstep.ntp.layout.groups import GroupAxis
 
 
@@ -72,11 +73,16 @@ class _ObservedWork:
         self._work = work
         self._group = group
         self._timeout = timeout
+        self._operation = group._newest
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         """Wait until the work is done."""
         limit = timeout or self._timeout
-        return bool(self._group._waiting(self._work.wait, *([limit] if limit else [])))
+        return bool(
+            self._group._waiting(
+                self._work.wait, *([limit] if limit else []), within=self._operation
+            )
+        )
 
     def is_completed(self) -> bool:
         """Whether a wait would return at once."""
@@ -92,11 +98,15 @@ class StableGroup(dist.ProcessGroup):
     `sums` sees what this rank gives to collectives, if it is set.
     """
 
-    def __init__(self, axis: GroupAxis, observer: WaitObserver | None = None) -> None:
+    def __init__(
+        self, axis: GroupAxis, observer: WaitObserver | None = None, trail: Trail | None = None
+    ) -> None:
         super().__init__(0, 1)  # type: ignore[call-arg]  # torch also has this form
         self.axis = axis
         self.observer = observer or NoObserver()
         self.communicator: Communicator | None = None
+        self.trail = trail or Trail()
+        self._newest: Operation | None = None
         self.sums: PartialSums | None = None
 
     @property
@@ -172,6 +182,10 @@ class StableGroup(dist.ProcessGroup):
         opts = opts if opts is not None else dist.AllreduceOptions()
         tensor = tensors[0] if isinstance(tensors, (list, tuple)) else tensors
         self._gives(tensor)
+        if self.trail.skips and self.axis is GroupAxis.TENSOR:
+            self.trail.skips = False
+            return _Done()
+        self._newest = self.trail.add(communicator, None, "allreduce", tensor.numel())
         if communicator.takes_at_once(tensor):
             # One wait for all of its messages: a step has a dozen of these and more.
             self._waiting(communicator.reduce_at_once, tensor, opts.reduceOp)
@@ -180,32 +194,32 @@ class StableGroup(dist.ProcessGroup):
 
     def broadcast(self, tensors: Any, *args: Any) -> Any:
         """Delegate."""
-        return self._observed(self.inner.broadcast(tensors, *args))
+        return self._collective("broadcast", tensors, *args)
 
     def allgather(self, *args: Any) -> Any:
         """Delegate."""
-        return self._observed(self.inner.allgather(*args))
+        return self._collective("allgather", *args)
 
     # torch 2.13's names for collectives on single tensors.
 
     def all_gather_single(self, *args: Any) -> Any:
         """Delegate."""
         self._gives(args[1])
-        return self._observed(self.inner._allgather_base(*args))
+        return self._collective("_allgather_base", *args)
 
     def reduce_scatter(self, *args: Any) -> Any:
         """Delegate."""
-        return self._observed(self.inner.reduce_scatter(*args))
+        return self._collective("reduce_scatter", *args)
 
     def reduce_scatter_single(self, *args: Any) -> Any:
         """Delegate."""
         self._gives(args[1])
-        return self._observed(self.inner._reduce_scatter_base(*args))
+        return self._collective("_reduce_scatter_base", *args)
 
     def all_to_all_single(self, *args: Any) -> Any:
         """Delegate."""
         self._gives(args[1])
-        return self._observed(self.inner.alltoall_base(*args))
+        return self._collective("alltoall_base", *args)
 
     # Their names in older versions.
     _allgather_base: Any = all_gather_single
@@ -214,23 +228,37 @@ class StableGroup(dist.ProcessGroup):
 
     def send(self, tensors: Any, rank: int, tag: int) -> Any:
         """Delegate."""
+        self._newest = self.trail.add(self._serving, (self.rank(), rank), "send")
         return self._message(self.inner.send(tensors, rank, tag))
 
     def recv(self, tensors: Any, rank: int, tag: int) -> Any:
         """Delegate."""
+        self._newest = self.trail.add(self._serving, (rank, self.rank()), "recv")
         return self._message(self.inner.recv(tensors, rank, tag))
 
     def _gives(self, tensor: torch.Tensor) -> None:
         if self.sums is not None:
             self.sums.gave(tensor)
 
-    def _waiting(self, call: Callable[..., Any], *arguments: Any) -> Any:
-        """Make a call that may wait for peers; NCCL's do where they first connect to one."""
+    def _collective(self, name: str, *arguments: Any) -> Any:
+        self._newest = self.trail.add(self._serving, None, name.lstrip("_"))
+        return self._observed(self._waiting(getattr(self.inner, name), *arguments))
+
+    def _waiting(
+        self, call: Callable[..., Any], *arguments: Any, within: Operation | None = None
+    ) -> Any:
+        """Make a call that may wait for peers, `within` an operation or else the newest one; NCCL's
+        do where they first connect to one."""
+        trail = self.trail
+        trail.clock.pause()
+        trail.waits_in = within or self._newest
         self.observer.wait(monotonic())
         try:
             return call(*arguments)
         finally:
             self.observer.resume(monotonic())
+            trail.waits_in = None
+            trail.clock.resume()
 
     def _observed(self, work: Any) -> Any:
         # NCCL returns nothing for an operation that the caller does not wait for itself.
@@ -250,4 +278,4 @@ class StableGroup(dist.ProcessGroup):
     def barrier(self, opts: Any = None) -> Any:
         """Delegate."""
         opts = opts if opts is not None else dist.BarrierOptions()
-        return self._observed(self.inner.barrier(opts))
+        return self._collective("barrier", opts)

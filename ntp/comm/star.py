@@ -41,15 +41,17 @@ def star_all_reduce(
     size, rank = group.size(), group.rank()
     if size == 1:
         return
+    # Ranks that disagree on the size then wait, and are named. Gloo would abort the receiver.
+    tag = STAR_TAG + 2 * MARKS * (tensor.numel() % STAR_TAG)
     long = tensor.numel() * tensor.element_size() > WHOLE_BYTES
     if rank:
-        given = _send(group, tensor, 0, STAR_TAG, long)
+        given = _send(group, tensor, 0, tag, long)
         # The sum comes when all of the part has left, so it may take its place.
-        _wait(_receive(group, tensor, 0, STAR_TAG + 1, long), timeout)
+        _wait(_receive(group, tensor, 0, tag + 1, long), timeout)
         _wait(given, timeout)
         return
     parts = [torch.empty_like(tensor) for _ in range(size - 1)]
-    pending = [_receive(group, part, peer, STAR_TAG, long) for peer, part in enumerate(parts, 1)]
+    pending = [_receive(group, part, peer, tag, long) for peer, part in enumerate(parts, 1)]
     for works, part in zip(pending, parts, strict=True):
         _wait(works, timeout)
         if operation == dist.ReduceOp.MAX:
@@ -60,9 +62,7 @@ def star_all_reduce(
     _wait(unanswered, timeout)
     unanswered.clear()
     answer = tensor.clone() if long else tensor
-    sums = [
-        work for peer in range(1, size) for work in _send(group, answer, peer, STAR_TAG + 1, long)
-    ]
+    sums = [work for peer in range(1, size) for work in _send(group, answer, peer, tag + 1, long)]
     if long:
         unanswered += sums
     else:

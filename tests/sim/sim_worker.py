@@ -275,7 +275,9 @@ class SimWorker:
         for piece, value in self.values.items():
             self.values[piece] = mix(value, step, vote[0])
         figures = StepFigures(0.0, 0.0, int(vote[0]), "")
-        return events.StepApplied(StepOutcome(figures, None, None))
+        return events.StepApplied(
+            StepOutcome(figures, None, None), 0.0, self.world.own_seconds(self, step)
+        )
 
     # A step of the trainer, in time instead of tensors.
 

@@ -147,6 +147,10 @@ class World:
         self.oracle.saves.disturbed(seconds)
         self.oracle.calm_at = max(self.oracle.calm_at, self.clock.now + seconds)
 
+    def own_seconds(self, worker: SimWorker, step: int) -> float:
+        """What a worker measures of its work: nothing, as these jobs are too short to judge it."""
+        return 0.0
+
     # Processes.
 
     def workers(self) -> list[SimWorker]:

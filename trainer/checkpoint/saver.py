@@ -266,6 +266,8 @@ class Saver:
         if tier is Tier.SHARED:
             self._strike(checkpoint, SaveMoment.WRITING)
             fault = self._fault_for_writer(checkpoint, SaveMoment.WRITING)
+        elif self._strikes is not None:
+            fault = self._strikes.for_scratch(checkpoint)
         order: WriteShare | CopyShare = WriteShare(save.number, folder, share, fault)
         if written is not None:
             source = self._folder(Tier.LOCAL, checkpoint)

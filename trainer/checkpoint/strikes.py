@@ -35,6 +35,10 @@ class SaveStrikes:
         self.faults.forget(self.machine.struck)
         return self.faults.take_for_writer(checkpoint.step, moment, self.clock.now())
 
+    def for_scratch(self, checkpoint: CheckpointId) -> Fault | None:
+        """The fault that the writer is to carry out on the disk of the node."""
+        return self.faults.take_for_scratch(checkpoint.step, self.clock.now())
+
     def damage(self, checkpoint: CheckpointId, folder: str) -> None:
         """Damage what was just sealed in `folder`, if that is due and the storage allows it."""
         if self.faults.is_empty:

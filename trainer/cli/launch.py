@@ -259,6 +259,7 @@ def _run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path) -> Ru
         ).model_dump_json(),
         checkpoint=checkpoint,
         rerun=config.rerun,
+        may_be_cut=config.faults.partitions and not config.store.endpoints,
         settings=mathematics(config, corpus) | {DRAW: "counters"},
         metrics=config.metrics,
         kubernetes=config.kubernetes,

@@ -55,6 +55,8 @@ SENTENCES = {
     "pod_trouble": "node{node} has no agent; its pod: {reason}",
     "quarantined": "quarantine: {reason}",
     "quarantine_over": "{device} may be used again",
+    "hang": "hang in step {step}: {reason}",
+    "straggler": "{reason}",
     "stalled": "stalled: {reason}",
     "replicas_differ": "REPLICAS DIFFER after step {step}: {digests}",
     "non_finite": "step {step}: loss or gradients are not finite, update skipped",

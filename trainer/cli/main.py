@@ -24,6 +24,7 @@ from everstep.trainer.cli.checkpoint import app as checkpoint
 from everstep.trainer.cli.console import console
 from everstep.trainer.cli.data import app as data
 from everstep.trainer.cli.exit_codes import ExitCode, refuse
+from everstep.trainer.cli.faults import chaos, inject
 from everstep.trainer.cli.health import app as health
 from everstep.trainer.cli.options import (
     TORCHRUN,
@@ -408,7 +409,7 @@ def check_model(config: ConfigFile, overrides: Overrides = None) -> None:
             typer.echo(f"the script's data: {tried(loaded, checked=True).data}")
 
 
-for command in (hosts.controller, hosts.agent, hosts.stop, hosts.drain, sample):
+for command in (hosts.controller, hosts.agent, hosts.stop, hosts.drain, inject, chaos, sample):
     app.command()(command)
 app.command(context_settings={"ignore_unknown_options": True})(hosts.slurm)
 checkpoint.command()(export)

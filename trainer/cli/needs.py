@@ -28,7 +28,7 @@ from typing import Final
 from everstep.elastic.config.device_rules import RulesRefused, load_rules
 from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.faults.checks import check_launcher
-from everstep.elastic.faults.network import NetworkRefused
+from everstep.elastic.faults.network import NetworkRefused, check_network
 from everstep.elastic.faults.schema import Fault, FaultsError
 from everstep.elastic.run_files.run_dir import JOURNAL, LOCK, STEPS
 from everstep.health.events import DeviceId
@@ -302,6 +302,8 @@ def _faults(start: Start) -> Iterator[str]:
     if start.whole:
         try:
             check_launcher(start.faults, start.config.store)
+            if start.config.faults.partitions:
+                check_network()
         except (FaultsError, NetworkRefused) as error:
             yield str(error)
 

@@ -111,6 +111,11 @@ def report(run_dir: Path, other: Path | None = None) -> str:
     failures = summarize_failures(run.told)
     failed_in = [each["at_step"] for each in failures]
     compared = "" if other is None else f'<p class="dim">Beneath: {escape(str(other))}</p>'
+    hangs = [(e["step"], e["cause"], e["reason"]) for e in run.told if e["event"] == "hang"]
+    slowest = [
+        (device, each, figures.slow.get(device, {}).get("reason", ""))
+        for device, each in status.slowest_devices.items()
+    ]
     parts = [
         _head(status, plans, failures),
         _notes(run),
@@ -118,6 +123,8 @@ def report(run_dir: Path, other: Path | None = None) -> str:
         _section("Where the time went", _time(status)),
         _section("Slots", _wide(slot_chart(plans, figures.last_at))),
         _section("Failures", _kinds(failures, status) + _failures(failures)),
+        _section("Hangs", _table(("step", "cause", "who, and where"), (0,), hangs)),
+        _section("Slowest devices", _table(("device", "times as long", ""), (1,), slowest)),
         _section("Recoveries", _recoveries(figures.ledger.recoveries), NO_WORK),
         _section("Plans", _plans(plans) + _drawings(run_dir, plans)),
         _configuration(run_dir),
@@ -228,7 +235,7 @@ def _failures(failures: Sequence[dict[str, Any]]) -> str:
             each["device"] or "the program",
             each["action"] or "nothing to do",
             _time_to_recover([each]),
-            each["reason"],
+            " > ".join((each["line"], *each["log"])),
         )
         for each in failures
     ]

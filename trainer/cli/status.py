@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from rich.live import Live
 from rich.table import Table
+from rich.text import Text
 
 from everstep.elastic.planning.explain import few
 from everstep.elastic.run_files.cached_figures import CachedFigures
@@ -119,7 +120,7 @@ def render(status: JobStatus) -> Table:
     """The status for a terminal."""
     table = Table(show_header=False, box=None, title=f"{status.job}: {status.condition}")
     for name, text in _rows(status, HostClocks("").wall()):
-        table.add_row(name, text)
+        table.add_row(name, Text(text))
     return table
 
 
@@ -155,12 +156,17 @@ def _rows(status: JobStatus, now: float) -> Iterator[tuple[str, str]]:
     if status.checkpoint is not None and status.checkpoint_age_seconds is not None:
         ago = duration(status.checkpoint_age_seconds)
         yield "checkpoint", f"of step {status.checkpoint}, {ago} ago"
+    if ranked := list(status.slowest_devices.items())[:3]:
+        yield "by device", ", ".join(f"{device} {each:.2f} x" for device, each in ranked)
+    for straggler in few(status.stragglers):
+        yield "slow", straggler
+    if status.hang is not None:
+        yield "last hang", status.hang
     for failure in status.failures:
         what = f"{failure['kind']} of {failure['device'] or 'the program'}"
         if failure["at_step"] is not None:
             what += f" in step {failure['at_step']}"
-        # The store knows why something failed, the files what became of it.
-        answer = failure.get("action", failure["reason"]) or "nothing to do"
-        took = failure.get("recover_seconds")
-        seconds = f" in {duration(took)}" if took is not None else ""
-        yield "failure", f"{what}: {answer}{seconds}"
+        # The store does not know what became of it.
+        yield "failure", failure.get("line", f"{what}: {failure['reason']}")
+    for failure in status.failures[-1:]:
+        yield from (("", f"> {line}") for line in failure.get("log", ()))

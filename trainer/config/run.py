@@ -132,7 +132,7 @@ class TrainConfig(Settings):
     """Samples of one forward pass in a replica; its last one may have fewer."""
     split_batch_by: Literal["degree", "speed", "equal"] = "degree"
     """What the samples of a replica follow: degree: its most loaded slot's share of the model;
-    speed: its seconds per sample, measured until the newest generation began; equal: nothing."""
+    speed: its seconds per sample, as measured, so a slow device gets less; equal: nothing."""
     seq_length: int = Field(ge=1, le=100_000_000)
     """Tokens of one sample."""
     valid_every: int | None = Field(default=None, ge=1, le=MOST_STEPS)

@@ -108,6 +108,7 @@ def run_worker(connection: Connection, spec: WorkerSpec) -> None:
         spec.started_at,
         lambda fault, step, phase: worker.announce_fault(fault.id, step, phase),
     )
+    worker.add_fault = faults.add
     saver = None
     if writer is not None:
         job = SavedJob(config, payload.corpus)
@@ -201,8 +202,8 @@ class StepLoop:
 
     def run(self) -> None:
         """Run steps until the last one, or until a vote shows that a pause was requested."""
-        self._arm_faults()
         while not self._worker.machine.awaits_plan:
+            self._arm_faults()
             self._step()
 
     def _step(self) -> None:
@@ -212,6 +213,7 @@ class StepLoop:
         self.training.current.passes.position = step, samples_before(self._train, step)
         self._run = 1
         self.strike(FaultPhase.GATHER)
+        worker.groups.trail.clock.slowed = self._faults.slowness(step)
         self.training.gather_parameters()
         began = self._clock.now()
         self._validate()
@@ -533,7 +535,9 @@ class StepLoop:
             return
         self._faults.forget(worker.struck)
         run = 1 if phase in RECOVERY_PHASES else self._run
-        self._faults.strike(worker.coordinate, step, phase, self._clock.now(), run=run)
+        fault = self._faults.strike(worker.coordinate, step, phase, self._clock.now(), run=run)
+        if fault is not None and fault.kind is FaultInjection.SKIP_COLLECTIVE:
+            self._worker.groups.trail.skips = True
 
     def _due(self, kinds: Collection[FaultInjection]) -> Fault | None:
         machine, plan = self._worker.machine, self.training.current.plan

@@ -3,14 +3,21 @@
 from __future__ import annotations
 
 import contextlib
+import faulthandler
+import gc
 import os
+import re
+import threading
 from multiprocessing.connection import Connection
 
-from everstep.elastic.agent.processes import WorkerSpec
+from everstep.elastic.agent.processes import PRINT_STACKS, WorkerSpec
+
+NO_MEMORY = re.compile(r"MemoryError|can't allocate memory")
 
 
 def worker_main(connection: Connection, spec: WorkerSpec) -> None:
-    """Run a worker. Raises what the training raises; the process then exits with code 1.
+    """Run a worker. Raises what the training raises; the process then exits with code 1. So it does
+    when another thread raises, for whose work it might wait for ever.
 
     What it raises is left in `spec.error_file`, as torch elastic records it; a crash inside native
     code leaves the Python stacks in the log.
@@ -22,9 +29,35 @@ def worker_main(connection: Connection, spec: WorkerSpec) -> None:
 
     handler = get_error_handler()
     handler.initialize()
+    faulthandler.register(PRINT_STACKS)
+
+    def record(error: BaseException) -> None:
+        if NO_MEMORY.search(repr(error)):
+            error = MemoryError(f"out of memory; the largest tensors: {_largest()}. {error}")
+        with contextlib.suppress(OSError):
+            handler.record_exception(error)
+
+    def end(raised: threading.ExceptHookArgs) -> None:
+        if isinstance(raised.exc_value, Exception):
+            try:
+                threading.__excepthook__(raised)
+                record(raised.exc_value)
+            finally:
+                os._exit(1)
+
+    threading.excepthook = end
     try:
         run_worker(connection, spec)
     except Exception as error:
-        with contextlib.suppress(OSError):
-            handler.record_exception(error)
+        record(error)
         raise
+
+
+def _largest() -> str:
+    """The three largest tensors that Python holds, without their views."""
+    import torch
+
+    tensors = (each for each in gc.get_objects() if type(each) is torch.Tensor)
+    own = [each for each in tensors if each._base is None and not each.is_meta]
+    sized = sorted((t.numel() * t.element_size(), [*t.shape], str(t.device)) for t in own)
+    return ", ".join(f"{size / 1e6:,.1f} MB {shape} on {at}" for size, shape, at in sized[:-4:-1])

@@ -199,3 +199,31 @@ groups:
       description: Training goes on, and what is to be written waits in memory. The job's metrics come
         from the files, and stand still meanwhile.
       runbook_url: docs/runbook.md#everstepfilesnotwritten
+  - alert: EverstepSlowDevice
+    expr: max by (cluster, namespace, job, device) (everstep_straggler_slowness_ratio{})
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: '{{ $labels.device }} is slow'
+      description: It takes {{ $value }} times as long as its peers.
+      runbook_url: docs/runbook.md#everstepslowdevice
+  - alert: EverstepHang
+    expr: time() - max by (cluster, namespace, job, line) (everstep_last_hang_timestamp_seconds{}) < 600
+    for: 0m
+    labels:
+      severity: warning
+    annotations:
+      summary: '{{ $labels.job }} had a hang'
+      description: '{{ $labels.line }}'
+      runbook_url: docs/runbook.md#everstephang
+  - alert: EverstepFailure
+    expr: time() - max by (cluster, namespace, job, line) (everstep_last_failure_timestamp_seconds{})
+      < 600
+    for: 1m
+    labels:
+      severity: info
+    annotations:
+      summary: '{{ $labels.job }} had a failure'
+      description: '{{ $labels.line }}'
+      runbook_url: docs/runbook.md#everstepfailure

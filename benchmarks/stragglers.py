@@ -1,0 +1,217 @@
+"""How soon slow devices and hangs are named, how often wrongly, and what relief brings.
+
+    python -m benchmarks.stragglers [--parts slow clean relief bookkeeping hangs] [--trials 20]
+
+The trials of a part follow each other in one job, each on a slot that its seed draws. A device is
+named *within* as many steps as were committed from the fault until the journal had its name.
+
+All runs on one core. The cores of a virtual machine may differ by a third for minutes, and a worker
+that stays on the slower one is a straggler that nobody injected.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+import timeit
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from random import Random
+from statistics import median
+from typing import Any
+
+from rich.console import Console
+from rich.table import Table
+
+from benchmarks.common import DEMO_CONFIG, command, run_everstep, run_main, scratch_folder
+from everstep.elastic.faults.campaign import Strike
+from everstep.health.events import DeviceId
+from everstep.health.stragglers import Stragglers
+from everstep.trainer.cli.chaos import FORGIVING
+
+Row = tuple[str, str, str, bool]
+SMALL = (
+    "model.num_layers=1",
+    "model.hidden_size=32",
+    "model.ffn_hidden_size=64",
+    "train.seq_length=15",
+    "train.global_batch_size=8",
+    "train.micro_batch_size=8",
+    "health.straggler_seconds=null",
+)
+WAITING = ("-c", "from benchmarks.waiting_devices import main; main()")
+
+
+def main() -> None:
+    """Measure and print."""
+    parts = {each.__name__[1:]: each for each in (_slow, _clean, _relief, _bookkeeping, _hangs)}
+    parser = argparse.ArgumentParser(description="Slow devices and hangs.")
+    parser.add_argument("--parts", nargs="+", choices=parts, default=[*parts])
+    parser.add_argument(
+        "--trials", type=int, default=20, help="half as many clean jobs (default 20)"
+    )
+    options = parser.parse_args()
+    os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])
+    with scratch_folder() as scratch:
+        for name in options.parts:
+            table = Table("what", "measured", "target", "")
+            for *cells, is_met in parts[name](options.trials, scratch / name):
+                table.add_row(*cells, "met" if is_met else "missed")
+            Console().print(table)
+
+
+def _grid(tensor: int, replicas: int, steps: int) -> list[str]:
+    """A node for each replica."""
+    sizes = {"tensor": tensor, "replicas": replicas}
+    nodes = [f"cluster.nodes={replicas}", f"cluster.devices_per_node={tensor}"]
+    return [*SMALL, *nodes, f"train.steps={steps}", *(f"parallel.{n}={sizes[n]}" for n in sizes)]
+
+
+def _drawn(seed: int, tensor: int, replicas: int) -> tuple[dict[str, int], str]:
+    replica, slot = divmod(Random(seed).randrange(tensor * replicas), tensor)
+    return {"replica": replica, "slot": slot}, f"node{replica}/{slot}"
+
+
+def _slow(trials: int, scratch: Path) -> Iterator[Row]:
+    for factor, within, share in ((1.3, 20, 0.95), (3.0, 5, 1.0)):
+        every = 2 * within + 10
+        drawn = {20 + every * seed: _drawn(seed, 4, 2) for seed in range(trials)}
+        faults: list[dict[str, Any]] = [
+            {"at_step": at, "heal_at_step": at + within, "target": target}
+            | {"kind": "slow", "args": {"factor": factor}}
+            for at, (target, _) in drawn.items()
+        ]
+        run = run_everstep(
+            DEMO_CONFIG, _grid(4, 2, 20 + every * trials), faults, scratch / f"{within}"
+        )
+        took, others = dict[int, int](), 0
+        for entry in run.journal:
+            if entry["event"] == "straggler" and entry["slowness"] > 1:
+                at = max((at for at in drawn if at <= entry["step"]), default=0)
+                if at and entry["device"] == drawn[at][1]:
+                    took.setdefault(at, sum(each["at"] <= entry["at"] for each in run.steps) - at)
+                else:
+                    others += 1
+        named = sum(steps <= within for steps in took.values())
+        found = f"{named} of {trials}, median {median(took.values() or [0]):g}; others {others}"
+        what = f"{factor:g} times slower: named within {within} steps"
+        yield what, found, f"{share:.0%}; 0", named >= share * trials and not others
+
+
+def _clean(trials: int, scratch: Path) -> Iterator[Row]:
+    alarms, jobs = 0, max(1, trials // 2)
+    scratch.mkdir()
+    with ExitStack() as busy:
+        for _ in range(2):
+            busy.enter_context(command([sys.executable, "-c", "while 1: 0"], scratch / "busy.log"))
+        for seed in range(jobs):
+            lost = {"at_step": 1, "kind": "sigkill", "target": _drawn(seed, 2 + seed % 2, 2)[0]}
+            own = [f"train.seq_length={9 + 2 * seed}", "parallel.sequence_parallel=true"]
+            settings = [*_grid(2 + seed % 2, 2, 1000), *own, "train.weights_digest_every=0"]
+            run = run_everstep(DEMO_CONFIG, settings, [lost], scratch / f"{seed}")
+            alarms += sum(each.get("slowness", 1) > 1 for each in run.journal)
+    yield (
+        f"false alarms in {jobs} x 1,000 steps, beside two busy loops",
+        f"{alarms}",
+        "0",
+        not alarms,
+    )
+
+
+def _relief(_trials: int, scratch: Path) -> Iterator[Row]:
+    for factor in (1.3, 3.0):
+        own = [
+            "train.split_batch_by=speed",
+            "train.global_batch_size=64",
+            "train.micro_batch_size=64",
+        ]
+        target = {"replica": 1, "slot": 1}
+        slow = {"at_step": 12, "kind": "slow", "target": target, "args": {"factor": factor}}
+        folder = scratch / f"{factor:.0f}"
+        run = run_everstep(DEMO_CONFIG, [*_grid(2, 2, 45), *own], [slow], folder, program=WAITING)
+        before, after = (median(s["seconds"] for s in run.steps[n : n + 10]) for n in (2, 35))
+        # The slowest member sets the pace of its replica.
+        share = before / after / ((1 + 1 / factor) / 2)
+        yield (
+            f"{factor:g} times slower: throughput of what is left",
+            f"{share:.3f}",
+            "0.93",
+            share >= 0.93,
+        )
+
+
+def _bookkeeping(_trials: int, scratch: Path) -> Iterator[Row]:
+    from everstep.ntp.comm.nccl import NcclCommunicator
+    from everstep.ntp.comm.trail import Trail
+
+    trail, group, found = Trail(), NcclCommunicator(None, ()), Stragglers()
+    seconds = {DeviceId(0, index): 1.0 for index in range(8)}
+
+    def step() -> None:
+        """Those of one worker of the demo, rounded up, and of its controller."""
+        trail.begin_step()
+        for _ in range(100):
+            trail.add(group, None, "allreduce", 1)
+            trail.clock.pause()
+            trail.clock.resume()
+        trail.clock.end()
+        trail.clock.seconds()
+        found.observe(seconds, seconds)
+
+    run = run_everstep(DEMO_CONFIG, ["train.steps=20"], [], scratch)
+    took = min(timeit.repeat(step, number=20)) / 20
+    share = took / median(each["seconds"] for each in run.steps)
+    yield (
+        "100 waits, of a step of the demo",
+        f"{took * 1e6:.0f} us, {share:.2%}",
+        "0.2 %",
+        share < 0.002,
+    )
+
+
+def _hangs(trials: int, scratch: Path) -> Iterator[Row]:
+    causes = {
+        "skip_collective": "mismatch",
+        "stuck": "stuck",
+        "sigstop": "silent",
+        "partition": None,
+    }
+    for kind, cause in causes.items():
+        faults, strikes, every = [], [], 12 if cause else 40
+        for seed in range(trials):
+            target, device = _drawn(seed, 2, 2)
+            fault: dict[str, Any] = {"at_step": 5 + every * seed, "kind": kind, "target": target}
+            if cause:
+                fault |= {"phase": ("forward", "backward")[seed % 2], "heal_at_step": 0}
+            else:
+                fault |= {"target": {"node": target["replica"]}, "heal_at_step": 6 + every * seed}
+            faults.append(fault)
+            devices = [device] if cause else [device[:-1] + slot for slot in "01"]
+            strikes.append(Strike(kind, {}, frozenset(devices)))
+        own = (
+            ["health.progress_floor_seconds=1"]
+            if cause
+            else ["store.kind=etcd", "health.lease_seconds=2"]
+        )
+        settings = [*_grid(2, 2, 5 + every * trials), *FORGIVING, *own]
+        run = run_everstep(DEMO_CONFIG, settings, faults, scratch / kind, program=WAITING)
+        strike = strikes[0]
+        for entry in run.journal:
+            strike = strikes[entry["fault"] - 1] if entry["event"] == "fault_injected" else strike
+            strike.add(entry["event"], entry)
+            if entry["event"] == "hang" and entry["cause"] != cause:
+                strike.false_alarms.add(entry["cause"])
+        right = [s for s in strikes if s.found_at and not s.wrongly_blamed | s.false_alarms]
+        took = max(((s.found_at or 0) - (s.fired_at or 0) for s in right), default=0)
+        yield (
+            f"{kind}: named rightly",
+            f"{len(right)} of {trials}, within {took:.1f} s",
+            "all",
+            len(right) == trials,
+        )
+
+
+if __name__ == "__main__":
+    run_main(main)

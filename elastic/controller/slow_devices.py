@@ -1,0 +1,104 @@
+"""The job's stragglers (`health.stragglers`), from the reports of all ranks, and which of them are
+left out for a while. Pure. `elastic.planning.relief` says what is worth doing about them.
+
+Nobody can tell how fast a device is that does no work. So it is taken for well after ten times
+`straggler_seconds`, and twice as long each further time.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Hashable, Mapping
+from heapq import nlargest
+from operator import itemgetter
+
+from everstep.elastic.controller.events import Effect, JournalEntry
+from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.relief import kinds_of_work
+from everstep.elastic.protocol.messages import StepDone
+from everstep.elastic.protocol.plan import Plan
+from everstep.health.events import DeviceId
+from everstep.health.stragglers import WINDOW, Stragglers
+
+RANKED, RANKING_SECONDS = 8, 600.0
+MOST_DATA_SHARE = 0.05
+"""A GPU that waits for data seems to work. Steps with more of that do not count."""
+
+
+class SlowDevices:
+    """`changes` counts how often a slowness changed. `left_out` has until when devices are.
+    `brakes` is why the devices of each node may be slow."""
+
+    def __init__(self, shape: JobShape, seconds: float | None) -> None:
+        self.changes = 0
+        self.left_out: dict[DeviceId, float] = {}
+        self.brakes: dict[int, tuple[tuple[DeviceId, str], ...]] = {}
+        self._shape, self._seconds = shape, seconds
+        self._found = Stragglers()
+        self._since: dict[DeviceId, float] = {}
+        self._times: Counter[DeviceId] = Counter()
+        self._generation = 0
+        self._works: Mapping[DeviceId, Hashable] = {}
+        self._steps: dict[int, dict[DeviceId, float]] = {}
+        self._ranking_at = 0.0
+
+    @property
+    def slowness(self) -> Mapping[DeviceId, float]:
+        """That of the slow devices which may work."""
+        return {d: each for d, each in self._found.slow.items() if d not in self.left_out}
+
+    def add(self, report: StepDone, plan: Plan, now: float) -> list[Effect]:
+        """Add the report of a rank; `plan` is the newest one."""
+        is_warm = report.generation == plan.generation and report.step > plan.resume_step
+        if not is_warm or not report.own_seconds:
+            return []
+        if self._generation != plan.generation:
+            self._generation, self._steps = plan.generation, {}
+            self._works = kinds_of_work(self._shape, plan)
+            self._found.begin_layout()
+        seconds = self._steps.setdefault(report.step, {})
+        counts = report.data_seconds <= MOST_DATA_SHARE * report.compute_seconds
+        seconds[report.member.device] = report.own_seconds * counts
+        if len(seconds) < len(self._works):
+            return []
+        self._steps = {step: each for step, each in self._steps.items() if step > report.step}
+        changed = self._found.observe({d: own for d, own in seconds.items() if own}, self._works)
+        entries: list[Effect] = [self._change(device, report.step, now) for device in changed]
+        if changed or (now >= self._ranking_at and report.step > plan.resume_step + WINDOW):
+            self._ranking_at = now + RANKING_SECONDS
+            ranked = nlargest(RANKED, self._found.ranking().items(), key=itemgetter(1))
+            slowest = {str(device): round(each, 2) for device, each in ranked}
+            entries.append(JournalEntry("device_speeds", {"step": report.step, "slowest": slowest}))
+        return entries
+
+    def overdue(self, now: float) -> frozenset[DeviceId]:
+        """Those that have been slow for long enough to lose their place."""
+        if self._seconds is None:
+            return frozenset()
+        return frozenset(d for d in self.slowness if now >= self._since[d] + self._seconds)
+
+    def leave_out(self, devices: Collection[DeviceId], now: float) -> None:
+        """The job is to do without these."""
+        for device in devices:
+            self.left_out[device] = now + 10 * (self._seconds or 0.0) * 2 ** self._times[device]
+        self._times.update(devices)
+
+    def release(self, step: int, now: float) -> list[Effect]:
+        """Let those try again whose time is over."""
+        over = [device for device, until in self.left_out.items() if until <= now]
+        for device in over:
+            del self.left_out[device]
+            self._found.forget(device)
+        return [self._change(device, step, now, "may be tried again") for device in over]
+
+    def _change(
+        self, device: DeviceId, step: int, now: float, says: str = "is as fast as its peers again"
+    ) -> JournalEntry:
+        self.changes += 1
+        since = self._since.pop(device, now)
+        if (slowness := self._found.slow.get(device, 1.0)) > 1.0:
+            self._since[device] = since
+            why = dict(self.brakes.get(device.node, ())).get(device)
+            says = f"takes {slowness:.2f} times as long for its work" + (f": {why}" if why else "")
+        fields = {"device": str(device), "step": step, "slowness": round(slowness, 2)}
+        return JournalEntry("straggler", fields | {"reason": f"{device} {says}"})

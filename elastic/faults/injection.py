@@ -1,0 +1,49 @@
+"""Faults for a job that runs. They wait in its directory, until the leader takes them.
+
+Each is a faults file of one entry, named by its number. That of one which was taken stays under
+another name, so no number is used twice.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+from uuid import uuid4
+
+import yaml
+
+from everstep.elastic.faults.schema import Fault, FaultsError, dump_faults, fault_of
+from everstep.elastic.protocol.messages import FIRST_INJECTED, NewFault
+
+FOLDER, WAITS = "injected", ".waits"
+
+
+def hand_in(run_dir: Path, fault: Fault) -> Path:
+    """Give the job a fault; returns a file that is there until it is taken. Raises OSError."""
+    (folder := run_dir / FOLDER).mkdir(exist_ok=True)
+    (partial := folder / f"{uuid4().hex}.partial").write_text(dump_faults([fault]))
+    for number in count(FIRST_INJECTED + len(list(folder.glob("*.yaml")))):
+        with suppress(FileExistsError):
+            os.link(partial, folder / f"{number}.yaml")
+            break
+    return partial.rename(folder / f"{number}{WAITS}")
+
+
+def take(run_dir: Path) -> Iterator[NewFault]:
+    """The faults that wait, each once. What is none is left there."""
+    with suppress(OSError):
+        for path in sorted((run_dir / FOLDER).glob(f"*{WAITS}")):
+            with suppress(OSError, ValueError):
+                if injected(order := NewFault(int(path.stem), path.read_text())) is not None:
+                    path.unlink()
+                    yield order
+
+
+def injected(order: NewFault) -> Fault | None:
+    """The fault of an order; None if it has none that this version knows."""
+    with suppress(FaultsError, yaml.YAMLError, LookupError, TypeError):
+        return fault_of(order.fault, yaml.safe_load(order.entry)[0])
+    return None

@@ -1,0 +1,102 @@
+"""What is worth doing about slow devices, for the job as a whole. Pure.
+
+The members of a replica wait for each other, in its groups and along its pipeline. So it has the
+pace of the member that takes longest: a slow device with little to do may cost nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Hashable, Mapping, Sequence
+from dataclasses import replace
+from operator import mul
+
+from everstep.elastic.planning.batch_split import replica_works, slot_work, split_batch
+from everstep.elastic.planning.job_shape import JobShape, SplitBatchBy
+from everstep.elastic.planning.placement import Row
+from everstep.elastic.planning.planner import layout_now
+from everstep.elastic.planning.replica_speed import ReplicaSpeed
+from everstep.elastic.planning.situation import Situation
+from everstep.elastic.protocol.plan import Plan
+from everstep.health.events import DeviceId
+from everstep.ntp.layout.geometry import ParallelLayout
+
+Slowness = Mapping[DeviceId, float]
+ALIKE = 1.03
+"""Shards differ by a row or a column, also at full degree."""
+MOST_TRIALS = 8
+
+
+def kinds_of_work(shape: JobShape, plan: Plan) -> dict[DeviceId, Hashable]:
+    """Something that is equal for devices which do the same in a step."""
+    kinds: dict[DeviceId, Hashable] = {}
+    known: dict[Hashable, list[int]] = {}
+    for layout, samples in zip(plan.layout.replicas, plan.batch_split, strict=True):
+        shards = None if layout.degree == shape.tensor else layout.replica
+        for (_, stage, slot), member in plan.rows[layout.replica]:
+            if (works := known.get((shards, stage))) is None:
+                own = [slot_work(layout.shards, n, shape.sizes[stage]) for n in range(shape.tensor)]
+                works = known[shards, stage] = [min(w for w in own if w * ALIKE >= o) for o in own]
+            # Some experts get more tokens than others.
+            experts = (shards, slot) if shape.counts.experts else None
+            kinds[member.device] = stage, layout.degree, works[slot], experts, samples
+    return kinds
+
+
+def speeds_by_devices(
+    shape: JobShape, layout: ParallelLayout, rows: Mapping[int, Row], slowness: Slowness
+) -> dict[int, ReplicaSpeed]:
+    """What a sample takes each replica, in units of work."""
+    works, speeds = replica_works(layout, shape.sizes), {}
+    for each in layout.replicas:
+        slow = (
+            slowness[member.device] * slot_work(each.shards, slot, shape.sizes[stage])
+            for (_, stage, slot), member in (rows[each.replica] if slowness else ())
+            if member.device in slowness
+        )
+        speeds[each.replica] = ReplicaSpeed(max((works[each.replica], *slow)), each)
+    return speeds
+
+
+def gain_of_new_shares(shape: JobShape, plan: Plan, slowness: Slowness) -> float:
+    """By which share the job would be faster with its batch split anew."""
+    if shape.split_batch_by is not SplitBatchBy.SPEED:
+        return 0.0
+    now = _step(shape, plan.layout, plan.rows, slowness, plan.batch_split)
+    return now / _step(shape, plan.layout, plan.rows, slowness) - 1
+
+
+def best_left_out(
+    shape: JobShape, situation: Situation, plan: Plan, slowness: Slowness, may: Collection[DeviceId]
+) -> tuple[Sequence[DeviceId], float]:
+    """Which of the devices that `may` be the job does best without, and its gain beyond that of new
+    shares. Spares take their places, or these stay vacant; never is a second copy given up."""
+    slowest = sorted(may, key=lambda device: (-slowness[device], device))
+    stays = _step(shape, plan.layout, plan.rows, slowness)
+    best: tuple[Sequence[DeviceId], float] = (), 0.0
+    # One gains nothing while another is as slow.
+    for count in sorted({min(n, len(may)) for n in (*range(1, MOST_TRIALS + 1), len(may))} - {0}):
+        others = {
+            device: each for device, each in slowness.items() if device not in slowest[:count]
+        }
+        without = replace(
+            situation,
+            leaving=(situation.leaving - situation.degraded).union(slowest[:count]),
+            replica_speeds=speeds_by_devices(shape, plan.layout, plan.rows, others),
+        )
+        found = layout_now(shape, without, plan)
+        if found is not None and len(found[1]) >= min(2, len(plan.rows)):
+            gain = stays / _step(shape, *found, others) - 1
+            best = (slowest[:count], gain) if gain > best[1] else best
+    return best
+
+
+def _step(
+    shape: JobShape,
+    layout: ParallelLayout,
+    rows: Mapping[int, Row],
+    slowness: Slowness,
+    shares: Sequence[int] = (),
+) -> float:
+    speeds = speeds_by_devices(shape, layout, rows, slowness)
+    shares = shares or split_batch(shape, replica_works(layout, shape.sizes), speeds)
+    return float(max(map(mul, shares, (each.seconds_per_sample for each in speeds.values()))))

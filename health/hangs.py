@@ -1,0 +1,173 @@
+"""Who is to blame when all wait. Pure.
+
+Each worker says how many operations it has begun on each *channel*, which are the collectives of a
+group or the messages of one worker to another, and in which it waits. An operation waits for those
+who have not begun it, and so for the operations in which these wait. What comes first of these is
+the cause:
+
+- Workers are in different operations of one number, or operations wait for each other in a circle.
+  No device or network does that: the code has taken different paths. Named is who strayed from its
+  own last step, or else the minority.
+- A worker has not come, and waits for nobody.
+- All have come, and it does not end: the network has lost a message, or a device stands still.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import StrEnum
+
+from everstep.health.events import DeviceId
+
+INNERMOST_FIRST = ("tensor", "pipeline", "home", "stage", "world", "meeting")
+"""With what names of channels begin. Who waits in the one mostly holds up the next."""
+MOST_NAMED = 8
+
+
+@dataclass(frozen=True, slots=True)
+class Wait:
+    """The operation `number` of a channel. `peer` is the other device of a message. The backend
+    gives it up after `limit_seconds`."""
+
+    channel: str
+    number: int
+    operation: str
+    peer: str = ""
+    limit_seconds: float | None = None
+
+    def __str__(self) -> str:
+        return f"{self.operation}, number {self.number} of {self.channel}"
+
+
+@dataclass(frozen=True, slots=True)
+class Whereabouts:
+    """Where a worker stands. `stack` has the innermost frames of its Python first, and `recorded`
+    what NCCL's flight recorder says. `is_rare`: it does what few steps do, such as compiling."""
+
+    device: DeviceId
+    stack: tuple[str, ...] = ()
+    wait: Wait | None = None
+    begun: Mapping[str, int] = field(default_factory=dict)
+    strays: bool = False
+    is_rare: bool = False
+    recorded: str = ""
+
+    def __str__(self) -> str:
+        waits = f"waits in {self.wait}," if self.wait else "stands"
+        return " ".join((str(self.device), waits, "at", *self.stack[:1], self.recorded)).strip()
+
+
+class Cause(StrEnum):
+    """Why nobody goes on. SILENT: a process is stopped, or holds Python's lock."""
+
+    MISMATCH = "mismatch"
+    STUCK = "stuck"
+    SILENT = "silent"
+    NETWORK = "network"
+
+
+@dataclass(frozen=True, slots=True)
+class Hang:
+    """The workers that are `named`, and `others` who wait for them."""
+
+    cause: Cause
+    named: tuple[Whereabouts, ...]
+    others: tuple[Whereabouts, ...] = ()
+
+    def __str__(self) -> str:
+        names = ", ".join(str(each.device) for each in self.named)
+        words = {
+            Cause.MISMATCH: f"{names} took another path through the code than the others",
+            Cause.STUCK: f"{names} did not arrive",
+            Cause.SILENT: f"{names} did not arrive, and gives no sign of life",
+            Cause.NETWORK: f"all arrived, and the network or the device of {names} does not go on",
+        }
+        shown = (str(each) for each in (*self.named[:1], *self.others[:1]) if each.stack)
+        return "; ".join((words[self.cause], *shown))
+
+
+_Number = tuple[str, int]
+_Workers = Mapping[_Number, Sequence[Whereabouts]]
+
+
+def diagnose(workers: Sequence[Whereabouts]) -> Hang | None:
+    """The cause, from all workers of a job; None: they do not say enough."""
+    waiting, absent = _operations(workers)
+    order = sorted(waiting, key=lambda each: (INNERMOST_FIRST.index(each[0].split()[0]), each))
+    circle = _in_circles(absent)
+    for number in order:
+        kinds = {
+            each.wait.operation for each in waiting[number] if each.wait and not each.wait.peer
+        }
+        if number in circle or len(kinds) > 1:
+            return _mismatch([*waiting[number], *absent[number]])
+    for number in order:
+        if stuck := [each for each in absent[number] if each.wait is None]:
+            return _hang(Cause.STUCK, stuck, waiting[number])
+    by_name = {str(each.device): each for each in workers}
+    held = [
+        [
+            *waiting[n],
+            *(by_name[w.wait.peer] for w in waiting[n] if w.wait and w.wait.peer in by_name),
+        ]
+        for n in order
+        if not absent[n]
+    ]
+    # A node that is cut off has a part in all of them.
+    times = Counter(node for each in held for node in {worker.device.node for worker in each})
+    most = max(times.values(), default=0)
+    named = {w.device: w for each in held for w in each if times[w.device.node] == most}
+    return _hang(Cause.NETWORK, [*named.values()], ()) if named else None
+
+
+def _operations(workers: Sequence[Whereabouts]) -> tuple[_Workers, _Workers]:
+    """Who waits in each operation, and who has not begun it."""
+    by_name = {str(each.device): each for each in workers}
+    members: defaultdict[str, dict[DeviceId, Whereabouts]] = defaultdict(dict)
+    waiting: defaultdict[_Number, list[Whereabouts]] = defaultdict(list)
+    for each in workers:
+        for channel in each.begun:
+            members[channel][each.device] = each
+        if each.wait is not None:
+            waiting[each.wait.channel, each.wait.number].append(each)
+            if peer := by_name.get(each.wait.peer):
+                members[each.wait.channel][peer.device] = peer
+    return waiting, {
+        (channel, n): [each for each in members[channel].values() if each.begun.get(channel, 0) < n]
+        for channel, n in waiting
+    }
+
+
+def _in_circles(absent: _Workers) -> Collection[_Number]:
+    """What is left of the operations without all that wait for none, or that none waits for."""
+    needs = {
+        number: {(each.wait.channel, each.wait.number) for each in late if each.wait}
+        for number, late in absent.items()
+    }
+    while True:
+        needed = set[_Number]().union(*needs.values())
+        left = {n: on for n, on in needs.items() if n in needed and not needs.keys().isdisjoint(on)}
+        if len(left) == len(needs):
+            return left
+        needs = left
+
+
+def _mismatch(involved: Sequence[Whereabouts]) -> Hang:
+    named = [each for each in involved if each.strays]
+    if len(named) in (0, len(involved)):
+        # Those who went on wait in groups of their own, at the same place.
+        ways = [
+            each.wait and (each.wait.channel.split()[0], each.wait.operation.split()[0], each.stack)
+            for each in involved
+        ]
+        times = Counter(ways)
+        fewest = min(times.values())
+        named = [each for each, way in zip(involved, ways, strict=True) if times[way] == fewest]
+    others = [each for each in involved if each not in named[:MOST_NAMED]]
+    return _hang(Cause.MISMATCH, named, others or named[1:])
+
+
+def _hang(cause: Cause, named: Sequence[Whereabouts], others: Sequence[Whereabouts]) -> Hang:
+    return Hang(cause, tuple(named[:MOST_NAMED]), tuple(others[:MOST_NAMED]))

@@ -1,0 +1,52 @@
+"""Which operations a rank has begun in its groups, and in which one it waits: for when all hang.
+
+Operations are numbered by *channel*: the collectives of a group, or its messages from one rank to
+another. The training thread writes here, and any other may read.
+"""
+
+from __future__ import annotations
+
+from operator import ne
+
+from everstep.ntp.comm.communicator import Communicator
+from everstep.ntp.comm.work_clock import WorkClock
+
+Channel = tuple[int, int] | None
+"""Sender and receiver; None: all of the group."""
+Operation = tuple[Communicator, Channel, int, str, int]
+"""With its number from 1, its name, and its elements where all members have as many, else 0."""
+
+
+class Trail:
+    """`waits_in` is None outside of waits. `skips`: an injected fault has this rank leave out its
+    next all-reduce within its replica."""
+
+    def __init__(self, clock: WorkClock | None = None) -> None:
+        self.clock = clock or WorkClock()
+        self.waits_in: Operation | None = None
+        self.skips = False
+        self.forget()
+
+    def add(
+        self, within: Communicator, channel: Channel, name: str, elements: int = 0
+    ) -> Operation:
+        """An operation begins."""
+        number = within.begun[channel] = within.begun.get(channel, 0) + 1
+        if channel is None and self._path is not None:
+            self._path.append((within.name, name, elements))
+        return within, channel, number, name, elements
+
+    def forget(self) -> None:
+        """The layout changes, and with it the way through a step."""
+        self._path: list[tuple[str, str, int]] | None = None
+        self._usual: list[tuple[str, str, int]] | None = None
+
+    def begin_step(self) -> None:
+        """Forward and backward begin."""
+        self._usual, self._path = self._path, []
+        self.clock.begin()
+
+    @property
+    def strays(self) -> bool:
+        """Whether the collectives of this step were others than those of the last one."""
+        return any(map(ne, self._path or (), self._usual or ()))

@@ -1,0 +1,59 @@
+"""Two replicas of three slots, each on a node, in which all wait."""
+
+from dataclasses import replace
+
+from builders import limits
+
+from everstep.health.events import DeviceId
+from everstep.health.hangs import Wait, Whereabouts, diagnose
+from everstep.health.heartbeat import Activity, Heartbeat, Span
+from everstep.health.liveness import Liveness
+
+
+def voting(node, slot, tensor=9):
+    begun = {f"tensor group {node}": tensor, "world group": 4}
+    return Whereabouts(DeviceId(node, slot), ("vote",), Wait("world group", 4, "allreduce"), begun)
+
+
+def computing(slot, number=9):
+    wait = Wait("tensor group 1", number, "allreduce")
+    return Whereabouts(DeviceId(1, slot), ("mlp",), wait, {wait.channel: number, "world group": 3})
+
+
+def named(*second):
+    hang = diagnose([*(voting(0, slot) for slot in range(3)), *second])
+    return hang.cause, [each.device.index for each in hang.named if each.device.node]
+
+
+def test_one_that_skips_a_collective_or_has_one_more():
+    assert named(computing(0), computing(1), voting(1, 2, tensor=8)) == ("mismatch", [2])
+    assert named(computing(0, 10), voting(1, 1), voting(1, 2)) == ("mismatch", [0])
+    other = replace(computing(1), wait=Wait("tensor group 1", 9, "barrier"))
+    assert named(computing(0), other, computing(2)) == ("mismatch", [1])
+
+
+def test_of_two_the_one_that_strays_from_its_past_or_else_both():
+    assert named(computing(0), voting(1, 1, 8)) == ("mismatch", [0, 1])
+    assert named(computing(0), replace(voting(1, 1, 8), strays=True)) == ("mismatch", [1])
+
+
+def test_one_that_waits_for_nobody():
+    assert named(computing(0), replace(computing(1, 8), wait=None), computing(2)) == ("stuck", [1])
+
+
+def test_a_lost_message_is_no_mismatch():
+    assert named(computing(0), computing(1, 8), computing(2)) == ("network", [1])
+
+
+def test_deadlines_know_compilation_and_come_before_the_timeout_of_a_first_step():
+    device, liveness = DeviceId(0, 0), Liveness(limits(), 0.0)
+    liveness.started(device, 1, 0.0)
+    usual = Span(Activity.COMPUTING, 5, 1, False, 0.1, 0.1)
+    compiling = Whereabouts(device, is_rare=True)
+    liveness.observe(
+        Heartbeat(device, 1, replace(usual, own_seconds=60), None, (usual,), compiling), 0
+    )
+    assert not liveness.expired(0.0, ())
+    waiting = Whereabouts(device, wait=Wait("world group", 1, "allreduce", limit_seconds=30))
+    liveness.observe(Heartbeat(device, 1, replace(usual, cold=True), 25.0, (), waiting), 0.0)
+    assert liveness.stalled().workers == (waiting,)

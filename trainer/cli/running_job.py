@@ -1,0 +1,116 @@
+"""A job that runs, for those who make it fail: through the files of its run."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from everstep.elastic.faults.campaign import LACKS
+from everstep.elastic.faults.checks import check_faults
+from everstep.elastic.faults.injection import hand_in
+from everstep.elastic.faults.schema import Component, ComponentTarget, fault_of
+from everstep.elastic.launch.strikes import launcher_faults
+from everstep.elastic.run_files.earlier_run import read_config
+from everstep.elastic.run_files.job_figures import ENDED, JobFigures
+from everstep.elastic.run_files.journal import Listener
+from everstep.elastic.run_files.run_dir import LOCK
+from everstep.trainer.cli.status import open_run
+from everstep.trainer.config.run import RunConfig
+
+LOOK_SECONDS, TAKE_SECONDS = 0.1, 90.0
+"""A leader may not see a new file on NFS for a minute."""
+
+
+class RunningJob:
+    """The job in a directory; `listener` gets what is new. Raises ValueError if none runs there."""
+
+    def __init__(self, run_dir: Path) -> None:
+        self.run_dir, self._reader = run_dir, open_run(run_dir)
+        settings = read_config(run_dir)
+        # A password of the store is not there, and not needed.
+        store = {**settings.get("store", {}), "user": None, "password_env": None}
+        self.config = RunConfig.model_validate({**settings, "store": store})
+        self.figures = JobFigures()
+        self.listener: Listener = lambda _event, _fields: None
+        self.wait(lambda: True, 0.0)
+        if self.is_over:
+            raise ValueError(f"the job in {run_dir} is over ({self.figures.condition}); start it")
+
+    @property
+    def is_over(self) -> bool:
+        """Whether it has ended."""
+        return self.figures.condition in ENDED
+
+    @property
+    def step(self) -> int:
+        """The step in flight."""
+        return int(self.figures.line["step"]) + 1 if self.figures.line else 0
+
+    def wait(self, happened: Callable[[], object], seconds: float) -> bool:
+        """Follow the job; returns whether something `happened` in time, and before its end."""
+        until = time.monotonic() + seconds
+        while True:
+            for event, batch in self._reader.batches():
+                self.figures.add_batch(event, batch, float("inf"))
+                self.listener(event, batch[-1])
+            if (has := bool(happened())) or self.is_over or time.monotonic() > until:
+                return has
+            time.sleep(LOOK_SECONDS)
+
+    def has(self) -> set[str]:
+        """What it has of all that faults need (`elastic.faults.campaign.LACKS`)."""
+        config = self.config
+        copies = min(config.parallel.replicas, config.train.optimizer_copies or 3)
+        is_launched = config.store.kind == "etcd" and (self.run_dir / LOCK).exists()
+        has_store = is_launched and not config.store.endpoints
+        facts = {
+            "replicas": copies > 1,
+            "nodes": copies > 1 and self.dispensable_nodes(),
+            "majority": copies > 2 and config.sdc.every_steps,
+            "tensor": config.parallel.tensor > 1,
+            "reruns": config.rerun.mode == "validate_results",
+            "scratch": config.checkpoint.local.directory,
+            "processes": is_launched,
+            "store": has_store,
+            "network": has_store and config.faults.partitions,
+        }
+        return {name for name, holds in facts.items() if holds}
+
+    def dispensable_nodes(self) -> list[int]:
+        """Those that work, and without which some replica is whole."""
+        replicas = defaultdict(set)
+        for place, member in self.figures.members.items():
+            if member is not None:
+                replicas[int(member[4:].partition("/")[0])].add(place.split()[1])
+        return sorted(n for n, own in replicas.items() if len(own) < self.config.parallel.replicas)
+
+    def inject(self, entry: Mapping[str, Any]) -> int:
+        """Give it an entry of a faults file; returns the fault's number once the job has it.
+
+        Raises ValueError if it cannot strike, and OSError.
+        """
+        fault, config = fault_of(1, dict(entry)), self.config
+        sizes = config.train.steps, config.train.global_batch_size
+        check_faults(
+            [fault], config.parallel, config.cluster, *sizes, config.store, config.checkpoint
+        )
+        for name, step in (
+            ("--at-step", fault.at_step),
+            ("--heal-at-step", fault.heal_at_step or None),
+        ):
+            if step is not None and step <= self.step:
+                raise ValueError(f"{name} {step}: the job is in step {self.step}; name a later one")
+        needs = "store" if fault.target == ComponentTarget(Component.STORE) else "processes"
+        needs = "network" if fault.kind == "partition" else needs
+        if launcher_faults([fault]) and needs not in self.has():
+            raise ValueError(f"this fault {LACKS[needs]}; elsewhere, signal the process yourself")
+        waits = hand_in(self.run_dir, fault)
+        try:
+            if not self.wait(lambda: not waits.exists(), TAKE_SECONDS):
+                raise ValueError(f"no leader took the fault; see everstep status {self.run_dir}")
+        finally:
+            waits.unlink(missing_ok=True)
+        return int(waits.stem)
