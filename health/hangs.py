@@ -77,6 +77,9 @@ class Hang:
     others: tuple[Whereabouts, ...] = ()
 
     def __str__(self) -> str:
+        nearest = sorted(
+            self.others, key=lambda each: _depth(each.wait.channel) if each.wait else 0
+        )
         names = ", ".join(str(each.device) for each in self.named)
         words = {
             Cause.MISMATCH: f"{names} took another path through the code than the others",
@@ -84,7 +87,7 @@ class Hang:
             Cause.SILENT: f"{names} did not arrive, and gives no sign of life",
             Cause.NETWORK: f"all arrived, and the network or the device of {names} does not go on",
         }
-        shown = (str(each) for each in (*self.named[:1], *self.others[:1]) if each.stack)
+        shown = (str(each) for each in (*self.named[:1], *nearest[:1]) if each.stack)
         return "; ".join((words[self.cause], *shown))
 
 
@@ -95,7 +98,7 @@ _Workers = Mapping[_Number, Sequence[Whereabouts]]
 def diagnose(workers: Sequence[Whereabouts]) -> Hang | None:
     """The cause, from all workers of a job; None: they do not say enough."""
     waiting, absent = _operations(workers)
-    order = sorted(waiting, key=lambda each: (INNERMOST_FIRST.index(each[0].split()[0]), each))
+    order = sorted(waiting, key=lambda each: (_depth(each[0]), each))
     circle = _in_circles(absent)
     for number in order:
         kinds = {
@@ -120,6 +123,10 @@ def diagnose(workers: Sequence[Whereabouts]) -> Hang | None:
     most = max(times.values(), default=0)
     named = {w.device: w for each in held for w in each if times[w.device.node] == most}
     return _hang(Cause.NETWORK, [*named.values()], ()) if named else None
+
+
+def _depth(channel: str) -> int:
+    return INNERMOST_FIRST.index(channel.split()[0])
 
 
 def _operations(workers: Sequence[Whereabouts]) -> tuple[_Workers, _Workers]:

@@ -27,7 +27,8 @@ def test_a_job_loses_an_agent_and_is_saved_by_a_signal(tmp_path):
 
 
 @pytest.mark.chaos
-def test_a_new_round_of_torchrun_loses_no_step(tmp_path):
+def test_a_new_round_of_torchrun_loses_no_step(tmp_path, monkeypatch):
+    monkeypatch.setenv("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "1")
     elastic_job(tmp_path, comes_back=True)
 
 

@@ -36,8 +36,8 @@ def ends(slurm, job, number):
 
 
 def start_again(slurm, number):
-    """Slurm would wait two minutes."""
-    slurm("scontrol", "update", f"JobId={number}", "TimeLimit=60", "StartTime=now")
+    """Slurm would wait two minutes. In the second in which it ended, nodes refuse the job."""
+    slurm("scontrol", "update", f"JobId={number}", "TimeLimit=60", "StartTime=now+5")
     until(lambda: slurm.job(number)["JobState"] != "PENDING", lambda: slurm.job(number))
 
 

@@ -228,18 +228,8 @@ def _kinds(failures: Sequence[dict[str, Any]], status: JobStatus) -> str:
 
 
 def _failures(failures: Sequence[dict[str, Any]]) -> str:
-    rows = [
-        (
-            each["at_step"],
-            each["kind"],
-            each["device"] or "the program",
-            each["action"] or "nothing to do",
-            _time_to_recover([each]),
-            " > ".join((each["line"], *each["log"])),
-        )
-        for each in failures
-    ]
-    return _table(("step", "what", "device", "answer", "recovered in", "reason"), (0, 4), rows)
+    rows = [(each["line"], " > ".join(each["log"])) for each in failures]
+    return _table(("what, why, and what followed", "its log"), (), rows)
 
 
 def _time_to_recover(failures: Sequence[Entry]) -> str:

@@ -42,6 +42,8 @@ def test_the_exit_codes_in_a_help_exist(name: str) -> None:
 
 
 def test_a_command_whose_reader_left_ends_quietly() -> None:
+    # Else it may say that it measures the model.
+    CliRunner().invoke(app, ["plan", str(DEMO)])
     reading, writing = os.pipe()
     os.close(reading)
     command = [sys.executable, "-m", "everstep", "plan", str(DEMO), "--fail", "1.2"]

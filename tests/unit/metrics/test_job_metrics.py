@@ -38,7 +38,8 @@ def failure(at: float, number: int, **more: Any) -> dict[str, Any]:
     fields = {
         "id": f"node1/2#{number}", "kind": "process_exit", "severity": "transient",
         "device": "node1/2", "member": f"node1/2#{number}", "same_as": [], "placed": True,
-        "fault_at": at - 0.1, "detected_at": at,
+        "fault_at": at - 0.1, "detected_at": at, "generation": 1, "at_step": 3, "signals": [],
+        "evidence": "killed", "fault_phase": None, "phase": "running",
     }  # fmt: skip
     return entry("failure", at, **fields | more)
 
@@ -147,7 +148,8 @@ def test_series_are_there_from_the_beginning_and_failures_add_none() -> None:
     before = series_of(fed(BEGUN)).keys()
     many = [failure(107.0 + n / 100, n) for n in range(50)]
     after = series_of(fed([*BEGUN, *many, *LOST])).keys()
-    assert set(after - before) == {("everstep_replicas", (("degree", "3"),))}
+    new = sorted(name for name, _ in after - before)
+    assert new == ["everstep_last_failure_timestamp_seconds", "everstep_replicas"]
     assert before <= after
 
 

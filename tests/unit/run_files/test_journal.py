@@ -53,6 +53,7 @@ SUMMARY_FIELDS = [
     "anomalies",
     "generations",
     "failures",
+    "hangs",
     "final_loss",
     "final_weights_digest",
     "replicas_bitwise_equal",
@@ -211,7 +212,9 @@ def test_the_summary_has_the_contract_s_fields_and_follows_from_the_files(
     recorder.conclude()
     summary = json.loads((tmp_path / "summary.json").read_text())
     assert list(summary) == SUMMARY_FIELDS
-    assert [list(entry) for entry in summary["failures"]] == [FAILURE_FIELDS]
+    assert [list(entry) for entry in summary["failures"]] == [
+        [*FAILURE_FIELDS, "log", "after", "line"]
+    ]
     assert summary["failures"][0]["action"] == "REDUCE_TP"
     assert sorted(path.name for path in tmp_path.iterdir()) == [
         "journal.jsonl",

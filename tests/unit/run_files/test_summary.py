@@ -67,6 +67,7 @@ def test_an_empty_run_has_a_summary_that_claims_nothing() -> None:
         "anomalies": [],
         "generations": 0,
         "failures": [],
+        "hangs": [],
         "final_loss": None,
         "final_weights_digest": None,
         "replicas_bitwise_equal": None,
@@ -99,6 +100,10 @@ def test_a_failure_is_answered_by_the_next_plan_and_over_with_its_first_step() -
             "detect_seconds": 0.25,
             "recover_seconds": 1.5,
             "reason": "slot 1",
+            "log": [],
+            "after": None,
+            "line": f"process_exit of node0/1 in step 2: {failure()['evidence']}; then REDUCE_TP "
+            "in 1.5 s",
         }
     ]
     assert (summary["redone_steps"], summary["lost_steps"], summary["generations"]) == (1, 0, 2)
