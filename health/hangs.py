@@ -80,7 +80,7 @@ class Hang:
         nearest = sorted(
             self.others, key=lambda each: _depth(each.wait.channel) if each.wait else 0
         )
-        names = ", ".join(str(each.device) for each in self.named)
+        names = ", ".join(str(each.device) for each in self.named) or "one of them"
         words = {
             Cause.MISMATCH: f"{names} took another path through the code than the others",
             Cause.STUCK: f"{names} did not arrive",
@@ -106,6 +106,8 @@ def diagnose(workers: Sequence[Whereabouts]) -> Hang | None:
         }
         if number in circle or len(kinds) > 1:
             return _mismatch([*waiting[number], *absent[number]])
+    if hang := _behind_its_group([each for each in workers if each.wait is None]):
+        return hang
     for number in order:
         if stuck := [each for each in absent[number] if each.wait is None]:
             return _hang(Cause.STUCK, stuck, waiting[number])
@@ -122,7 +124,23 @@ def diagnose(workers: Sequence[Whereabouts]) -> Hang | None:
     times = Counter(node for each in held for node in {worker.device.node for worker in each})
     most = max(times.values(), default=0)
     named = {w.device: w for each in held for w in each if times[w.device.node] == most}
+    if len({device.node for device in named}) > 2:
+        # To name the first few of many would blame them.
+        return _hang(Cause.NETWORK, (), held[0])
     return _hang(Cause.NETWORK, [*named.values()], ()) if named else None
+
+
+def _behind_its_group(standing: Sequence[Whereabouts]) -> Hang | None:
+    """On GPUs the mates of a stuck worker go on until their queues are full, and stand too."""
+    groups: defaultdict[str, list[Whereabouts]] = defaultdict(list)
+    for each in standing:
+        for channel in (name for name in each.begun if not _depth(name)):
+            groups[channel].append(each)
+    for channel, mates in groups.items():
+        fewest = min(each.begun[channel] for each in mates)
+        if ahead := [each for each in mates if each.begun[channel] > fewest]:
+            return _hang(Cause.STUCK, [each for each in mates if each not in ahead], ahead)
+    return None
 
 
 def _depth(channel: str) -> int:

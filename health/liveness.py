@@ -235,7 +235,7 @@ class Liveness:
         deadline = worker.exceeded(
             self._settings, current, waiting, lambda span: span.longest_wait_seconds
         )
-        wait = newest.whereabouts.wait if newest.whereabouts else None
+        wait = newest.whereabouts.wait if newest.whereabouts and current.cold else None
         if deadline is None and wait and wait.limit_seconds and waiting > 0.8 * wait.limit_seconds:
             # Afterwards nobody would know any more who was missing.
             deadline = Deadline(0.8 * wait.limit_seconds, "shortly before the collective's timeout")

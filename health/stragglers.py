@@ -64,6 +64,10 @@ class Stragglers:
         self.slow.pop(device, None)
         self._devices.pop(device, None)
 
+    def has_peers(self, device: DeviceId) -> bool:
+        """Whether its slowness is measured, and not only carried over from another layout."""
+        return device in self._devices and self._devices[device].has_peers
+
     def ranking(self) -> dict[DeviceId, float]:
         """The slowness of each device of late, be it significant or not."""
         return {device: exp(each.believed + each.recent) for device, each in self._devices.items()}
@@ -89,10 +93,11 @@ class Stragglers:
                 self.slow[device] = exp(found)
                 if not found:
                     del self.slow[device]
-                    # What the others are held against has changed.
-                    self._devices = {d: each for d, each in self._devices.items() if each.has_peers}
-                    self._first = {}
                 changed.append(device)
+        if any(device not in self.slow for device in changed):
+            # What those without peers are held against has changed.
+            self._devices = {d: each for d, each in self._devices.items() if each.has_peers}
+            self._first = {}
         return changed
 
     def _levels(

@@ -172,6 +172,7 @@ class _Life:
         self._rendezvous = rendezvous
         self._disk = disk
         self._failures = failures
+        self._follows_progress = self._has_new_faults = False
         self.lease: Lease | None = None
         self._looks: asyncio.Queue[events.LookAtDisk] = asyncio.Queue()
         self._timers: dict[Timer, asyncio.TimerHandle] = {}
@@ -229,6 +230,7 @@ class _Life:
             watched = [f"{prefix}commands/", f"{prefix}plan/", own]
             if self.machine.needs_progress:
                 watched.append(f"{prefix}progress/")
+                self._follows_progress = True
             for each in watched:
                 self._start(self._read(store.watch(each, after=commands.revision)))
             self._start(self._write(lease))
@@ -259,6 +261,10 @@ class _Life:
     def _deliver(self, event: Event) -> None:
         for effect in self.machine.handle(event):
             self._perform(effect)
+        if self._has_new_faults and not self._follows_progress and self.machine.awaits_healing:
+            # Only where one has struck: thousands of agents cannot all read each other.
+            self._follows_progress = True
+            self._start(self._read(self._store.watch(f"{job_prefix(self._spec.job)}progress/")))
 
     async def _read(self, changes: AsyncIterator[Change]) -> None:
         async for change in changes:
@@ -272,8 +278,7 @@ class _Life:
         raise AssertionError("a watch of an agent ended")
 
     def _add_fault(self, fault: Fault, order: NewFault) -> None:
-        if fault.heal_at_step and not self.machine.needs_progress:
-            self._start(self._read(self._store.watch(f"{job_prefix(self._spec.job)}progress/")))
+        self._has_new_faults = True
         self._processes.faults.append(fault)
         self._hardware.add_fault(fault)
         self._deliver(events.FaultAdded(_injected(fault), order, fault.at_step is not None))

@@ -260,6 +260,11 @@ class AgentMachine:
         """Whether it has to see the NodeProgress of all nodes: a device may heal at a step."""
         return any(fault.heal_at_step for fault in self._faults.values())
 
+    @property
+    def awaits_healing(self) -> bool:
+        """Whether one of its devices is to heal at a step."""
+        return any(device.heals_at is not None for device in self._devices.values())
+
     def flush_progress(self) -> NodeProgress | None:
         """The progress that was not written yet; None if there is none."""
         return self._progress.flush()

@@ -73,7 +73,7 @@ class Draining:
         shares of the batch."""
         job, plan, slow = self._job, self._job.plan, self._job.slow
         if (
-            not slow.changes
+            not slow.sets_shares
             or not plan
             or job.ending
             or job.step_in_flight() >= job.shape.steps - 1
@@ -85,6 +85,7 @@ class Draining:
         overdue = slow.overdue(now)
         # Once for what is known, so that no plan that gains less than was expected is repeated.
         if self._relieved == (known := (slow.changes, job.members.changes, overdue)):
+            slow.sets_shares = bool(slow.slowness or slow.left_out)
             return []
         self._relieved, least = known, job.shape.rules.least_gain
         placed = [member.device for member in job.placed if member.device in overdue]

@@ -404,9 +404,13 @@ class Job:
         )
 
     def _replica_speeds(self) -> Mapping[int, ReplicaSpeed]:
-        """Once a device was slow, what is known of devices counts: it has no noise and no lag."""
+        """While a device is slow, what is known of devices counts: it has no noise and no lag."""
         plan = self.plan
-        if not self.slow.changes or not plan or self.shape.split_batch_by is not SplitBatchBy.SPEED:
+        if (
+            not self.slow.sets_shares
+            or not plan
+            or self.shape.split_batch_by is not SplitBatchBy.SPEED
+        ):
             return self.speeds.by_replica
         slowness = {d: each for d, each in self.slow.slowness.items() if self.members.is_ready(d)}
         return speeds_by_devices(self.shape, plan.layout, plan.rows, slowness)

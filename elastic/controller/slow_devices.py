@@ -1,8 +1,9 @@
 """The job's stragglers (`health.stragglers`), from the reports of all ranks, and which of them are
 left out for a while. Pure. `elastic.planning.relief` says what is worth doing about them.
 
-Nobody can tell how fast a device is that does no work. So it is taken for well after ten times
-`straggler_seconds`, and twice as long each further time.
+Nobody can tell how fast a device is that does no work, or other work than all others since it was
+relieved. So it is taken for well after ten times `straggler_seconds`, and twice as long each
+further time.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from heapq import nlargest
 from operator import itemgetter
 
 from everstep.elastic.controller.events import Effect, JournalEntry
-from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.job_shape import JobShape, SplitBatchBy
 from everstep.elastic.planning.relief import kinds_of_work
 from everstep.elastic.protocol.messages import StepDone
 from everstep.elastic.protocol.plan import Plan
@@ -21,6 +22,8 @@ from everstep.health.events import DeviceId
 from everstep.health.stragglers import WINDOW, Stragglers
 
 RANKED, RANKING_SECONDS = 8, 600.0
+MOST_DEVICES = 16_384
+"""Judging takes 5 microseconds a device. With more, only some steps count."""
 MOST_DATA_SHARE = 0.05
 """A GPU that waits for data seems to work. Steps with more of that do not count."""
 
@@ -31,9 +34,12 @@ class SlowDevices:
 
     def __init__(self, shape: JobShape, seconds: float | None) -> None:
         self.changes = 0
+        self.sets_shares = False
+        """Whether the batch is split by what is known here, and not as measured."""
         self.left_out: dict[DeviceId, float] = {}
         self.brakes: dict[int, tuple[tuple[DeviceId, str], ...]] = {}
         self._shape, self._seconds = shape, seconds
+        self._every = 1 + shape.workers // MOST_DEVICES
         self._found = Stragglers()
         self._since: dict[DeviceId, float] = {}
         self._times: Counter[DeviceId] = Counter()
@@ -50,7 +56,7 @@ class SlowDevices:
     def add(self, report: StepDone, plan: Plan, now: float) -> list[Effect]:
         """Add the report of a rank; `plan` is the newest one."""
         is_warm = report.generation == plan.generation and report.step > plan.resume_step
-        if not is_warm or not report.own_seconds:
+        if not is_warm or not report.own_seconds or report.step % self._every:
             return []
         if self._generation != plan.generation:
             self._generation, self._steps = plan.generation, {}
@@ -80,21 +86,28 @@ class SlowDevices:
     def leave_out(self, devices: Collection[DeviceId], now: float) -> None:
         """The job is to do without these."""
         for device in devices:
-            self.left_out[device] = now + 10 * (self._seconds or 0.0) * 2 ** self._times[device]
-        self._times.update(devices)
+            self.left_out[device] = now + self._rest(device)
 
     def release(self, step: int, now: float) -> list[Effect]:
         """Let those try again whose time is over."""
         over = [device for device, until in self.left_out.items() if until <= now]
+        if self._shape.split_batch_by is SplitBatchBy.SPEED:
+            alone = (device for device in self.slowness if not self._found.has_peers(device))
+            over += [device for device in alone if self._since[device] + self._rest(device) <= now]
+        self._times.update(over)
         for device in over:
-            del self.left_out[device]
+            self.left_out.pop(device, None)
             self._found.forget(device)
         return [self._change(device, step, now, "may be tried again") for device in over]
+
+    def _rest(self, device: DeviceId) -> float:
+        return 10 * (self._seconds or 60.0) * 2.0 ** self._times[device]
 
     def _change(
         self, device: DeviceId, step: int, now: float, says: str = "is as fast as its peers again"
     ) -> JournalEntry:
         self.changes += 1
+        self.sets_shares = True
         since = self._since.pop(device, now)
         if (slowness := self._found.slow.get(device, 1.0)) > 1.0:
             self._since[device] = since

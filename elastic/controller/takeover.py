@@ -250,7 +250,7 @@ def _learn_history(job: Job, recorded: JobSnapshot, journaled: Collection[EntryI
             job.tiers.take_back(plan.generation, plan.resume_step)
     for event, *fields in journaled:
         # Shares are even again, and who is still slow is found anew.
-        job.slow.changes += event == "straggler" and recorded.generation > 0
+        job.slow.sets_shares |= event == "straggler" and recorded.generation > 0
         if event == "taken_back":
             job.tiers.take_back(*fields)
         if event == "checkpoint" and fields[-1] == Tier.LOCAL:

@@ -21,6 +21,7 @@ import os
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 
 from everstep.elastic.protocol.messages import WorkerHeartbeat
@@ -46,11 +47,19 @@ class HeartbeatSender:
         threading.Thread(target=self._send, args=(locate,), name="heartbeat", daemon=True).start()
 
     def _send(self, locate: Callable[[], Whereabouts]) -> None:
+        had_descriptor = True
         while True:
             heartbeat = self.log.heartbeat(time.monotonic())
             if not heartbeat.finished and heartbeat.current.activity is not Activity.AWAITING_PLAN:
-                heartbeat = replace(heartbeat, whereabouts=locate())
+                with suppress(Exception):  # It must not cost the worker its life.
+                    heartbeat = replace(heartbeat, whereabouts=locate())
             self._link.send(WorkerHeartbeat(heartbeat))
-            # A process without descriptors ends here with its reason, and not in the next recovery.
-            os.close(os.dup(1))
+            try:
+                os.close(os.dup(1))
+                had_descriptor = True
+            except OSError:
+                # Without any, the process ends here with its reason, and not in the next recovery.
+                if not had_descriptor:
+                    raise
+                had_descriptor = False
             time.sleep(self._interval_seconds - time.monotonic() % self._interval_seconds)

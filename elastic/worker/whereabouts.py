@@ -7,6 +7,7 @@ import re
 import sys
 import threading
 import traceback
+from collections import deque
 from contextlib import suppress
 
 import torch
@@ -46,7 +47,7 @@ def whereabouts(device: DeviceId, groups: ProcessGroups, recorder: FlightRecorde
         },
         strays=groups.trail.strays,
         is_rare=any(map(RARE.search, frames)),
-        recorded=recorder.says(),
+        recorded=recorder.says(wait),
     )
 
 
@@ -75,10 +76,15 @@ class FlightRecorder:
 
     def __init__(self) -> None:
         self._says = ""
+        self._waits: deque[Wait | None] = deque(maxlen=6)
         self._reading = threading.Thread()
 
-    def says(self) -> str:
-        """What the reading before found; nothing without NCCL."""
+    def says(self, wait: Wait | None) -> str:
+        """What the reading before found; nothing without NCCL, or unless a wait lasts."""
+        self._waits.append(wait)
+        if wait is None or self._waits.count(wait) != self._waits.maxlen:
+            self._says = ""
+            return ""
         dump = getattr(torch._C._distributed_c10d, "_dump_nccl_trace_json", None)
 
         def read() -> None:

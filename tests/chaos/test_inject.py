@@ -1,6 +1,7 @@
 """`everstep inject` and `everstep chaos`."""
 
 import json
+import os
 import subprocess
 
 import pytest
@@ -65,7 +66,12 @@ def test_a_campaign_injects_every_kind_twice(tmp_path, seed):
         checkpoint={"local": {"directory": str(tmp_path / "scratch"), "every_steps": 20}},
     )
     words = f"--kinds everything --faults {2 * len(KINDS)} --mtbf 0.1s --seed {seed} --json"
-    found = subprocess.run([EVERSTEP, "chaos", *job.words, *words.split()], stdout=subprocess.PIPE)
+    # Cores may be unequal, and a worker that stays on the slower one is a straggler.
+    cores = sorted(os.sched_getaffinity(0))
+    on_one = "taskset", "-c", str(cores[seed % len(cores)])
+    found = subprocess.run(
+        [*on_one, EVERSTEP, "chaos", *job.words, *words.split()], stdout=subprocess.PIPE
+    )
     report = json.loads(found.stdout)
     print(report["all"])
     assert found.returncode == 0 and report["left_out"] == LEFT_OUT, report

@@ -134,8 +134,15 @@ class Campaign:
             return False
         strike = Strike(name, entry, devices)
         job.listener = strike.add
-        job.inject(entry)
-        job.wait(lambda: job.step >= entry.get("at_step", 0), 10 * _patience(job))
+        try:
+            job.inject(entry)
+        except (ValueError, OSError) as error:
+            self.ended, self.has_failed = f"{name} was not injected: {error}", True
+            return False
+        # It may wait for a save.
+        if not job.wait(lambda: strike.fired_at, 10 * _patience(job)):
+            self.ended = f"{name} has not struck, and still may"
+            return False
         job.wait(lambda: strike.found_at, _patience(job))
         self.strikes.append(strike)
         outcome = "found" if strike.found_at else "MISSED"
@@ -153,7 +160,7 @@ class Campaign:
 
         until = time.monotonic() + _patience(job)
         while not job.wait(is_whole, 10.0):
-            if job.is_over or (time.monotonic() > until and not figures.quarantined):
+            if job.is_over or (time.monotonic() > until and not figures.quarantined | figures.slow):
                 self.ended = f"the job is {figures.condition}: {figures.reason}"
                 self.has_failed = figures.condition not in (Condition.COMPLETED, Condition.SAVED)
                 return False

@@ -57,7 +57,7 @@ def _largest() -> str:
     """The three largest tensors that Python holds, without their views."""
     import torch
 
-    tensors = (each for each in gc.get_objects() if type(each) is torch.Tensor)
+    tensors = (each for each in gc.get_objects() if issubclass(type(each), torch.Tensor))
     own = [each for each in tensors if each._base is None and not each.is_meta]
     sized = sorted((t.numel() * t.element_size(), [*t.shape], str(t.device)) for t in own)
     return ", ".join(f"{size / 1e6:,.1f} MB {shape} on {at}" for size, shape, at in sized[:-4:-1])

@@ -41,6 +41,15 @@ def test_one_that_waits_for_nobody():
     assert named(computing(0), replace(computing(1, 8), wait=None), computing(2)) == ("stuck", [1])
 
 
+def test_mates_whose_queues_are_full_are_not_blamed():
+    standing = (replace(computing(slot, n), wait=None) for slot, n in enumerate((7, 2, 7)))
+    assert named(*standing) == ("stuck", [1])
+
+
+def test_where_nothing_tells_nobody_is_named():
+    assert diagnose([voting(node, 0) for node in range(20)]).named == ()
+
+
 def test_a_lost_message_is_no_mismatch():
     assert named(computing(0), computing(1, 8), computing(2)) == ("network", [1])
 

@@ -3,7 +3,12 @@
 from random import Random
 
 import pytest
+from builders import job_shape, step_done
+from clusters import start
+from msgspec.structs import replace
 
+from everstep.elastic.controller.slow_devices import SlowDevices
+from everstep.elastic.planning.job_shape import SplitBatchBy
 from everstep.health.brakes import Brakes
 from everstep.health.events import DeviceId
 from everstep.health.signals import Reading
@@ -67,3 +72,16 @@ def test_readings_say_why_while_it_lasts():
     ):
         brakes.observe([Reading("power_cap", ONE, capped), Reading("clock_share", ONE, clock)])
         assert dict(brakes.by_device()).get(ONE) == why
+
+
+def test_one_that_heals_unseen_while_it_is_relieved_is_tried_again():
+    shape = job_shape(tensor=1, replicas=2, split_batch_by=SplitBatchBy.SPEED)
+    even, found = start(shape).history[1], SlowDevices(shape, 60.0)
+    relieved = replace(even, generation=2, batch_split=(sum(even.batch_split) - 1, 1))
+    for step in range(1, 60):
+        plan = even if step < 20 else relieved
+        for place, member in plan.placement:
+            own = plan.batch_split[place.replica] * (3 if place.replica and step < 20 else 1)
+            found.add(step_done(plan.generation, member, step, 0.0, own_seconds=own), plan, 0.0)
+    assert found.slowness and not found.release(60, 599.0)
+    assert found.release(60, 600.0) and not found.slowness
