@@ -77,6 +77,9 @@ class Owner:
             for name, text in before.items():
                 holds = (now.get(name) or text).startswith(HOLDS)
                 if now.get(name) != text and (holds or (name in now and name < self.name)):
+                    if name not in now and self._is_held():
+                        # Another process of this job was first, and has removed it.
+                        return
                     who = (now.get(name) or text).split(" ", 2)[-1].strip() or "another job"
                     raise FolderTaken(
                         f"{self.folder} is in use by {who}, and each would remove the other's "
@@ -105,6 +108,9 @@ class Owner:
         finally:
             over.set()
             thread.join(RENEW_SECONDS)
+
+    def _is_held(self) -> bool:
+        return any((_all(self.folder) or {}).get(self.name, "").startswith(HOLDS) for _ in _looks())
 
     def _others(self) -> dict[str, str]:
         return {name: text for name, text in (_all(self.folder) or {}).items() if name != self.name}

@@ -107,3 +107,11 @@ def test_a_directory_is_followed_when_it_is_renamed_and_made_anew_when_it_is_rem
     journal.append(b"3\n")
     assert run.resolve() == third and (third / "journal.jsonl").read_text() == "1\n2\n3\n"
     assert {each.name for each in third.rglob("*")} == {"journal.jsonl", "checkpoints", "share"}
+
+
+def test_two_controllers_take_over_the_folder_of_a_killed_job(tmp_path) -> None:
+    Owner(str(tmp_path), "killed", "job a").write("holds")
+    ours = Owner(str(tmp_path), "ours", "job a")
+    # While the second one waits, the first one is done.
+    ours.claim(lambda _: ours.claim(print))
+    assert [each.name for each in tmp_path.iterdir()] == ["ours.owner"]
