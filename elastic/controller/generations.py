@@ -134,6 +134,7 @@ class Job:
         self._agent_faults: dict[tuple[int, int | None], ComponentFault] = {}
         # The newest announcement, until its plan is made.
         self._announced: Quiesce | None = None
+        self._unsound: tuple[Member, ...] = ()
         self._fruitless = 0
         # Since the job ran last.
         self._first_failure: FailureEvent | None = None
@@ -249,7 +250,9 @@ class Job:
         limits = self.limits
         # Unless it is urgent, workers finish the step in flight.
         timeout = limits.quiesce_timeout_seconds if quiesce.urgent else limits.pause_timeout_seconds
-        self.quiescence = Quiescence(involved & alive, now, timeout, involved - alive)
+        self.quiescence = Quiescence(
+            involved & alive, now, timeout, involved - alive, self._unsound
+        )
         self.members.set_active(involved)
         if quiesce.ask_agents:
             nodes = {member.device.node for member in self.quiescence.awaited}
@@ -361,7 +364,7 @@ class Job:
         self.plans[self.generation] = plan
         took_part = self._participants
         self.placed, self._participants = _members(plan)
-        self._announced = None
+        self._announced, self._unsound = None, ()
         self.adoption = Adoption(self.involved())
         # Building groups has its own limit, and not every worker has begun.
         self.stalls.watch(0)
@@ -575,10 +578,10 @@ class Job:
         cause = f"{describe(anomaly)}: {anomaly.reason}"
         if anomaly.is_open:
             self.doubts.open = Doubt(anomaly.step, anomaly.kind, anomaly.suspects, has_moved=False)
+        if anomaly.remedy is Remedy.REPAIR:
+            self._unsound = anomaly.suspects
         if anomaly.is_open or anomaly.remedy is Remedy.REPAIR:
-            result += self.announce(cause, True, now)
-            self.quiescence.unsound = anomaly.suspects if anomaly.remedy is Remedy.REPAIR else ()
-            return result
+            return result + self.announce(cause, True, now)
         if anomaly.remedy is Remedy.ROLLBACK:
             return result + self._roll_back(anomaly, cause, now)
         if anomaly.remedy is not Remedy.HALT:

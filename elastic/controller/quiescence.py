@@ -32,12 +32,13 @@ class Quiescence:
         now: float,
         timeout_seconds: float,
         lost: Iterable[Member] = (),
+        unsound: tuple[Member, ...] = (),
     ) -> None:
         # Answers are kept under the members of the plan, not under their equals in a report: that
         # makes it cheaper to compare tens of thousands of them with the plan, and to free them.
         self._awaited = {member: member for member in awaited}
         self.lost = set(lost)
-        self.unsound: tuple[Member, ...] = ()
+        self._unsound = unsound
         self.answers = Answers()
         self.timeout_seconds = timeout_seconds
         self._deadline = now + timeout_seconds
@@ -59,7 +60,7 @@ class Quiescence:
             if (member := self._awaited.pop(answer.member, None)) is not None:
                 counted = (
                     replace(answer, standing=None, replica_groups_intact=False)
-                    if member in self.unsound
+                    if member in self._unsound
                     else answer
                 )
                 self.answers.add_answer(counted, member)
