@@ -139,7 +139,7 @@ class Worker:
 
         `unmixed`: no other replica's gradients may have come into this rank's.
         """
-        self.groups.trail.clock.end()
+        self.groups.trail.reach_boundary()
         # Over NCCL backward may still be under way; if it is aborted, its gradients are anything.
         self._wait_for(self.groups.tensor, self.groups.pipeline)
         seconds = time.perf_counter() - self._compute_began

@@ -46,6 +46,12 @@ class Trail:
         self._usual, self._path = self._path, []
         self.clock.begin()
 
+    def reach_boundary(self) -> None:
+        """They are done. One that has left out its last collective strays only here."""
+        self.clock.end()
+        if self._path is not None:
+            self._path.append(("", "boundary", 0))
+
     @property
     def strays(self) -> bool:
         """Whether the collectives of this step were others than those of the last one."""

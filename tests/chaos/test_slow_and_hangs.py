@@ -30,7 +30,7 @@ def test_a_slow_device_gets_less_work_and_then_a_spare_its_place(tmp_path, longe
 
 def test_a_hang_and_a_crash_say_who_and_where(tmp_path, longer_calm_run):
     kinds = {4: "skip_collective", 9: "stuck", 26: "oom", 43: "segfault"}
-    both = TARGET | {"phase": "forward", "heal_at_step": 0}
+    both = TARGET | {"phase": "backward", "heal_at_step": 0}
     faults = [{"at_step": step, "kind": kind} | both for step, kind in kinds.items()]
     # The device is back before its next fault, however fast steps are.
     faults += [pause(step, 0.5) for step in (11, 12, 28, 29)]
