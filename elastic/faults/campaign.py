@@ -115,6 +115,9 @@ class Strike:
             self.redone_steps += fields["redone"]
         if event == "resumed" and self.found_at is not None and self.recovered_at is None:
             self.recovered_at = fields["at"]
+        if self.name == "store" and event == "took_over":
+            # The outage has outlasted the lease of the leader, who would have told of it.
+            event = "store_outage"
         named = _blamed(event, fields)
         is_awaited = event == KINDS[self.name].event and self.found_at is None
         (self.wrongly_blamed if is_awaited else self.false_alarms).update(named - self.devices)
