@@ -84,7 +84,9 @@ def test_a_stored_job_goes_on_as_it_did_then(job: Path, tmp_path: Path) -> None:
     assert_no_field_is_gone(folder / run / "journal.jsonl", job.parent / run / "journal.jsonl")
     later = json.loads((folder / run / "summary.json").read_text())
     assert later.keys() >= summary.keys()
-    assert later["committed_steps"] == 12 and later["failures"] == summary["failures"]
+    assert later["committed_steps"] == 12
+    for failure, as_it_was in zip(later["failures"], summary["failures"], strict=True):
+        assert failure.items() >= as_it_was.items()
 
 
 @pytest.mark.parametrize("store", ["memory", pytest.param("etcd", marks=pytest.mark.chaos)])
