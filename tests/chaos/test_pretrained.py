@@ -56,3 +56,21 @@ def test_smollm2_is_trained_further_and_exported(tmp_path, monkeypatch):
     published = transformers.LlamaForCausalLM.from_pretrained(NAME, dtype="float32")
     first = json.loads(Path("run/steps.jsonl").read_text().splitlines()[0])
     assert first["loss"] == pytest.approx(published(ids, labels=ids).loss.item(), abs=1e-5)
+
+
+def test_its_weights_come_back_bit_for_bit_if_nothing_is_learnt(tmp_path, monkeypatch):
+    from safetensors.torch import load_file
+
+    try:
+        published = load_file(model_file(NAME, "model.safetensors"))
+    except ModelRefused as error:
+        pytest.skip(str(error))
+    monkeypatch.chdir(tmp_path)
+    Path("job.yaml").write_text(JOB)
+    # Counted by samples, the warm-up begins with a rate of 0.
+    still = "data={kind: mock}", "train.steps=1", "train.schedule_by_samples=true"
+    everstep("run job.yaml --run-dir run", *(f"--set={each}" for each in still))
+    everstep("checkpoint export run --to hf out --dtype bfloat16")
+    ours = {k: v for file in Path("out").glob("*.safetensors") for k, v in load_file(file).items()}
+    assert ours.keys() == published.keys()
+    assert all(ours[name].equal(each) for name, each in published.items())

@@ -58,6 +58,16 @@ def test_an_export_has_the_weights_of_the_run(run, out):
     assert torch.equal(weights(run, f"hf:{out}"), weights(run, run))
 
 
+def test_settings_that_no_shape_shows_are_held_against_the_source(run, out):
+    with pytest.raises(
+        ModelRefused, match=r"rotary_base is 10000\S* there, and 500\S* in the model"
+    ):
+        weights(run, f"hf:{out}", "model.rotary_base=500")
+    weights(
+        run, f"hf:{out}", "model.rotary_base=500", "checkpoint.initial_may_differ=[rotary_base]"
+    )
+
+
 def test_torn_and_missing_shards_are_named(run, out):
     (shard,) = out.glob("*.safetensors")
     shard.write_bytes(shard.read_bytes()[:-1])

@@ -189,7 +189,7 @@ def _check_draws(config: Any) -> None:
         if not math.isclose(given, deviation):
             raise ModelRefused(
                 f"{name}init_method would be passed over: these weights are normal with deviation "
-                f"{deviation:g}; set init_method_std alone, or begin with checkpoint.initial"
+                f"{deviation:g}; set init_method_std alone, also with checkpoint.initial"
             )
 
 

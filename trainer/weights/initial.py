@@ -10,7 +10,9 @@ import msgspec
 
 from everstep.ntp.layout.atoms import TensorSpec
 from everstep.ntp.layout.description import ModelRefused
+from everstep.trainer.config.hf import settings_of
 from everstep.trainer.config.hub import optional_file
+from everstep.trainer.config.model import ModelConfig
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.data.builder.tokenizers import open_tokenizer
 from everstep.trainer.data.samples import read_record
@@ -18,6 +20,11 @@ from everstep.trainer.weights.places import pinned
 from everstep.trainer.weights.sources import HuggingFace, Saved, Source
 
 NAMED = 10
+UNSEEN = (
+    *("num_attention_heads", "num_query_groups", "activation_func", "layernorm_epsilon"),
+    *("rotary_base", "rotary_percent"),
+)
+"""Settings that the shapes of a model's tensors do not show."""
 
 
 def open_initial(config: RunConfig, specs: Sequence[TensorSpec]) -> Source:
@@ -37,7 +44,28 @@ def open_initial(config: RunConfig, specs: Sequence[TensorSpec]) -> Source:
             f"{''.join(misfits[:NAMED])}change the model, or allow them by patterns in "
             "checkpoint.initial_may_differ"
         )
+    if isinstance(source, HuggingFace):
+        _check_settings(config, source)
     return source
+
+
+def _check_settings(config: RunConfig, source: HuggingFace) -> None:
+    """Settings that were typed by hand may give tensors of the same shapes another meaning."""
+    model, allowed = config.model, config.checkpoint.initial_may_differ
+    if model.hf_config or model.provider:
+        return
+    fields = settings_of(source.config, None, 0)
+    theirs = ModelConfig(**{n: fields[n] for n in ModelConfig.model_fields if n in fields})
+    ours, wanted = model.as_megatron() | model.megatron, theirs.as_megatron() | fields
+    if unlike := [
+        f"{name} is {wanted[name]} there, and {ours[name]} in the model"
+        for name in UNSEEN
+        if ours[name] != wanted[name] and name not in allowed
+    ]:
+        raise ModelRefused(
+            f"checkpoint.initial: {'; '.join(unlike)}; take the model's settings with model.hf, or "
+            "put these names into checkpoint.initial_may_differ"
+        )
 
 
 def examined(question: bytes) -> None:

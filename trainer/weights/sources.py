@@ -97,7 +97,8 @@ class HuggingFace(Source):
 
         self._name, self._model = name, model
         self.version = self._file("config.json").parent.name
-        self._family = json.loads(self._file("config.json").read_bytes()).get("model_type")
+        self.config = json.loads(self._file("config.json").read_bytes())
+        self._family = self.config.get("model_type")
         wanted = json.loads(model.hf_config)["model_type"] if model.hf_config else "llama"
         if self._family != wanted:
             raise ModelRefused(f"{name} is a {self._family}, not a {wanted}; set model.hf to it")
