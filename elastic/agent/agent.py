@@ -64,7 +64,8 @@ _log = logging.getLogger(__name__)
 class AgentFigures:
     """An agent at a moment. `state` is None while it has no record in the store, and
     `lease_seconds` is how long its record surely lasts. `failures` are counted by device and kind.
-    `refused` are the clients that its life refused at its ports.
+    `refused` are the clients that its life refused at its ports. `was_struck`: an injected fault
+    has struck in it.
     """
 
     node: int
@@ -73,6 +74,7 @@ class AgentFigures:
     failures: Mapping[tuple[DeviceId, FaultKind], int]
     lease_seconds: float
     refused: int = 0
+    was_struck: bool = False
 
 
 class Agent:
@@ -115,6 +117,7 @@ class Agent:
             dict(self._failures),
             life.lease_seconds,
             life.refused,
+            life.machine.was_struck,
         )
 
     def drain(self) -> None:

@@ -179,7 +179,8 @@ class AgentMachine:
     may be struck by. `files` is where others can read the checkpoints on the node's disk, of which
     it has these `parts`. `kube_node` is the Kubernetes node on which it runs. `rules` are those
     about hardware trouble, and `hardware` has what an earlier life of this process knew of it;
-    `failures` counts those of all lives by device and kind.
+    `failures` counts those of all lives by device and kind. `was_struck`: an injected fault has
+    struck on the node.
     """
 
     def __init__(
@@ -219,6 +220,7 @@ class AgentMachine:
         self._progress = PendingProgress(node)
         self._report_is_due = False
         self._lost_fork_servers = 0
+        self.was_struck = False
 
     @property
     def record(self) -> AgentRecord:
@@ -545,6 +547,7 @@ class AgentMachine:
                 return self._answered(message)
             case FaultFired():
                 self._may_strike -= {message.fault}
+                self.was_struck = True
                 fault = self._faults[message.fault]
                 if fault.fails_worker:
                     worker.fault = message

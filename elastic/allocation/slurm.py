@@ -132,7 +132,8 @@ async def follow_drains(
 
 
 async def report_broken(agent: Agent, name: str, seconds: float) -> None:
-    """Have Slurm drain the node `name` as soon as a device of its agent is broken."""
+    """Have Slurm drain the node `name` as soon as a device of its agent is broken; not behind an
+    injected fault, which would take a healthy node from the whole cluster."""
     broken: list[str] = []
     while not broken:
         await asyncio.sleep(seconds)
@@ -140,7 +141,7 @@ async def report_broken(agent: Agent, name: str, seconds: float) -> None:
         broken = [
             f"device {device.index} {kind}"
             for device, kind in figures.failures
-            if figures.devices[device] is DeviceState.FAILED
+            if figures.devices[device] is DeviceState.FAILED and not figures.was_struck
         ]
     update = f"NodeName={name}", "State=DRAIN", f"Reason={REPORTED}{', '.join(broken)}"
     await asyncio.to_thread(_ask, "scontrol", "update", *update)

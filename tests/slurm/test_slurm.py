@@ -12,6 +12,7 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
+from everstep.elastic.agent.agent import AgentFigures
 from everstep.elastic.agent.machine import DeviceState
 from everstep.elastic.allocation.slurm import node_states, report_broken
 from everstep.health.events import DeviceId
@@ -124,8 +125,11 @@ def test_a_node_that_sees_another_directory_is_named_and_so_are_missing_options(
 def test_a_broken_device_is_reported_and_its_node_is_not_left(slurm, monkeypatch):
     monkeypatch.setenv("SLURM_CONF", slurm.environment["SLURM_CONF"])
     device = DeviceId(1, 5)
-    figures = SimpleNamespace(devices={device: DeviceState.FAILED}, failures={(device, "xid"): 1})
-    asyncio.run(report_broken(SimpleNamespace(figures=lambda: figures), "n1", 0))
+    injected, real = (
+        AgentFigures(1, None, {device: DeviceState.FAILED}, {(device, kind): 1}, 0.0, 0, was_struck)
+        for kind, was_struck in (("process_exit", True), ("xid", False))
+    )
+    asyncio.run(report_broken(SimpleNamespace(figures=iter((injected, real)).__next__), "n1", 0))
     assert slurm("sinfo", "-h", "-n", "n1", "-o", "%T %E") == "drained everstep: device 5 xid"
     assert node_states()["n1"].reason == ""
 
