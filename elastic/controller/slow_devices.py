@@ -58,18 +58,23 @@ class SlowDevices:
         is_warm = report.generation == plan.generation and report.step > plan.resume_step
         if not is_warm or not report.own_seconds or report.step % self._every:
             return []
+        entries: list[Effect] = []
         if self._generation != plan.generation:
             self._generation, self._steps = plan.generation, {}
             self._works = kinds_of_work(self._shape, plan)
             self._found.begin_layout()
+            # It may come back repaired, and must not lose its place for what it was.
+            for device in sorted(self.slowness.keys() - self._works.keys()):
+                self._found.forget(device)
+                entries.append(self._change(device, report.step, now, "has no place any more"))
         seconds = self._steps.setdefault(report.step, {})
         counts = report.data_seconds <= MOST_DATA_SHARE * report.compute_seconds
         seconds[report.member.device] = report.own_seconds * counts
         if len(seconds) < len(self._works):
-            return []
+            return entries
         self._steps = {step: each for step, each in self._steps.items() if step > report.step}
         changed = self._found.observe({d: own for d, own in seconds.items() if own}, self._works)
-        entries: list[Effect] = [self._change(device, report.step, now) for device in changed]
+        entries += [self._change(device, report.step, now) for device in changed]
         if changed or (now >= self._ranking_at and report.step > plan.resume_step + WINDOW):
             self._ranking_at = now + RANKING_SECONDS
             ranked = nlargest(RANKED, self._found.ranking().items(), key=itemgetter(1))

@@ -93,10 +93,12 @@ class Campaign:
     left_over: list[str] = field(default_factory=list)
     ended: str = ""
     has_failed: bool = False
+    _until: float = field(default=0.0, init=False)
 
     def run(self, job: RunningJob, faults: float, seconds: float) -> None:
         """Strike so often, or for so long. Raises ValueError if no kind is for this job."""
         rng, until = Random(self.seed), time.monotonic() + seconds
+        self._until = until
         if not self._await_whole(job):
             return
         for name in shuffled(self._possible(job), rng):
@@ -131,6 +133,7 @@ class Campaign:
         heals_at = entry.get("heal_at_step", 0)
         if max(heals_at, entry.get("at_step", job.step)) + 2 * LEARNED >= job.config.train.steps:
             self.ended = "the job has too few steps left; raise train.steps"
+            self.has_failed = not self.strikes
             return False
         strike = Strike(name, entry, devices)
         job.listener = strike.add
@@ -142,6 +145,7 @@ class Campaign:
         # It may wait for a save.
         if not job.wait(lambda: strike.fired_at, 10 * _patience(job)):
             self.ended = f"{name} has not struck, and still may"
+            self.has_failed = not self.strikes or not job.is_over
             return False
         job.wait(lambda: strike.found_at, _patience(job))
         self.strikes.append(strike)
@@ -160,7 +164,11 @@ class Campaign:
 
         until = time.monotonic() + _patience(job)
         while not job.wait(is_whole, 10.0):
-            if job.is_over or (time.monotonic() > until and not figures.quarantined | figures.slow):
+            rests = figures.quarantined | figures.slow
+            if rests and time.monotonic() > max(until, self._until):
+                self.ended = f"its time is over, and the job does without {', '.join(rests)}"
+                return False
+            if job.is_over or (time.monotonic() > until and not rests):
                 self.ended = f"the job is {figures.condition}: {figures.reason}"
                 self.has_failed = figures.condition not in (Condition.COMPLETED, Condition.SAVED)
                 return False

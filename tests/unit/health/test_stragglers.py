@@ -85,3 +85,15 @@ def test_one_that_heals_unseen_while_it_is_relieved_is_tried_again():
             found.add(step_done(plan.generation, member, step, 0.0, own_seconds=own), plan, 0.0)
     assert found.slowness and not found.release(60, 599.0)
     assert found.release(60, 600.0) and not found.slowness
+
+
+def test_one_that_loses_its_place_for_another_reason_is_slow_no_more():
+    cluster = start(job_shape(tensor=1, replicas=3), per_node=1)
+    found, without = SlowDevices(cluster.shape, 60.0), cluster.without_places((1, 0, 0)).next_plan()
+    for step in range(1, 21):
+        assert step < 20 or found.overdue(60.0) == {DeviceId(1, 0)}
+        plan = cluster.plan if step < 20 else without
+        for place, member in plan.placement:
+            own = 3.0 if place.replica == 1 and step > 10 else 1.0
+            found.add(step_done(plan.generation, member, step, 0.0, own_seconds=own), plan, 0.0)
+    assert not found.slowness and not found.overdue(60.0)
