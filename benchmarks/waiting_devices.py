@@ -17,12 +17,33 @@ from everstep.trainer.step.worker_entry import worker_main
 
 SAMPLE_SECONDS = 0.04
 """For the whole model."""
+WEIGHT_SECONDS = 6e-6
+"""For each weight that a sample meets in the forward pass."""
 
 
-def main() -> None:
-    """Carry the command line out."""
-    with patch.object(launch, "worker_main", _worker):
+def main(in_layers: bool = False) -> None:
+    """Carry the command line out. `in_layers`: each product waits by its size, so that slots wait
+    for each other and pipelines fill."""
+    with patch.object(launch, "worker_main", _in_layers if in_layers else _worker):
         commands.main()
+
+
+def _in_layers(connection: Connection, spec: WorkerSpec) -> None:
+    from megatron.core.tensor_parallel import ColumnParallelLinear, RowParallelLinear
+
+    def waiting(forward: Any) -> Any:
+        def slow(linear: Any, hidden: Any, *more: Any, **options: Any) -> Any:
+            seconds = WEIGHT_SECONDS * linear.weight.numel() * hidden.shape[1]
+            time.sleep(seconds)
+            outputs = forward(linear, hidden, *more, **options)
+            outputs[0].register_hook(lambda _gradient: time.sleep(2 * seconds))
+            return outputs
+
+        return slow
+
+    for each in (ColumnParallelLinear, RowParallelLinear):
+        each.forward = waiting(each.forward)
+    worker_main(connection, spec)
 
 
 def _worker(connection: Connection, spec: WorkerSpec) -> None:

@@ -31,8 +31,9 @@ from everstep.ntp.layout.ranges import Range
 from everstep.ntp.layout.stages import copied_names, stage_chunks, stage_specs
 
 FORMAT = 3
-"""The newest version of the format that this code reads: axes may have any name, and tensors may be
-blocks or buffers. In the first one the weights digest was another function of the weights."""
+"""The newest version of the format that this code reads: axes may have any name, tensors may be
+blocks or buffers, regions may cut KV groups, and there may be a `next_sample`. In the first one the
+weights digest was another function of the weights."""
 PLAIN_FORMAT = 2
 """What is written where it suffices, as earlier versions read it."""
 
@@ -159,6 +160,13 @@ class RegionRecord(msgspec.Struct, frozen=True, array_like=True):
     length: int
     checksum: str
 
+    def rows(self, shape: Sequence[int], dim: int) -> Range:
+        """Where it is in a tensor of `shape`, along dimension `dim` and the next one, as if these
+        were one. It has all of the second, or one index of the first."""
+        offsets, sizes, width = (*self.offsets, 0), (*self.sizes, 1), (*shape, 1)[dim + 1]
+        start = offsets[dim] * width + offsets[dim + 1]
+        return Range(start, start + sizes[dim] * sizes[dim + 1])
+
     def __str__(self) -> str:
         bounds = zip(self.offsets, self.sizes, strict=True)
         return f"{self.tensor}[{', '.join(f'{at}:{at + size}' for at, size in bounds)}]"
@@ -199,7 +207,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     that of the step, where it is known. ``loss_scale`` is the trainer's, if it has one.
     ``left_out`` are the data steps that no step takes, and ``unsettled`` is what the next run of
     the job has to find out. ``files`` are all others in the folder; on the disk of a node, they
-    have only what this node wrote (`elastic.checkpoint.parts`).
+    have only what this node wrote (`elastic.checkpoint.parts`). ``next_sample`` is the number of
+    the first sample behind the step, if steps have left some to later ones.
     """
 
     format: int = PLAIN_FORMAT
@@ -218,11 +227,17 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     unsettled: Unsettled | None = None
     versions: dict[str, str] = {}
     files: tuple[FileRecord, ...] = ()
+    next_sample: int | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def id(self) -> CheckpointId:
         """Step and generation."""
         return CheckpointId(self.step, self.generation)
+
+    @property
+    def position(self) -> int | None:
+        """`next_sample`, or None. It is not written at all then, as format 2 has no such field."""
+        return None if self.next_sample is msgspec.UNSET else self.next_sample
 
     @property
     def size(self) -> int:
@@ -280,15 +295,16 @@ def uncovered(tensors: Sequence[TensorRecord], regions: Iterable[RegionRecord]) 
     for tensor in tensors:
         for kind in StateKind:
             parts = found.pop(name := kind.of(tensor.name), [])
-            dim = max(tensor.atom_dim, 0)
-            end = 0
-            for part in sorted(parts, key=lambda part: part.offsets[dim]):
-                sizes = (*tensor.shape[:dim], part.sizes[dim], *tensor.shape[dim + 1 :])
-                if part.offsets[dim] != end or part.sizes != sizes:
+            dim, shape, end = max(tensor.atom_dim, 0), (*tensor.shape, 1), 0
+            for part in sorted(parts, key=lambda part: part.offsets):
+                sizes, rows = (*part.sizes, 1), part.rows(tensor.shape, dim)
+                whole = (*shape[:dim], sizes[dim], *shape[dim + 1 :])
+                of_one = (*shape[:dim], 1, sizes[dim + 1], *shape[dim + 2 :])
+                if rows.start != end or sizes not in (whole, of_one):
                     break
-                end += part.sizes[dim]
+                end = rows.stop
             else:
-                if end == tensor.shape[dim]:
+                if end == shape[dim] * shape[dim + 1]:
                     continue
             problems.append(
                 f"{name} has shape {tensor.shape}, and its regions are "

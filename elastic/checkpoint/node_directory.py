@@ -107,4 +107,6 @@ def _part(location: Path, checkpoint: CheckpointId) -> Part:
     """What a node has of a checkpoint. Raises what `read_manifest` does."""
     manifest = read_manifest(str(location / checkpoint.folder))
     folder, total = f"{location.name}/{checkpoint.folder}", len(manifest.shares())
-    return Part(checkpoint, folder, manifest.present_shares, total, manifest.size)
+    return Part(
+        checkpoint, folder, manifest.present_shares, total, manifest.size, manifest.position
+    )

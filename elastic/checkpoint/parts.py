@@ -19,7 +19,7 @@ class Part(msgspec.Struct, frozen=True, array_like=True):
     """What a node has of `checkpoint`, in `folder`, a path below the node's directory.
 
     `shares` are the names of their files, and `total` counts those of the whole checkpoint. `size`
-    is that of all files here, in bytes.
+    is that of all files here, in bytes. `next_sample` is the manifest's.
     """
 
     checkpoint: CheckpointId
@@ -27,6 +27,7 @@ class Part(msgspec.Struct, frozen=True, array_like=True):
     shares: tuple[str, ...]
     total: int
     size: int
+    next_sample: int | None = None
 
 
 class Source(msgspec.Struct, frozen=True, array_like=True):

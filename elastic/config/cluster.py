@@ -44,8 +44,9 @@ class ClusterConfig(Settings):
     node. Turn it off where tensor parallelism needs the links inside a node; a whole group may
     always be placed elsewhere."""
     least_gain: float = Field(default=0.02, ge=0, le=1000)
-    """Share of a whole replica's throughput that must be gained before an active slot, with its
-    state, is taken from one replica and given to another."""
+    """Share of a whole replica's throughput that must be gained before a worker is taken from
+    an active slot: to gather damage, or to leave a reduced replica out. So must shares by
+    measured paces; and relief from a slow device as much of the whole job's."""
     start_timeout_seconds: Seconds | None = None
     """Seconds that a new job waits for all of its devices; then it begins with those that are
     there, at reduced degrees. null: it waits for health.spawn_timeout_seconds, and begins only if
@@ -91,6 +92,9 @@ class ParallelConfig(Settings):
     sequence_parallel: bool = False
     """Cut the sequence over the slots between the linear layers; its length need not divide by the
     degree."""
+    split_kv_groups: bool = False
+    """Let slots own query heads instead of KV groups, so that reduced replicas stay even, for one
+    more all-reduce in each layer. They always do where there are fewer groups than slots."""
     replicas: int = Field(default=1, ge=1, le=MOST_DEVICES)
     """Data-parallel replicas: complete copies of the model. Left out: as many as the devices of the
     cluster hold, if their number is given."""

@@ -39,6 +39,7 @@ from everstep.elastic.controller.generations import Job
 from everstep.elastic.controller.phases import OVER, Phase, ProtocolError
 from everstep.elastic.controller.saves import NO_SAVES
 from everstep.elastic.controller.takeover import EMPTY_SNAPSHOT, JobSnapshot, TakeOver, take_over
+from everstep.elastic.controller.tuning import Tuning
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.protocol.messages import (
     AgentRecord,
@@ -101,6 +102,7 @@ class Controller:
             committed=recorded.committed,
         )
         self._draining = Draining(self._job)
+        self._tuning = Tuning(self._job)
 
     @property
     def phase(self) -> Phase:
@@ -374,7 +376,7 @@ class Controller:
         job = self._job
         result = self._check_waits(job.commits.behind, now)
         by_choice = self._draining.improve, self._draining.relieve, self._draining.end_before_drain
-        for check in (*by_choice, job.save_if_due):
+        for check in (*by_choice, self._tuning.gather, self._tuning.calibrate, job.save_if_due):
             result = result if self._job.phases.is_interrupted else result + check(now)
         return result
 

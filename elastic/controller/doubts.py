@@ -42,15 +42,15 @@ class Doubts:
         suspects = self.open.suspects if self.open is not None else ()
         return frozenset(member.device for member in suspects)
 
-    def roll_back(self, checkpoint: CheckpointId, anomaly: Anomaly, cause: str) -> list[Effect]:
-        """Have the next plan go back to `checkpoint`. If data did harm, those from there to the
-        step of `anomaly` are left out."""
+    def roll_back(
+        self, checkpoint: CheckpointId, anomaly: Anomaly, cause: str, steps: tuple[int, int]
+    ) -> list[Effect]:
+        """Have the next plan go back to `checkpoint`. If data did harm, those from the first to the
+        last of these `steps` of full batches are left out."""
         self.rollback = checkpoint, cause
         if anomaly.kind is AnomalyKind.WEIGHTS:
             return []
-        first, last = (
-            data_step(each, self.left_out) for each in (checkpoint.step + 1, anomaly.step)
-        )
+        first, last = (data_step(each, self.left_out) for each in steps)
         self.rollback = checkpoint, f"{cause}, and data steps {first} to {last} are left out"
         self.left_out = merged((*self.left_out, Range(first, last + 1)))
         fields = {"generation": anomaly.generation, "step": anomaly.step, "data": [first, last]}

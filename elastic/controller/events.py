@@ -46,11 +46,13 @@ class Outage:
 class CheckpointsFound:
     """The location of checkpoints was read: the size in bytes of each `complete` one, and the
     folders of `other` saves, which were given up or are under way. Those that are `damaged` had a
-    manifest that cannot be used any more, and why."""
+    manifest that cannot be used any more, and why. `next_samples` are those of the manifests that
+    have one."""
 
     complete: Mapping[CheckpointId, int]
     other: frozenset[CheckpointId]
     damaged: Mapping[CheckpointId, str] = field(default_factory=dict)
+    next_samples: Mapping[CheckpointId, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)

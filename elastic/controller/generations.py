@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from everstep.elastic.checkpoint.manifest import (
     INITIAL,
+    CheckpointId,
     Tier,
     Unsettled,
 )
@@ -46,6 +47,7 @@ from everstep.elastic.controller.slow_devices import SlowDevices
 from everstep.elastic.controller.stalls import Stalls
 from everstep.elastic.controller.tiers import Tiers
 from everstep.elastic.planning.job_shape import JobShape, SplitBatchBy, home_devices
+from everstep.elastic.planning.pace import Pipeline
 from everstep.elastic.planning.planner import plan_generation
 from everstep.elastic.planning.relief import speeds_by_devices
 from everstep.elastic.planning.replica_speed import ReplicaSpeed, ReplicaSpeeds
@@ -117,7 +119,7 @@ class Job:
         self.quiescence = Quiescence((), now, self._start_seconds)
         self.adoption = Adoption(())
         self.stalls = Stalls()
-        self.speeds = ReplicaSpeeds(self.plans)
+        self.speeds = ReplicaSpeeds(self.plans, Pipeline.of(shape))
         self.slow = SlowDevices(shape, limits.straggler_seconds)
         self.skipped = SkippedUpdates()
         self.same_error = SameError(shape.workers)
@@ -143,6 +145,10 @@ class Job:
         self._short_since: float | None = None
         # The newest generation that ran.
         self.ran = 0
+        self.running_since = self._planned_at = now
+        # From the newest plan that took the state from peers until all workers ran it.
+        self.change_seconds = 0.0
+        self._gathers = False
 
     def record_incident(self, incident: Incident) -> bool:
         """Returns whether that is news: an agent writes a report again if the store does not
@@ -205,14 +211,17 @@ class Job:
         *,
         ask_agents: bool = False,
         sever_all: bool = False,
+        gathers: bool = False,
     ) -> list[Effect]:
         """Begin the next generation: all involved workers that are alive stop. If none has to, the
         generation is planned at once.
 
         `ask_agents`: it is not known which worker is gone, so all agents are asked to answer.
-        `sever_all`: nor which group is at fault, so no group is kept.
+        `sever_all`: nor which group is at fault, so no group is kept. `gathers`: its plan is to
+        gather the damage.
         """
         self.generation += 1
+        self._gathers = gathers
         if self.generation - self._first_generation > self.limits.max_recoveries:
             return self.halt(
                 f"{cause}, after {self.limits.max_recoveries} recoveries; "
@@ -355,7 +364,7 @@ class Job:
             return self.halt(f"{plan.reason}, as far as is known: {self.saves.location_fails}")
         if plan.goes_back and (waits := self._await_disks(plan.resume_step, now)) is not None:
             return waits
-        self._short_since = None
+        self._short_since, self._planned_at = None, now
         if plan.checkpoint is not None and plan.checkpoint == self.tiers.newest_on_disks():
             plan = replace(plan, sources=sources(self.members.parts, plan.checkpoint))
         plan = self.doubts.hand_to(plan, self.members.workers())
@@ -387,6 +396,7 @@ class Job:
         degraded, asked = self.members.degraded(), self.members.asked_to_leave()
         asked = asked.union(self.slow.left_out)
         leaving = self.members.leaving() | self.doubts.devices
+        checkpoint = self.doubts.rollback[0] if self.doubts.rollback else self.tiers.newest()
         return Situation(
             generation=self.generation,
             workers=self.members.workers(),
@@ -399,7 +409,9 @@ class Job:
             leaving=leaving | asked | degraded,
             degraded=degraded - asked - leaving,
             asked=asked - leaving,
-            checkpoint=self.doubts.rollback[0] if self.doubts.rollback else self.tiers.newest(),
+            checkpoint=checkpoint,
+            checkpoint_sample=self.tiers.next_sample(checkpoint),
+            gathers=self._gathers,
             left_out=self.doubts.left_out,
             rollback=self.doubts.rollback[1] if self.doubts.rollback else None,
             silent=self.quiescence.lost,
@@ -476,7 +488,9 @@ class Job:
             if part is RecoveryPhase.REBUILD:
                 self.watch_stalls()
             if part is RecoveryPhase.RESUME:
-                self.ran = done.generation
+                self.ran, self.running_since = done.generation, done_at
+                if self.plan and self.plan.source_generation:
+                    self.change_seconds = max(0.0, done_at - self._planned_at)
                 self._first_failure = None
                 # The answers are not needed any more, and to free so many takes its time.
                 self.quiescence = Quiescence((), 0.0, 0.0)
@@ -607,8 +621,21 @@ class Job:
                 "train.learning_rate, or raise rerun.max_rollbacks"
             )
         checkpoint = self.saves.newest_before(anomaly.sound_before) or INITIAL
-        entries = self.doubts.roll_back(checkpoint, anomaly, cause)
+        entries = self.doubts.roll_back(
+            checkpoint, anomaly, cause, self._harmful(checkpoint, anomaly)
+        )
         return entries + self.announce(cause, True, now)
+
+    def _harmful(self, checkpoint: CheckpointId, anomaly: Anomaly) -> tuple[int, int]:
+        """As many steps of full batches, the first and the last, as make the job go on behind all
+        samples that were taken since `checkpoint`."""
+        shape, first = self.shape, self.tiers.next_sample(checkpoint)
+        behind = self.plans[anomaly.generation].first_of(anomaly.step + 1)
+        if behind is None:
+            return checkpoint.step + 1, anomaly.step
+        first = shape.first_sample(checkpoint.step + 1) if first is None else first
+        step = shape.full_step_of(first)
+        return step, step + (behind - first - 1) // shape.global_batch_size
 
     def _stop_behind(self, step: int, outcome: str, reason: str, now: float) -> list[Effect]:
         """End the job with a checkpoint of `step`, behind which all workers wait."""

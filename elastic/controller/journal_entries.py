@@ -246,10 +246,11 @@ def plan_entry(
             "applies_vote": plan.apply_vote is not None,
             "redone": plan.redone,
             "kept_samples": kept,
-            "redone_samples": sum(plan.batch_split) - kept if plan.redone else 0,
+            "redone_samples": plan.size_of(plan.resume_step) - kept if plan.redone else 0,
             "lost_steps": lost_steps,
             "degrees": plan.degrees(),
             "batch_split": plan.batch_split,
+            "first_sample": plan.first_sample,
             "kept_replicas": plan.kept_replicas,
             "moves": sum(
                 len(plan.moves[index].moves) * count

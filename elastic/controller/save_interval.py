@@ -83,7 +83,7 @@ class SaveInterval:
         """Seconds from one save to the next."""
         if self._stall is None:
             return FIRST_SECONDS
-        best = math.sqrt(2.0 * (self._stall + self._slowdown) * self._between_failures(now))
+        best = math.sqrt(2.0 * (self._stall + self._slowdown) * self.between_failures(now))
         return min(max(best, SHORTEST_SECONDS), LONGEST_SECONDS)
 
     def explain(self, now: float) -> tuple[float, str] | None:
@@ -97,8 +97,9 @@ class SaveInterval:
         return seconds, (
             f"a save stops training for {duration(self._stall)} and slows it by "
             f"{duration(self._slowdown)}, and a failure is expected every "
-            f"{duration(self._between_failures(now))}, after {self._failures} in this run"
+            f"{duration(self.between_failures(now))}, after {self._failures} in this run"
         )
 
-    def _between_failures(self, now: float) -> float:
+    def between_failures(self, now: float) -> float:
+        """The seconds that are expected from one failure to the next."""
         return (now - self._since + self._prior) / (self._failures + 1)

@@ -86,7 +86,8 @@ class Saves:
 
     `is_listed`: it is known which checkpoints there were before; `problem`: why not. No folder at
     the location is of a generation beyond `newest_generation`. `unsettled`: why the job ends with
-    its next checkpoint, if a step is in doubt.
+    its next checkpoint, if a step is in doubt. `next_samples` are the first ones behind
+    checkpoints, where steps have left some to others.
     """
 
     def __init__(
@@ -100,6 +101,8 @@ class Saves:
         self.problem: str | None = None
         self.newest_generation = 0
         self.unsettled: Unsettled | None = None
+        self.next_samples: dict[CheckpointId, int] = {}
+        self._plans: Mapping[int, Plan] = {}
         self._settings = settings
         self._tier = tier
         self._complete: set[CheckpointId] = set()
@@ -135,6 +138,10 @@ class Saves:
     def step_seconds(self) -> float:
         """How long a step takes; 0 before the first."""
         return self._interval.step_seconds
+
+    def between_failures(self, now: float) -> float:
+        """The seconds that are expected from one failure to the next."""
+        return self._interval.between_failures(now)
 
     # Checkpoints.
 
@@ -188,6 +195,7 @@ class Saves:
     def record_found(self, found: CheckpointsFound) -> list[Effect]:
         """The leader has listed the location."""
         self.is_listed, self.problem = True, None
+        self.next_samples |= found.next_samples
         for each in (*found.complete, *found.other):
             self.newest_generation = max(self.newest_generation, each.generation)
         refused: list[Effect] = [
@@ -226,6 +234,7 @@ class Saves:
             useless = self._complete - usable - self._ignored
             gone |= {each for each in useless if each.precedes(newest[-1])}
         self._complete -= gone
+        self.next_samples = {id: n for id, n in self.next_samples.items() if id not in gone}
         if self._tier is Tier.LOCAL:
             return [Send(RemoveOld(tuple(sorted(self._complete)), before))]
         return [CleanCheckpoints(self._ignored | self._complete, frozenset(gone), before)]
@@ -247,7 +256,7 @@ class Saves:
 
     def follow(self, plans: Mapping[int, Plan], placed: frozenset[Member]) -> None:
         """The newest of `plans` is published: from now on the workers that it places save."""
-        self._generation, self._placed = max(plans, default=0), placed
+        self._generation, self._placed, self._plans = max(plans, default=0), placed, plans
         self._left_out = plans[self._generation].left_out if plans else ()
         self._history_since = max((n for n, plan in plans.items() if plan.goes_back), default=0)
 
@@ -435,8 +444,12 @@ class Saves:
         # Once there is another plan, the first rank does not seal this one any more.
         if save.awaited or checkpoint.generation != self._generation:
             return []
-        digest = save.weights_digest % 2**64
-        return [Send(Seal(checkpoint, digest, self._tier, self._left_out, self.unsettled))]
+        digest, sample = save.weights_digest % 2**64, self._next_sample(checkpoint)
+        return [Send(Seal(checkpoint, digest, self._tier, self._left_out, self.unsettled, sample))]
+
+    def _next_sample(self, checkpoint: CheckpointId) -> int | None:
+        plan = self._plans.get(checkpoint.generation)
+        return plan.first_of(checkpoint.step + 1) if plan else None
 
     def _complete_save(self, checkpoint: CheckpointId, size: int) -> list[Effect]:
         if checkpoint in self._complete or checkpoint in self._excluded:
@@ -446,6 +459,8 @@ class Saves:
             # It was given up, and may have been removed.
             return self._clean()
         self._complete.add(checkpoint)
+        if (sample := self._next_sample(checkpoint)) is not None:
+            self.next_samples[checkpoint] = sample
         self._failures = 0
         fields: dict[str, Any] = {**self._named(checkpoint), "bytes": size}
         if save is not None:

@@ -53,6 +53,12 @@ class Tiers(dict[Tier, Saves]):
         saves = self[Tier.LOCAL]
         return saves.newest_among(whole_checkpoints(self.parts())) if saves.is_on else None
 
+    def next_sample(self, checkpoint: CheckpointId | None) -> int | None:
+        """The first sample behind a checkpoint, as a plan has it."""
+        known = (saves.next_samples.get(checkpoint or INITIAL) for saves in self.values())
+        on_disks = (part.next_sample for part in self.parts() if part.checkpoint == checkpoint)
+        return next((each for each in chain(known, on_disks) if each is not None), None)
+
     def parts(self) -> tuple[Part, ...]:
         """All that the nodes have on their disks."""
         return tuple(chain.from_iterable(self._members.parts.values()))

@@ -54,13 +54,13 @@ class FolderLocation:
     def _read(self) -> CheckpointsFound:
         # Folders first: a checkpoint that is completed meanwhile counts as such.
         names = folders(self._location)
-        complete = {
-            each.manifest.id: each.manifest.size for each in list_checkpoints(self._location)
-        }
+        manifests = [each.manifest for each in list_checkpoints(self._location)]
+        complete = {each.id: each.size for each in manifests}
         other = frozenset(names).difference(complete)
         damages = {each: damage_to_manifest(join(self._location, each.folder)) for each in other}
         damaged = {each: damage for each, damage in damages.items() if damage is not None}
-        return CheckpointsFound(complete, other, damaged)
+        samples = {each.id: each.position for each in manifests if each.position is not None}
+        return CheckpointsFound(complete, other, damaged, samples)
 
     async def remove(self, checkpoint: CheckpointId) -> None:
         """Remove a folder, whatever is in it."""

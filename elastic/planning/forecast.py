@@ -1,31 +1,31 @@
 """What a failure would do, in numbers, before it happens.
 
-Pure. The planner makes two plans: that of the job at full strength, and the one that follows when
-the workers of the failed places are gone and all others stopped after a step. `forecast` computes
-everything else from these two plans.
-
-Throughput is that of a model: a step takes as long as the slowest replica needs for its samples,
-and a sample as long as the work of the replica's most loaded slot (see
-`elastic.planning.batch_split`). It leaves out communication, a pipeline's bubble and the rounding
-to whole microbatches, and takes all devices to be equally fast.
+Pure. The planner makes the plan of the job at full strength, the one that follows when the workers
+of the failed places are gone and all others stopped after a step, and one that gathers the damage
+(`plans_after`). `forecast` computes everything else from these. Throughput is that of
+`elastic.planning.pace`, with all devices equally fast.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import re
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from everstep.elastic.planning.batch_split import apportion, replica_works, slot_work
+from everstep.elastic.planning.batch_split import apportion
 from everstep.elastic.planning.job_shape import JobShape, home_devices
-from everstep.elastic.planning.planner import plan_generation
+from everstep.elastic.planning.pace import slot_work
+from everstep.elastic.planning.planner import gain_of_gathering, plan_generation
 from everstep.elastic.planning.situation import Answers, Situation
+from everstep.elastic.planning.throughput import throughput_model
 from everstep.elastic.protocol.messages import Quiesced
 from everstep.elastic.protocol.plan import NoPlan, Plan
-from everstep.elastic.protocol.session import Session, decide_resume, standing
+from everstep.elastic.protocol.session import Session, standing
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import AtomSizes
@@ -96,9 +96,18 @@ class Throughput:
     without_reduced: float
 
 
+class Plans(NamedTuple):
+    """At full strength, right after a failure, and with the damage gathered; that is `after` itself
+    where it gains nothing."""
+
+    before: Plan
+    after: Plan
+    gathered: Plan
+
+
 @dataclass(frozen=True, slots=True)
 class Forecast:
-    """The two plans and what follows from them; amounts in elements of the model.
+    """The plans and what follows from them; amounts in elements of the model.
 
     `transfers` are the moves by pair, the largest first. `least` is the lower bound of what must
     move if no slot changes its replica: what the lost places owned, in replicas that go on.
@@ -108,6 +117,7 @@ class Forecast:
     failed: tuple[Coordinate, ...]
     before: Plan
     after: Plan
+    gathered: Plan
     alike: tuple[ReplicasAlike, ...]
     transfers: tuple[Transfer, ...]
     least: int
@@ -185,36 +195,74 @@ def forecast(
 
     NoPlan if the job would halt. `devices` are those of the cluster, in order.
     """
-    homes = home_devices(shape, devices)
-    workers = {device: Member(device, 1) for device in devices}
-    before = plan_generation(shape, Situation(1, workers, Answers(), {}, "", homes))
-    if isinstance(before, NoPlan):
-        return before
-    lost = {homes[place] for place in failed}
-    left = {device: member for device, member in workers.items() if device not in lost}
-    standings = {
-        member: standing(place.slot_ref, Session(0), 1, 0)
-        for place, member in before.placement
-        if member.device in left
-    }
-    answers = Answers(Quiesced(2, member, each, True, 0.0) for member, each in standings.items())
-    after = plan_generation(shape, Situation(2, left, answers, {1: before}, "", homes))
-    if isinstance(after, NoPlan):
-        return after
-    # The step at which all stopped is invented, so the reason must not mention it.
-    resume = decide_resume(list(standings.values()))
-    after = replace(after, reason=after.reason.replace(f"{resume.reason}; ", ""))
+    plans = plans_after(shape, devices, failed)
+    if isinstance(plans, NoPlan):
+        return plans
+    before, after, gathered = plans
     return Forecast(
         shape=shape,
         failed=tuple(failed),
         before=before,
         after=after,
+        gathered=gathered,
         alike=_alike(before, after),
         transfers=_transfers(shape.sizes, after),
         least=_least(shape.sizes, before, after),
-        memory=_memory(shape.sizes, before.layout, after.layout),
-        throughput=_throughput(shape, before, after),
+        memory=slot_memory(shape.sizes, before.layout, after.layout),
+        throughput=_throughput(shape, after),
     )
+
+
+def plans_after(
+    shape: JobShape, devices: Sequence[DeviceId], failed: Sequence[Coordinate]
+) -> Plans | NoPlan:
+    """The plans of `forecast`."""
+    shape = dataclasses.replace(shape, ramp=(0, 0))
+    homes = home_devices(shape, devices)
+    workers = {device: Member(device, 1) for device in devices}
+    before = plan_generation(shape, Situation(1, workers, Answers(), {}, "", homes))
+    if isinstance(before, NoPlan):
+        return before
+    for place in failed:
+        del workers[homes[place]]
+    after = _next_plan(shape, _stopped(before, workers, homes))
+    if isinstance(after, NoPlan):
+        return after
+    later = _stopped(after, workers, homes)
+    if not gain_of_gathering(shape, later, after):
+        return Plans(before, after, after)
+    gathered = _next_plan(shape, dataclasses.replace(later, gathers=True))
+    assert isinstance(gathered, Plan), "nobody was lost"
+    return Plans(before, after, gathered)
+
+
+def _stopped(
+    plan: Plan, workers: Mapping[DeviceId, Member], homes: Mapping[Coordinate, DeviceId]
+) -> Situation:
+    """Those of `workers` that `plan` places have stopped after its first step."""
+    now, session = plan.generation, Session(plan.resume_step)
+    answers = Answers(
+        Quiesced(now + 1, member, standing(place.slot_ref, session, now, 0), True, 0.0)
+        for place, member in plan.placement
+        if member.device in workers
+    )
+    return Situation(now + 1, workers, answers, {now: plan}, "", homes)
+
+
+def _next_plan(shape: JobShape, situation: Situation) -> Plan | NoPlan:
+    plan = plan_generation(shape, situation)
+    if isinstance(plan, NoPlan):
+        return plan
+    # The step at which all stopped is invented, so the reason must not mention it.
+    return replace(plan, reason=plan.reason.replace(f"step {plan.resume_step} follows; ", ""))
+
+
+def absorbing_batch(shape: JobShape, plan: Plan) -> int:
+    """The largest batch that the replicas of `plan` do in the time of a step at full strength."""
+    model = throughput_model(shape, {})
+    time = shape.global_batch_size / model.full_rate * (1 + 1e-12)
+    costs = (model.cost(model.kind(each.replica, each.degree)) for each in plan.layout.replicas)
+    return min(shape.global_batch_size, sum(model.pipeline.within(time / cost) for cost in costs))
 
 
 def imbalance(loads: Sequence[int]) -> float:
@@ -283,7 +331,10 @@ def _least(sizes: Sequence[AtomSizes], before: Plan, after: Plan) -> int:
     return least
 
 
-def _memory(sizes: Sequence[AtomSizes], before: ParallelLayout, after: ParallelLayout) -> Memory:
+def slot_memory(
+    sizes: Sequence[AtomSizes], before: ParallelLayout, after: ParallelLayout
+) -> Memory:
+    """That of the fullest slot in two layouts."""
     most_before = most_after = 0
     old = {replica.replica: replica for replica in before.replicas}
     for replica in after.replicas:
@@ -297,19 +348,10 @@ def _memory(sizes: Sequence[AtomSizes], before: ParallelLayout, after: ParallelL
     return Memory(most_before, most_after)
 
 
-def _throughput(shape: JobShape, before: Plan, after: Plan) -> Throughput:
-    works = replica_works(after.layout, shape.sizes)
-    full = tuple(replica_works(before.layout, shape.sizes).values())
-    whole = [works[each.replica] for each in after.layout.replicas if each.degree == shape.tensor]
-    at_full_strength = _slowest(before.batch_split, full)
-    equal = apportion(shape.global_batch_size, (1,) * len(works))
-    among_whole = apportion(shape.global_batch_size, whole) if whole else ()
-    return Throughput(
-        planned=after.throughput,
-        equal_split=at_full_strength / _slowest(equal, tuple(works.values())),
-        without_reduced=at_full_strength / _slowest(among_whole, whole) if whole else 0.0,
+def _throughput(shape: JobShape, after: Plan) -> Throughput:
+    model, replicas = throughput_model(shape, {}), after.layout.replicas
+    equal = apportion(shape.global_batch_size, (1,) * len(replicas))
+    whole = model.count(
+        {each.replica: shape.tensor for each in replicas if each.degree == shape.tensor}
     )
-
-
-def _slowest(samples: Sequence[int], works: Sequence[int]) -> int:
-    return max(share * work for share, work in zip(samples, works, strict=True))
+    return Throughput(after.throughput, model.planned(after.layout, equal), model.throughput(whole))

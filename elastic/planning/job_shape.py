@@ -6,7 +6,7 @@ Pure. `JobShape` is the job, `home_devices` the device that each place prefers.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
 from everstep.elastic.checkpoint.manifest import Unsettled
@@ -30,7 +30,7 @@ class PlacementRules:
 
     `tensor_across_nodes`: a tensor-parallel group that has members may be completed by a worker of
     another node. `least_gain`: share of a whole replica's throughput that a plan must gain before
-    it takes an active slot from a replica. `device_memory_bytes`: what the model's state may take
+    it takes a worker from an active slot. `device_memory_bytes`: what the model's state may take
     of each device (0: unlimited); an element takes `element_bytes` of that, and `part_bytes` more
     in each part of the optimizer's state that a replica holds, if there are parts.
     """
@@ -55,6 +55,11 @@ class JobShape:
     `optimizer_copies`: how many replicas hold each part of the optimizer's state; 0: each replica
     holds all of it. `return_seconds`: how long a job that cannot go on waits for nodes to come
     back; None: it ends for one that drains. `draws_by_counters`: as in a plan.
+
+    `works` are the multiplications for a token in the place of `sizes`; (): one for each element of
+    an atom. `calibration` has degrees, each with its measured pace over the one that follows from
+    these. `batch_tolerance`: the share of its samples that a step may leave to the next one.
+    `ramp`: the steps with smaller batches that the job begins with, and all their samples.
     """
 
     counts: AtomCounts
@@ -76,11 +81,42 @@ class JobShape:
     return_seconds: float | None = None
     optimizer_copies: int = 0
     draws_by_counters: bool = True
+    works: tuple[AtomSizes, ...] = ()
+    calibration: tuple[tuple[int, float], ...] = ()
+    batch_tolerance: float = 0.0
+    ramp: tuple[int, int] = (0, 0)
 
     @property
     def workers(self) -> int:
         """Workers at full strength."""
         return self.tensor * self.stages * self.replicas
+
+    @property
+    def stage_works(self) -> tuple[AtomSizes, ...]:
+        """`works`, default resolved."""
+        return self.works or tuple(replace(each, replicated=0) for each in self.sizes)
+
+    def fewest_samples(self, slots: int) -> int:
+        """The smallest step of a job with so many active slots. At full strength it is exact."""
+        is_reduced = slots < self.tensor * self.replicas
+        # 0.29 * 100 is less than 29.
+        left = int(self.batch_tolerance * self.global_batch_size + 1e-9)
+        return self.global_batch_size - left * is_reduced
+
+    def from_step(self, step: int) -> JobShape:
+        """The job as a plan sees it that begins with `step`. The smaller batches of a ramp are
+        spread over the places of a full one, so there is no tolerance before its end."""
+        return replace(self, batch_tolerance=0.0) if step < self.ramp[0] else self
+
+    def first_sample(self, step: int) -> int:
+        """The number of the first sample of a step behind the ramp, if no step left any."""
+        steps, samples = self.ramp
+        return samples + (step - steps) * self.global_batch_size
+
+    def full_step_of(self, sample: int) -> int:
+        """The step that has a sample behind the ramp, if no step left any."""
+        steps, samples = self.ramp
+        return steps + (sample - samples) // self.global_batch_size
 
 
 def held_share(parts: int, copies: int, replicas: int) -> float:

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from math import ceil
 
 from everstep.elastic.planning.job_shape import JobShape, held_share
-from everstep.elastic.planning.throughput import fullest_slot
+from everstep.elastic.planning.pace import fullest_slot
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,11 +44,11 @@ class MemoryFit:
         )
 
 
-def memory_fit(shape: JobShape, replicas: int | None = None) -> MemoryFit:
-    """The memory that the job needs with so many replicas (None: all), and has."""
+def memory_fit(shape: JobShape) -> MemoryFit:
+    """The memory that the job needs with all its replicas, and has."""
     rules, each = shape.rules, shape.rules.element_bytes
     if shape.optimizer_copies:
-        share = held_share(shape.replicas, shape.optimizer_copies, replicas or shape.replicas)
+        share = held_share(shape.replicas, shape.optimizer_copies, shape.replicas)
         each += ceil(share * rules.part_bytes)
     held = tuple(each * _elements(shape, degree) for degree in range(1, shape.tensor + 1))
     return MemoryFit((0, *held), rules.device_memory_bytes)

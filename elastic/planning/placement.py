@@ -16,9 +16,7 @@ then one that holds nothing, whose process need not keep two states.
 The search for degrees places the workers of a large job again and again, and hundreds of incomplete
 replicas may stay as they are. So a replica's workers are looked at one by one only if it changes.
 
-As an active place keeps its worker, no slot is sent by one process and received by another in one
-plan; to move a reduced group to a spare node as a whole takes two generations. Whole replicas give
-nothing: their groups go on untouched, and others recover from them.
+Whole replicas give nothing: their groups go on untouched, and others recover from them.
 """
 
 from __future__ import annotations
@@ -56,10 +54,6 @@ class IncompleteReplica:
     holding: Counter[int]
     present: Counter[int]
     nodes: frozenset[int]
-
-    def fits(self, memory: MemoryFit, slots: Sequence[int]) -> bool:
-        """Whether its workers can go on with these slots, which may change the layout."""
-        return memory.fits(len(self.held_slots), len(slots))
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,7 +138,7 @@ def available_workers(
         returned = tuple(
             Assignment(place, at_home.pop(device))
             for place in (_vacancies(shape, replica, row, holding) if at_home else ())
-            if (device := homes.get(place)) in at_home
+            if (device := homes.get(place)) in at_home and _may_return(shape, place, row, homes)
         )
         present = holding.copy()
         present.update(_slots(returned))
@@ -153,6 +147,23 @@ def available_workers(
         nodes = frozenset(map(itemgetter(0), devices))
         incomplete[replica] = IncompleteReplica(row, returned, held_slots, holding, present, nodes)
     return AvailableWorkers(whole, incomplete, tuple(sorted(at_home.values())))
+
+
+def _may_return(
+    shape: JobShape, place: Coordinate, row: Row, homes: Mapping[Coordinate, DeviceId]
+) -> bool:
+    """Whether the group of `place` is still on the nodes of its homes, or need not be."""
+    if shape.rules.tensor_across_nodes:
+        return True
+    replica, stage, _ = place
+    degree = len(row) // shape.stages
+    # Mostly the row lacks nobody, and this is a worker of the group on the very node.
+    if degree:
+        (_, its_stage, _), member = row[stage * degree]
+        if its_stage == stage and member.device.node == homes[place].node:
+            return True
+    nodes = {member.device.node for each, member in row if each.stage == stage}
+    return nodes <= {homes[Coordinate(replica, stage, slot)].node for slot in range(shape.tensor)}
 
 
 def _slots(row: Row) -> tuple[int, ...]:
@@ -191,8 +202,8 @@ def place_workers(
     short = _nodes_short_of_workers(shape, available, degrees)
     for replica, degree in sorted(degrees.items()):
         left = available.incomplete[replica]
-        slots = slots_to_keep(shape, left, degree, short)
-        if not left.fits(memory, slots):
+        slots = _slots_to_keep(shape, left, degree, short)
+        if not memory.fits(len(left.held_slots), len(slots)):
             return None
         staying, leaving = _divide(left.row, left.holding, slots)
         back, idle = _divide(left.returned, left.present, slots)
@@ -219,8 +230,8 @@ def place_workers(
     return Placement({**available.whole, **placed}, active, arrivals, departures)
 
 
-def slots_to_keep(
-    shape: JobShape, left: IncompleteReplica, degree: int, short: Set[int] = frozenset()
+def _slots_to_keep(
+    shape: JobShape, left: IncompleteReplica, degree: int, short: Set[int]
 ) -> tuple[int, ...]:
     """The slots that lack fewest workers; then those where most hold state; then those whose
     workers are not on nodes that are `short` of some; then the lowest."""

@@ -1,100 +1,225 @@
-"""Which degrees a plan uses, and why alternatives were rejected.
+"""At which degree each replica runs, and why alternatives were rejected.
 
-Pure. Two results of `elastic.planning.degree_search` compete. The *steady* one only gives places to
-workers that have none. For the *traded* one, incomplete replicas may also trade active slots, whose
-workers must move their state, or be given up. It is chosen only if it gains `least_gain` of a
-replica's throughput, or makes two copies of the state of one. The other result, and what was
-impossible, become the plan's alternatives, each with its throughput and the reason against it.
+Pure. Only replicas that lack a worker change. Each keeps the slots that are complete, if its memory
+allows that. Workers without a place then go where they help most (`elastic.planning.throughput`),
+one replica after the other. Replicas that hold the others up are left out, if that gains
+`least_gain` of a replica's throughput. No active slot is taken from a replica that goes on: what
+reduced replicas can do for each other comes later, in a plan of its own
+(`elastic.planning.gathering`).
 
-To find out why a replica has a certain degree, read the plan's alternatives; then `choose`, which
-compares the results; then `elastic.planning.degree_search`, which finds them. What changed since
-the plan before is in the plan's reason (`elastic.planning.explain`).
+Workers are alike but for where they are, so slots are counted here; `elastic.planning.placement`
+finds which worker gets which place, and whether that is possible. After MOST_TRIALS the search
+takes what it has, and the plan says so.
+
+What was rejected, or impossible, becomes the plan's alternatives, each with its throughput and the
+reason against it. What changed since the plan before is in its reason (`elastic.planning.explain`).
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from itertools import chain
 
-from everstep.elastic.planning.degree_search import (
-    Allocation,
-    Search,
-    best,
-    giving_up_one,
-    improve,
-    is_active,
-    levelled,
-    present_allocation,
-    start_search,
-    within_memory,
-    without_returned,
-)
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.memory import memory_fit
-from everstep.elastic.planning.placement import AvailableWorkers, Placement
-from everstep.elastic.planning.throughput import throughput_model
+from everstep.elastic.planning.memory import MemoryFit, memory_fit
+from everstep.elastic.planning.placement import (
+    AvailableWorkers,
+    Placement,
+    complete_slots,
+    place_workers,
+)
+from everstep.elastic.planning.throughput import ReplicaKind, Score, copies, throughput_model
 from everstep.elastic.protocol.plan import Action, Alternative, NoPlan
-from everstep.health.events import DeviceId
-from everstep.ntp.layout.groups import Coordinate
+
+MOST_TRIALS = 1000
+"""How often one search may try another degree for a replica."""
+
+Degrees = Mapping[int, int]
+"""Those of all incomplete replicas, by number; 0 where one is left out."""
 
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """The placement that was chosen, and what was rejected.
-
-    `cut_short`: the search for degrees ended at one of its limits.
-    """
+    """The placement that was chosen, and what was rejected. `remark` is for the plan's reason."""
 
     placement: Placement
     alternatives: tuple[Alternative, ...]
-    cut_short: bool = False
+    remark: str = ""
+
+
+class _Search:
+    """What all questions of one decision have in common."""
+
+    def __init__(
+        self, shape: JobShape, available: AvailableWorkers, slowness: Mapping[int, int]
+    ) -> None:
+        self.shape, self.available = shape, available
+        self.memory = memory_fit(shape)
+        self.model = throughput_model(shape, slowness)
+        self.trials = 0
+        self._whole = self.model.count(dict.fromkeys(available.whole, shape.tensor))
+        held = (len(left.held_slots) for left in available.incomplete.values())
+        self._lowest_held = min(filter(None, held), default=shape.tensor)
+        self._workers = len(available.idle)
+        self._workers += sum(left.present.total() for left in available.incomplete.values())
+
+    def place(self, degrees: Degrees) -> Placement | None:
+        """The workers of every place; None if there is no way to fill them all."""
+        return place_workers(self.shape, self.memory, self.available, degrees)
+
+    def can_place(self, degrees: Degrees) -> bool:
+        """Whether all places can be filled, where there are enough workers."""
+        self.trials += 1
+        # Placing takes long, and mostly any worker can take any place.
+        lowest = min(self._lowest_held, *filter(None, degrees.values()), self.shape.tensor)
+        is_free = self.shape.rules.tensor_across_nodes and self.memory.fits_both(lowest, lowest)
+        return is_free or self.place(degrees) is not None
+
+    def count(self, degrees: Degrees) -> Counter[ReplicaKind]:
+        """How many replicas there are of each kind, the whole ones included."""
+        return self._whole + self.model.count(degrees)
+
+    def score(self, degrees: Degrees) -> Score:
+        """For comparing."""
+        return self.model.score(self.count(degrees))
+
+    def throughput(self, degrees: Degrees) -> float:
+        """Samples a second relative to full strength."""
+        return self.model.throughput(self.count(degrees))
+
+    def count_free(self, degrees: Degrees) -> int:
+        """How many workers have no place."""
+        return self._workers - self.shape.stages * sum(degrees.values())
 
 
 def choose(
-    shape: JobShape,
-    available: AvailableWorkers,
-    homes: Mapping[Coordinate, DeviceId],
-    slowness: Mapping[int, int],
+    shape: JobShape, available: AvailableWorkers, slowness: Mapping[int, int]
 ) -> Choice | NoPlan:
     """The best placement that is found; NoPlan if none is possible.
 
     `slowness` is that of `elastic.planning.throughput.relative_slowness`.
     """
-    # Fewer replicas hold more of a divided optimizer each.
-    replicas = len(available.whole) + len(available.incomplete)
-    memory = memory_fit(shape, max(1, min(replicas, shape.replicas)))
-    model = throughput_model(shape, slowness)
-    search = start_search(shape, model, memory, available, homes, slowness)
-    present = present_allocation(search, slowness)
-    if not memory.fits(0, shape.tensor):
+    search, left = _Search(shape, available, slowness), available.incomplete
+    present = {r: len(complete_slots(left[r].present, shape.stages)) for r in left}
+    if not search.memory.fits(0, shape.tensor):
         return NoPlan(_why_impossible(search, present))
-    survivors = within_memory(search, without_returned(search, present))
-    fit = within_memory(search, present)
-    steady = improve(search, fit)
-    traded = improve(search, steady, may_give=is_active)
-    traded = levelled(search, best(search, (traded, *giving_up_one(search, steady), survivors)))
-    gain = search.throughput(traded) - search.throughput(steady)
-    safer = search.copies(traded) > search.copies(steady)
-    worthwhile = safer or gain * shape.replicas >= shape.rules.least_gain
-    chosen = traded if worthwhile else steady
+    fit = {r: d * search.memory.fits(len(left[r].held_slots), d) for r, d in present.items()}
+    most = _highest_degrees(search, fit)
+    survivors = {r: min(fit[r], len(complete_slots(left[r].holding, shape.stages))) for r in left}
+    starts = [fit, *_levelled(search, fit, survivors, most)]
+    if copies(search.count(fit)) < 2:
+        # A returned device is worth more as a second copy than at its home.
+        starts.append(survivors)
+    steady = max((_grown(search, each, most) for each in starts), key=search.score)
+    fewer = max((steady, *_without_slowest(search, steady, most)), key=search.score)
+    gain = search.throughput(fewer) - search.throughput(steady)
+    chosen = fewer if gain * shape.replicas >= shape.rules.least_gain else steady
     placement = search.place(chosen)
     if placement is None or not placement.rows:
         return NoPlan(_why_impossible(search, present))
     alternatives = (
         *_too_large(search, present, fit, chosen),
-        *_other_result(search, steady, traded, worthwhile),
+        *_other_result(search, steady, fewer, chosen),
         *_survivors_only(search, survivors, chosen),
         *_without_reduced(search, chosen),
         *_with_all_slots(search, chosen),
     )
-    return Choice(placement, alternatives, search.cut_short)
+    is_cut = search.trials >= MOST_TRIALS
+    return Choice(placement, alternatives, "the search for better degrees was cut short" * is_cut)
 
 
-def _why_impossible(search: Search, present: Allocation) -> str:
+def _highest_degrees(search: _Search, degrees: Degrees) -> Degrees:
+    """Beyond which degree it is not worth trying, for each replica.
+
+    Where groups must stay on their nodes, most reduced replicas have nobody there whom they could
+    use. That is found out here for each by itself, without placing all others.
+    """
+    shape, available, left = search.shape, search.available, search.available.incomplete
+    most = dict.fromkeys(degrees, shape.tensor)
+    if shape.rules.tensor_across_nodes:
+        return most
+    residents = Counter(chain.from_iterable(each.nodes for each in left.values()))
+    idle = Counter(member.device.node for member in available.idle)
+    unlimited = MemoryFit((), 0)
+    for replica, degree in degrees.items():
+        nodes = left[replica].nodes
+        if degree and all(residents[node] == 1 for node in nodes):
+            workers = left[replica].present.total() + sum(idle[node] for node in nodes)
+            more = range(min(shape.tensor, workers // shape.stages), degree, -1)
+            able = (d for d in more if place_workers(shape, unlimited, available, {replica: d}))
+            most[replica] = next(able, degree)
+    return most
+
+
+def _levelled(
+    search: _Search, fit: Degrees, survivors: Degrees, most: Degrees
+) -> Iterator[Degrees]:
+    """All replicas at one degree, but for slots that hold state, if that is better than `fit`.
+
+    One raise after the other misses it: three samples take far longer at TP3+TP1 than at TP2+TP2.
+    """
+    even = search.count_free(dict.fromkeys(fit, 0)) // search.shape.stages // max(1, len(fit))
+    level = {replica: max(survivors[replica], min(even, most[replica])) for replica in fit}
+    is_better = search.score(level)[:2] > search.score(fit)[:2]
+    if is_better and search.count_free(level) >= 0 and search.can_place(level):
+        yield level
+
+
+def _grown(search: _Search, degrees: Degrees, most: Degrees) -> Degrees:
+    """Give free workers to the replica that gains most by them, again and again.
+
+    They are given away also where that changes no score: a smaller part needs less memory.
+    """
+    impossible: set[tuple[int, int]] = set()
+    while True:
+        for replica, degree in _raises(search, degrees, most):
+            if search.trials >= MOST_TRIALS:
+                return degrees
+            if (replica, degree) in impossible:
+                continue
+            if search.can_place(raised := {**degrees, replica: degree}):
+                degrees = raised
+                break
+            impossible.add((replica, degree))
+        else:
+            return degrees
+
+
+def _raises(search: _Search, degrees: Degrees, most: Degrees) -> list[tuple[int, int]]:
+    """Replicas with a higher degree for which there are workers, and which is not worse: the best
+    first, and of equal ones the replica that lacks least."""
+    counts, left = search.count(degrees), search.available.incomplete
+    now, free = search.model.score(counts), search.count_free(degrees) // search.shape.stages
+    scores: dict[tuple[ReplicaKind, int], Score] = {}
+    found = []
+    for replica, degree in degrees.items():
+        for higher in range(degree + 1, min(most[replica], degree + free) + 1):
+            kind = search.model.kind(replica, degree)
+            if (kind, higher) not in scores:
+                after = counts - Counter([kind]) + Counter([kind._replace(degree=higher)])
+                scores[kind, higher] = search.model.score(after)
+            if (score := scores[kind, higher]) >= now and score[0]:
+                found.append((score, left[replica].present.total(), -replica, higher))
+    return [(-replica, higher) for _, _, replica, higher in sorted(found, reverse=True)]
+
+
+def _without_slowest(search: _Search, degrees: Degrees, most: Degrees) -> Iterator[Degrees]:
+    """For each pace: without one replica of it, and without all that are as slow or slower. Their
+    workers go to those that stay."""
+    model = search.model
+    costs = {r: model.cost(model.kind(r, degree)) for r, degree in degrees.items() if degree}
+    for cost, last in sorted({cost: replica for replica, cost in costs.items()}.items()):
+        for gone in dict.fromkeys(((last,), tuple(r for r in costs if costs[r] >= cost))):
+            rest = {**degrees, **dict.fromkeys(gone, 0)}
+            yield _grown(search, rest, {r: most[r] if rest[r] else 0 for r in rest})
+
+
+def _why_impossible(search: _Search, present: Degrees) -> str:
     stages = search.shape.stages
-    kind = max(search.count(present), key=lambda each: each.degree)
-    if kind.degree:
-        return f"no replica fits: {search.memory.problem(kind.degree)}"
+    if degree := max(kind.degree for kind in search.count(present)):
+        return f"no replica fits: {search.memory.problem(degree)}"
     if stages == 1:
         return "no worker is left"
     return f"no slot has a worker in each of the {stages} pipeline stages"
@@ -104,49 +229,41 @@ def _why_impossible(search: Search, present: Allocation) -> str:
 
 
 def _too_large(
-    search: Search, present: Allocation, fit: Allocation, chosen: Allocation
+    search: _Search, present: Degrees, fit: Degrees, chosen: Degrees
 ) -> Iterator[Alternative]:
     """The present degree of a replica that memory does not allow."""
-    for replica, kind in present.items():
-        if chosen[replica].degree < kind.degree and fit[replica] != kind:
-            why = f"replica {replica}: {search.memory.problem(kind.degree)}"
-            yield Alternative(Action.REDUCE_TP, search.throughput({**chosen, replica: kind}), why)
+    for replica, degree in present.items():
+        if chosen[replica] < degree != fit[replica]:
+            why = f"replica {replica}: {search.memory.problem(degree)}"
+            yield Alternative(Action.REDUCE_TP, search.throughput({**chosen, replica: degree}), why)
             return
 
 
 def _other_result(
-    search: Search, steady: Allocation, traded: Allocation, worthwhile: bool
+    search: _Search, steady: Degrees, fewer: Degrees, chosen: Degrees
 ) -> Iterator[Alternative]:
-    """The steady result if the traded one was chosen, and the other way round."""
-    if traded == steady:
-        return
-    if worthwhile:
-        less = search.copies(steady) == search.copies(traded)
-        for_what = "less throughput" if less else "a single copy of the state"
-        why = f"keeps every active slot where it is, for {for_what}"
+    """All replicas if some were left out, and the other way round."""
+    if chosen != steady:
+        why = "keeps every active slot where it is, for less throughput"
         yield Alternative(Action.REDUCE_TP, search.throughput(steady), why)
-    else:
+    elif chosen != fewer:
         least = search.shape.rules.least_gain
-        why = f"moves slots between replicas for less than {least:.0%} of what a replica does"
-        yield Alternative(Action.REDUCE_TP, search.throughput(traded), why)
+        why = f"gives active slots up for less than {least:.0%} of what a replica does"
+        yield Alternative(Action.DROP_REPLICA, search.throughput(fewer), why)
 
 
-def _survivors_only(
-    search: Search, survivors: Allocation, chosen: Allocation
-) -> Iterator[Alternative]:
+def _survivors_only(search: _Search, survivors: Degrees, chosen: Degrees) -> Iterator[Alternative]:
     """No place for a worker that holds no state."""
-    fewer = sum(k.degree for k in survivors.values()) < sum(k.degree for k in chosen.values())
-    if fewer and search.copies(survivors):
+    if sum(survivors.values()) < sum(chosen.values()) and copies(search.count(survivors)):
         why = "leaves workers idle that are ready"
         yield Alternative(Action.REDUCE_TP, search.throughput(survivors), why)
 
 
-def _without_reduced(search: Search, chosen: Allocation) -> Iterator[Alternative]:
+def _without_reduced(search: _Search, chosen: Degrees) -> Iterator[Alternative]:
     """Only the replicas at full degree."""
-    tensor = search.shape.tensor
-    reduced = [replica for replica, kind in chosen.items() if 0 < kind.degree < tensor]
-    rest = {r: kind._replace(degree=0) if r in reduced else kind for r, kind in chosen.items()}
-    if not reduced or not search.copies(rest):
+    reduced = [replica for replica, degree in chosen.items() if 0 < degree < search.shape.tensor]
+    rest = {**chosen, **dict.fromkeys(reduced, 0)}
+    if not reduced or not copies(search.count(rest)):
         return
     throughput = search.throughput(rest)
     less = throughput < search.throughput(chosen)
@@ -155,10 +272,10 @@ def _without_reduced(search: Search, chosen: Allocation) -> Iterator[Alternative
     yield Alternative(Action.DROP_REPLICA, throughput, why)
 
 
-def _with_all_slots(search: Search, chosen: Allocation) -> Iterator[Alternative]:
+def _with_all_slots(search: _Search, chosen: Degrees) -> Iterator[Alternative]:
     """Every replica at full degree, if there were the workers for it."""
-    tensor, stages = search.shape.tensor, search.shape.stages
-    if all(kind.degree == tensor for kind in chosen.values()):
+    whole, stages = dict.fromkeys(chosen, search.shape.tensor), search.shape.stages
+    if chosen == whole:
         return
     idle = search.count_free(chosen)
     if not idle:
@@ -169,8 +286,4 @@ def _with_all_slots(search: Search, chosen: Allocation) -> Iterator[Alternative]
         why = f"{idle} idle workers are on other nodes, and cluster.tensor_across_nodes is off"
     else:
         why = f"{idle} idle workers gain nothing, or their memory is too small"
-    whole = {
-        replica: kind._replace(degree=tensor) if kind.degree < tensor else kind
-        for replica, kind in chosen.items()
-    }
     yield Alternative(Action.SWAP_SPARE, search.throughput(whole), why)

@@ -10,7 +10,7 @@ and returns a Plan or, if there is no way to go on, NoPlan; either carries its r
    replicas that cannot be filled go on reduced (REDUCE_TP) or are left out (DROP_REPLICA) until
    devices are back;
 3. the layout that follows, and which worker sends what to which (`elastic.planning.reshard_moves`);
-4. the split of the global batch, which stays what it was (`elastic.planning.batch_split`), and what
+4. the size of the batch and its split (`elastic.planning.batch_split`), and what
    replicas keep of the step that was interrupted (`elastic.planning.salvage`).
 
 A slot that lacks a worker in one pipeline stage is vacated in all; its other workers are free for
@@ -21,7 +21,7 @@ Devices that are to be avoided (`elastic.planning.situation`) are used if there 
 them, and the reason says so.
 
 To find out why a replica was given its degree, read the plan's `reason` and `alternatives`, then
-step 2: `elastic.planning.plan_choice` compares what `elastic.planning.degree_search` found.
+`elastic.planning.plan_choice`.
 """
 
 from __future__ import annotations
@@ -35,8 +35,9 @@ from operator import itemgetter
 from msgspec.structs import replace
 
 from everstep.elastic.checkpoint.manifest import INITIAL
-from everstep.elastic.planning.batch_split import replica_works, split_batch, split_reason
+from everstep.elastic.planning.batch_split import split_batch, split_reason
 from everstep.elastic.planning.explain import explain_change, explain_first_plan, few
+from everstep.elastic.planning.gathering import gather
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.memory import most_parts
 from everstep.elastic.planning.optimizer_parts import Holders, assign_parts, spots_of
@@ -58,7 +59,7 @@ from everstep.elastic.planning.reshard_moves import (
 )
 from everstep.elastic.planning.salvage import plan_salvage
 from everstep.elastic.planning.situation import Answers, Situation
-from everstep.elastic.planning.throughput import planned_throughput, relative_slowness
+from everstep.elastic.planning.throughput import relative_slowness, throughput_model
 from everstep.elastic.protocol.plan import Action, NoPlan, PartMoves, Plan, StateSource
 from everstep.elastic.protocol.topology import Assignment, Member
 from everstep.ntp.layout.geometry import (
@@ -215,6 +216,17 @@ def layout_now(
     return _layout(shape, present.layout, choice.placement), choice.placement.rows
 
 
+def gain_of_gathering(shape: JobShape, situation: Situation, present: Plan) -> float:
+    """By which share the job would be faster with the damage of `present` gathered; 0 if a plan
+    made now would not do that. Uses the same of `situation` as `newcomers`."""
+    if situation.leaving and any(m.device in situation.leaving for _, m in present.placement):
+        return 0.0
+    idle, shape = _idle(situation, present), shape.from_step(present.resume_step)
+    available = survivors_in_place(shape, present.rows, (), idle, situation.homes)
+    found = gather(shape, available, relative_slowness(shape, situation.replica_speeds))
+    return found.gain if found else 0.0
+
+
 def _idle(situation: Situation, present: Plan) -> list[Member]:
     placed = set(map(itemgetter(1), present.placement))
     return [member for member in situation.admitted.values() if member not in placed]
@@ -228,49 +240,34 @@ def _choose_now(
     leaving: Sequence[Assignment],
 ) -> Choice | NoPlan:
     """The placement if the workers of `present` stop now, without the `leaving` ones."""
-    homes = situation.homes
-    available = survivors_in_place(shape, present.rows, leaving, idle, homes)
-    return choose(shape, available, homes, relative_slowness(shape, situation.replica_speeds))
+    available = survivors_in_place(shape, present.rows, leaving, idle, situation.homes)
+    shape = shape.from_step(present.resume_step)
+    return choose(shape, available, relative_slowness(shape, situation.replica_speeds))
 
 
 def _plan(shape: JobShape, situation: Situation, state: RecoverableState) -> Plan | NoPlan:
     """The plan on this state. Raises NoHolder if the survivors do not hold all of it."""
+    shape = shape.from_step(state.resume.resume_step)
     workers = situation.admitted
     source, homes, previous = state.source, situation.homes, situation.previous
     speeds = situation.replica_speeds
     slowness = relative_slowness(shape, speeds)
-    old_rows: Mapping[int, Row] = source.rows if source else {}
-    given_up = state.lost + state.leaving
-    if source is None:
-        available = workers_at_home(shape, workers, homes)
-    else:
-        free = free_workers(workers, situation, state)
-        available = survivors_in_place(shape, old_rows, given_up, free, homes)
-    choice = choose(shape, available, homes, slowness)
+    choice = _choice(shape, situation, state, slowness)
     if isinstance(choice, NoPlan):
         return choice
     layout = _layout(shape, source.layout if source else None, choice.placement)
     rows = {replica.replica: choice.placement.rows[replica.replica] for replica in layout.replicas}
     placement = tuple(chain.from_iterable(rows.values()))
     new, donors, movers = _movements(choice.placement)
-    moves: tuple[ReshardPlan, ...] = (ReshardPlan(()),)
-    moves_of_stages: tuple[int, ...] = (0,) * shape.stages
     holders: Holders = ()
-    part_moves: tuple[PartMoves, ...] = ()
     if shape.optimizer_copies:
         spots = {each.replica: spots_of(each, rows[each.replica]) for each in layout.replicas}
         before_holders = source.holders if source is not None else ()
         most = most_parts(shape, min(each.degree for each in layout.replicas))
         holders = assign_parts(shape.replicas, shape.optimizer_copies, before_holders, spots, most)
-    changes = state.lost, state.leaving, movers
-    if source is not None and holders:
-        moves, part_moves = plan_part_moves(shape, source, layout, holders, *changes)
-    elif source is not None:
-        moves, moves_of_stages = plan_moves(shape, source.layout, layout, *changes)
-    elif state.kind is StateSource.CHECKPOINT and not (holders or shape.each_replica_reads):
-        moves = (moves_from_first(shape, layout),)
-    works = replica_works(layout, shape.sizes)
-    batch_split = split_batch(shape, works, speeds)
+    moves, moves_of_stages, part_moves = _moves(shape, state, layout, holders, choice.placement)
+    batch_split = split_batch(shape, layout, speeds)
+    old_rows: Mapping[int, Row] = source.rows if source else {}
     before = old_rows if previous is source else previous.rows if previous else {}
     if previous is None:
         action, words = Action.CONTINUE, explain_first_plan(layout, len(workers), shape.workers)
@@ -279,13 +276,17 @@ def _plan(shape: JobShape, situation: Situation, state: RecoverableState) -> Pla
         action, words = explain_change(before, rows, movers, homes, shape.stages, idle)
     if state.goes_back:
         action = Action.RESTORE
-    division = split_reason(shape.split_batch_by, batch_split, speeds)
-    salvage = plan_salvage(shape, situation, state, layout, rows, works)
-    if choice.cut_short:
-        words += ", the search for better degrees was cut short"
+    division = split_reason(shape, batch_split, speeds)
+    salvage = plan_salvage(shape, situation, state, layout, rows, sum(batch_split))
+    if choice.remark:
+        words += f", {choice.remark}"
     resumption = state.resume.reason
-    if salvage is not None:
-        resumption += f", {salvage.kept_samples} of its {shape.global_batch_size} samples are kept"
+    if salvage is not None and salvage.kept:
+        resumption += f", {salvage.kept_samples} of its {salvage.samples} samples are kept"
+    donors, movers = (
+        tuple(leaving_donor(shape, e) if _is_filled(choice.placement, e) else e for e in some)
+        for some in (donors, movers)
+    )
     return Plan(
         generation=situation.generation,
         action=action,
@@ -306,7 +307,7 @@ def _plan(shape: JobShape, situation: Situation, state: RecoverableState) -> Pla
         redone=state.resume.redone,
         state_source=state.kind,
         rendezvous=situation.rendezvous,
-        throughput=planned_throughput(shape, works, batch_split, slowness),
+        throughput=throughput_model(shape, slowness).planned(layout, batch_split),
         alternatives=choice.alternatives,
         reason=f"{words}; {resumption}; {division}",
         salvage=salvage,
@@ -315,7 +316,60 @@ def _plan(shape: JobShape, situation: Situation, state: RecoverableState) -> Pla
         draws_by_counters=shape.draws_by_counters,
         holders=holders,
         part_moves=part_moves,
+        first_sample=_first_sample(shape, situation, state, sum(batch_split)),
     )
+
+
+def _choice(
+    shape: JobShape, situation: Situation, state: RecoverableState, slowness: Mapping[int, int]
+) -> Choice | NoPlan:
+    """Which worker gets which place."""
+    workers, homes = situation.admitted, situation.homes
+    if state.source is None:
+        return choose(shape, workers_at_home(shape, workers, homes), slowness)
+    given_up, free = state.lost + state.leaving, free_workers(workers, situation, state)
+    available = survivors_in_place(shape, state.source.rows, given_up, free, homes)
+    gathered = gather(shape, available, slowness) if situation.gathers and not given_up else None
+    return gathered.choice if gathered else choose(shape, available, slowness)
+
+
+def _moves(
+    shape: JobShape,
+    state: RecoverableState,
+    layout: ParallelLayout,
+    holders: Holders,
+    placement: Placement,
+) -> tuple[tuple[ReshardPlan, ...], tuple[int, ...], tuple[PartMoves, ...]]:
+    """`moves`, `moves_of_stages` and `part_moves` of a plan. Raises NoHolder."""
+    alike = (0,) * shape.stages
+    if state.source is None:
+        sends = state.kind is StateSource.CHECKPOINT and not (holders or shape.each_replica_reads)
+        return (moves_from_first(shape, layout) if sends else ReshardPlan(()),), alike, ()
+    arrivals = {member: place for place, member in placement.arrivals}
+    traded = [each for each in placement.departures if _is_filled(placement, each)]
+    movers = [e for e in placement.departures if e[1] in arrivals and not _is_filled(placement, e)]
+    changes = state.lost, (*state.leaving, *traded), movers, arrivals
+    if holders:
+        moves, part_moves = plan_part_moves(shape, state.source, layout, holders, *changes)
+        return moves, alike, part_moves
+    return *plan_moves(shape, state.source.layout, layout, *changes), ()
+
+
+def _is_filled(placement: Placement, left: Assignment) -> bool:
+    """Whether another worker gets the place that one has left."""
+    return left.coordinate.slot in placement.active.get(left.coordinate.replica, ())
+
+
+def _first_sample(
+    shape: JobShape, situation: Situation, state: RecoverableState, batch: int
+) -> int | None:
+    """That of a plan whose steps have `batch` samples."""
+    step, first = state.resume.resume_step, None
+    if state.source is not None:
+        first = state.source.first_of(step)
+    elif state.kind is StateSource.CHECKPOINT:
+        first = situation.checkpoint_sample
+    return shape.first_sample(step) if first is None and batch < shape.global_batch_size else first
 
 
 def _layout(shape: JobShape, source: ParallelLayout | None, placement: Placement) -> ParallelLayout:

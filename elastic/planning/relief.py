@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Hashable, Mapping, Sequence
 from dataclasses import replace
-from operator import mul
 
-from everstep.elastic.planning.batch_split import replica_works, slot_work, split_batch
+from everstep.elastic.planning.batch_split import split_batch, step_of
 from everstep.elastic.planning.job_shape import JobShape, SplitBatchBy
+from everstep.elastic.planning.pace import Pipeline, paces, slot_work
 from everstep.elastic.planning.placement import Row
 from everstep.elastic.planning.planner import layout_now
 from everstep.elastic.planning.replica_speed import ReplicaSpeed
@@ -30,11 +30,12 @@ def kinds_of_work(shape: JobShape, plan: Plan) -> dict[DeviceId, Hashable]:
     """Something that is equal for devices which do the same in a step."""
     kinds: dict[DeviceId, Hashable] = {}
     known: dict[Hashable, list[int]] = {}
+    stages = shape.stage_works
     for layout, samples in zip(plan.layout.replicas, plan.batch_split, strict=True):
         shards = None if layout.degree == shape.tensor else layout.replica
         for (_, stage, slot), member in plan.rows[layout.replica]:
             if (works := known.get((shards, stage))) is None:
-                own = [slot_work(layout.shards, n, shape.sizes[stage]) for n in range(shape.tensor)]
+                own = [slot_work(layout.shards, n, stages[stage]) for n in range(shape.tensor)]
                 works = known[shards, stage] = [min(w for w in own if w * ALIKE >= o) for o in own]
             # Some experts get more tokens than others.
             experts = (shards, slot) if shape.counts.experts else None
@@ -46,14 +47,15 @@ def speeds_by_devices(
     shape: JobShape, layout: ParallelLayout, rows: Mapping[int, Row], slowness: Slowness
 ) -> dict[int, ReplicaSpeed]:
     """What a sample takes each replica, in units of work."""
-    works, speeds = replica_works(layout, shape.sizes), {}
+    by_degree, stages, speeds = paces(shape), shape.stage_works, {}
     for each in layout.replicas:
         slow = (
-            slowness[member.device] * slot_work(each.shards, slot, shape.sizes[stage])
+            slowness[member.device]
+            * (slot_work(each.shards, slot, stages[stage]) + stages[stage].replicated)
             for (_, stage, slot), member in (rows[each.replica] if slowness else ())
             if member.device in slowness
         )
-        speeds[each.replica] = ReplicaSpeed(max((works[each.replica], *slow)), each)
+        speeds[each.replica] = ReplicaSpeed(max((by_degree[each.degree], *slow)), each)
     return speeds
 
 
@@ -97,6 +99,7 @@ def _step(
     slowness: Slowness,
     shares: Sequence[int] = (),
 ) -> float:
+    """The job's time for a sample, with these shares or the best ones."""
     speeds = speeds_by_devices(shape, layout, rows, slowness)
-    shares = shares or split_batch(shape, replica_works(layout, shape.sizes), speeds)
-    return float(max(map(mul, shares, (each.seconds_per_sample for each in speeds.values()))))
+    costs = [each.seconds_per_sample for each in speeds.values()]
+    return 1 / step_of(shares or split_batch(shape, layout, speeds), costs, Pipeline.of(shape)).rate

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from everstep.elastic.planning.pace import NO_PIPELINE, Pipeline
 from everstep.elastic.protocol.messages import StepDone
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
@@ -23,7 +24,7 @@ NEWEST_WEIGHT = 0.2
 
 @dataclass(frozen=True, slots=True)
 class ReplicaSpeed:
-    """Seconds that a replica computes for one sample, measured while it had `layout`."""
+    """The pace of a replica (`elastic.planning.pace`), measured while it had `layout`."""
 
     seconds_per_sample: float
     layout: ReplicaLayout
@@ -35,8 +36,8 @@ class ReplicaSpeeds:
     `plans` are those of the run by generation, and may grow.
     """
 
-    def __init__(self, plans: Mapping[int, Plan]) -> None:
-        self._plans = plans
+    def __init__(self, plans: Mapping[int, Plan], pipeline: Pipeline = NO_PIPELINE) -> None:
+        self._plans, self._pipeline = plans, pipeline
         self._seconds: dict[int, dict[tuple[int, int], dict[Member, float]]] = {}
         self._shares: tuple[int, Mapping[int, tuple[ReplicaLayout, int]]] = (0, {})
         self.by_replica: dict[int, ReplicaSpeed] = {}
@@ -58,7 +59,7 @@ class ReplicaSpeeds:
             return
         # Reports that an earlier step still lacks will hardly come: a rank of it is gone.
         self._seconds[report.replica] = {key: steps[key] for key in steps if key > attempt}
-        self._average(report.replica, max(seconds.values()) / samples, layout)
+        self._average(report.replica, max(seconds.values()) / self._pipeline.span(samples), layout)
 
     def _shares_of(self, plan: Plan) -> Mapping[int, tuple[ReplicaLayout, int]]:
         """By replica; cached, as reports come by the thousand, and mostly of one generation."""

@@ -7,21 +7,24 @@ reads it and sends it to the others (`moves_from_first`).
 
 A leaving worker takes part as a donor, while another may fill its place in the same plan. So it is
 listed in a place that no other worker can have (`leaving_donor`): that of a replica beyond those of
-the grid, with the same shards.
+the grid, with the same shards. So is a worker that trades its place for another active one
+(`elastic.planning.gathering`); what it holds of its next place, it gives to itself.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence, Set
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import replace
 
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.optimizer_parts import Holders
 from everstep.elastic.protocol.plan import PartMoves, Plan
-from everstep.elastic.protocol.topology import Assignment
+from everstep.elastic.protocol.topology import Assignment, Member
 from everstep.ntp.layout.atoms import total_sizes
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
-from everstep.ntp.reshard.plan import ReshardPlan, ReshardPlanner
+from everstep.ntp.layout.groups import Coordinate
+from everstep.ntp.layout.ranges import common, subtract
+from everstep.ntp.reshard.plan import Move, ReshardPlan, ReshardPlanner, move_order, owned_by
 from everstep.ntp.reshard.senders import Living, NoHolder
 
 
@@ -32,11 +35,13 @@ def plan_moves(
     lost: Sequence[Assignment],
     leaving: Sequence[Assignment],
     movers: Sequence[Assignment],
+    arrivals: Mapping[Member, Coordinate],
 ) -> tuple[tuple[ReshardPlan, ...], tuple[int, ...]]:
     """The moves from `source` to `layout`, and which of them are those of each stage.
 
     Of the assignments of `source`, `lost` ones send nothing, `leaving` ones are donors, `movers`
-    get other places. Raises NoHolder if the survivors do not hold everything together.
+    get other places and leave theirs vacant. `arrivals` has the next place of leaving ones that get
+    one. Raises NoHolder if the survivors do not hold everything together.
     """
     extra = [leaving_donor(shape, each).coordinate for each in leaving]
     extended = _with_replicas_again(shape, source, {place.replica for place in extra})
@@ -53,13 +58,18 @@ def plan_moves(
     planner = ReshardPlanner(extended, layout, total_sizes(shape.sizes))
     # Stages mostly have the same holders, and then the same moves. So moves are looked up by the
     # slots in which the stage differs from `everywhere`, which are few.
-    known: dict[tuple[frozenset[SlotRef], frozenset[SlotRef]], int] = {}
+    known: dict[object, int] = {}
     plans: list[ReshardPlan] = []
     of_stages: list[int] = []
     for stage in range(shape.stages):
         gone = {p.slot_ref for p, _ in (*lost, *leaving) if p.stage == stage}
         moving = {place.slot_ref for place, _ in movers if place.stage == stage}
-        differing = frozenset(gone - vacated), frozenset(moving)
+        traded = {
+            arrivals[member].slot_ref: old.slot_ref
+            for old, (_, member) in zip(extra, leaving, strict=True)
+            if old.stage == stage and member in arrivals
+        }
+        differing = frozenset(gone - vacated), frozenset(moving), frozenset(traded.items())
         if differing in known:
             of_stages.append(known[differing])
             continue
@@ -74,7 +84,25 @@ def plan_moves(
                 if place.stage == stage:
                     held[place.replica] |= {place.slot}
             plans.append(planner.plan(held))
+        if traded:
+            own = (each for move in plans[-1].moves for each in _own_first(move, extended, traded))
+            plans[-1] = ReshardPlan(tuple(sorted(own, key=move_order)))
     return tuple(plans), tuple(of_stages)
+
+
+def _own_first(
+    move: Move, source: ParallelLayout, traded: Mapping[SlotRef, SlotRef]
+) -> Iterator[Move]:
+    """A move, with what its target held in the place that it `traded` taken from there."""
+    old = traded.get(move.target)
+    if old is None:
+        yield move
+    elif move.axis is None or move.atoms is None:
+        yield replace(move, source=old)
+    else:
+        held = common([move.atoms], owned_by(source, move.axis, old))
+        yield from (replace(move, atoms=atoms, source=old) for atoms in held)
+        yield from (replace(move, atoms=atoms) for atoms in subtract(move.atoms, held))
 
 
 def plan_part_moves(
@@ -85,6 +113,7 @@ def plan_part_moves(
     lost: Sequence[Assignment],
     leaving: Sequence[Assignment],
     movers: Sequence[Assignment],
+    arrivals: Mapping[Member, Coordinate],
 ) -> tuple[tuple[ReshardPlan, ...], tuple[PartMoves, ...]]:
     """The moves of the optimizer's state where it is held in parts, and which are those of a part.
 
@@ -105,10 +134,10 @@ def plan_part_moves(
             shape,
             replace(source.layout, replicas=tuple(old[number] for number in sorted(before))),
             replace(layout, replicas=tuple(new[number] for number in sorted(now))),
-            *(
-                [each for each in some if each[0].replica in before]
-                for some in (lost, leaving, movers)
-            ),
+            [each for each in lost if each[0].replica in before],
+            [each for each in leaving if each[0].replica in before],
+            [each for each in movers if each[0].replica in before],
+            arrivals,
         )
         found.append(PartMoves(part, tuple(len(moves) + index for index in of_stages)))
         moves += plans

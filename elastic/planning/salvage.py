@@ -9,6 +9,9 @@ them; so what it reports is never of a time before such a plan.
 Which samples a gradient stands for follows from the plan of its generation, whose replica may have
 kept some of them from an earlier one, and so on back. The other samples of the batch are computed
 again, split so that all replicas are done early (`elastic.planning.batch_split.apportion`).
+
+The step in flight has the samples that it had, also where later ones have more or fewer: somebody
+may have gradients of it, under any of the plans since it began.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ from operator import itemgetter
 
 from everstep.elastic.planning.batch_split import apportion, sample_costs
 from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.pace import Pipeline
 from everstep.elastic.planning.placement import Row
 from everstep.elastic.planning.recoverable_state import RecoverableState
 from everstep.elastic.planning.situation import Answers, Situation
@@ -36,19 +40,20 @@ def plan_salvage(
     state: RecoverableState,
     layout: ParallelLayout,
     rows: Mapping[int, Row],
-    works: Mapping[int, int],
+    batch: int,
 ) -> Salvage | None:
     """What the new plan, of `layout` and `rows`, keeps of the step in flight, and the split of the
-    rest of it; None if nothing is kept. `works` are those of `layout`'s replicas."""
+    rest of it; None if it is like all later steps, which have `batch` samples."""
     if state.source is None:
         return None
-    answers, history = situation.answers, situation.history
-    kept = kept_gradients(state.resume.resume_step, state.source, layout, rows, answers, history)
-    if not kept:
+    step, answers, history = state.resume.resume_step, situation.answers, situation.history
+    kept = kept_gradients(step, state.source, layout, rows, answers, history)
+    size = state.source.size_of(step)
+    if not kept and size == batch:
         return None
-    costs = sample_costs(shape, works, situation.replica_speeds)
-    rest = shape.global_batch_size - sum(count(each.samples) for each in kept)
-    return Salvage(kept, apportion(rest, costs, least=0))
+    costs = sample_costs(shape, layout, situation.replica_speeds)
+    rest = size - sum(count(each.samples) for each in kept)
+    return Salvage(kept, apportion(rest, costs, 0, Pipeline.of(shape)))
 
 
 def kept_gradients(

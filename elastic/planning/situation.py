@@ -44,7 +44,9 @@ class Situation:
     what can be gone back to. If there is a plan without them, `quarantined` devices take no part,
     and `leaving` ones only hand over what they hold; some of these are only `degraded`, others only
     `asked` to leave. `left_out` are the data steps that no step takes. `rollback` is why the job
-    goes back to its `checkpoint`, whatever the workers hold.
+    goes back to its `checkpoint`, whatever the workers hold. `checkpoint_sample` is the first
+    sample behind the checkpoint, as a plan has it. `gathers`: the generation was announced for
+    `elastic.planning.gathering`.
 
     `silent` are the members of the newest plan without an answer, and `idle` the workers that were
     not asked for one. Both follow from the rest, and are computed from all workers if they are
@@ -67,6 +69,8 @@ class Situation:
     rollback: str | None = None
     silent: Set[Member] | None = None
     idle: Collection[Member] | None = None
+    checkpoint_sample: int | None = None
+    gathers: bool = False
 
     @property
     def previous(self) -> Plan | None:

@@ -130,6 +130,7 @@ class Seal(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
     `weights_digest` is the sum of those of the shares, modulo 2**64. `left_out` are the data steps
     that no step takes; `unsettled` is why the job ends with this checkpoint, if a step is in doubt.
+    `next_sample` is the first one of the next step, as a plan has it.
     """
 
     checkpoint: CheckpointId
@@ -137,6 +138,7 @@ class Seal(msgspec.Struct, frozen=True, tag=True, array_like=True):
     tier: Tier = Tier.SHARED
     left_out: tuple[Range, ...] = ()
     unsettled: Unsettled | None = None
+    next_sample: int | None = None
 
 
 class RemoveOld(msgspec.Struct, frozen=True, tag=True, array_like=True):
@@ -290,7 +292,8 @@ class StepFigures(msgspec.Struct, frozen=True, array_like=True):
     `sample_digest` names the samples of the batch. `valid_loss` is the mean loss on validation data
     with the weights that the step began with; None where it was not measured. `loss_scale` is that
     of the next step, where there is one. `learning_rate` is None from workers of earlier versions.
-    A line has `samples` only where batches grow, and `metrics` where a script has some.
+    A line has `first_sample` once steps leave samples to the next one, `samples` then and where
+    batches grow, and `metrics` where a script has some.
     """
 
     loss: float
@@ -302,6 +305,7 @@ class StepFigures(msgspec.Struct, frozen=True, array_like=True):
     learning_rate: float | None = None
     samples: int | None = None
     metrics: tuple[tuple[str, float], ...] = ()
+    first_sample: int | None = None
 
     @property
     def update_skipped(self) -> bool:

@@ -95,7 +95,9 @@ class Decision(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     `donors` follow the placed workers in rank: survivors that lost their place, hold shards that
     others may need, and take part until these have them. `movers` are survivors that lost their
     place and got another one: each is named with the old place, whose shards it sends like a donor,
-    and is placed in the new one, whose shards it receives like a newcomer. `newcomers` are those
+    and is placed in the new one, whose shards it receives like a newcomer. Where another
+    worker fills the old place of a donor or mover, its replica has a number beyond the grid
+    (`elastic.planning.reshard_moves`). `newcomers` are those
     who begin with nothing where others hold state, whatever they held before; where no worker's
     state is used, all do, and none is named. `source_generation` is the generation in whose layout
     the state is (0 where no worker's state is used). `moves` are those from there;
@@ -177,11 +179,13 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
     `kept_replicas` are those whose tensor-parallel and pipeline communicators go on. `batch_split`
     is samples per replica, in the layout's order. `salvage` is what is kept of `resume_step` (None:
     nothing). `draws_by_counters`: how initial weights are drawn (`trainer.step.initial_weights`).
+    `first_sample` is the number of the first sample of `resume_step` in the order of all; None as
+    long as no step leaves any to the next one (`elastic.protocol.data_order`).
 
     Processes of two versions work together while a new one is rolled out, and fields are known by
     their places. So none is removed; a new one comes last, here and in
-    `elastic.protocol.plan_delta`, and is no part of the digest. What follows from a plan and is
-    asked for often is cached in its `__dict__`.
+    `elastic.protocol.plan_delta`, and its default is no part of the digest. What follows from a
+    plan and is asked for often is cached in its `__dict__`.
 
     Raises ValueError on construction where fields contradict each other.
     """
@@ -194,6 +198,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
     batch_split: tuple[int, ...]
     salvage: Salvage | None = None
     draws_by_counters: bool = False
+    first_sample: int | None = None
 
     def __post_init__(self) -> None:
         # A job may have a hundred thousand places, so the loops over them are left to C.
@@ -240,7 +245,9 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
             "something is computed": self.throughput > 0,
             "each sample of the resumed step is kept or computed, once": self.salvage is None
             or (
-                self.salvage.is_whole(sum(self.batch_split))
+                self.salvage.is_whole(
+                    sum(self.batch_split) if self.first_sample is None else self.salvage.samples
+                )
                 and len(self.salvage.shares) == len(replicas)
             ),
             "replicas keep gradients of earlier generations": self.salvage is None
@@ -258,6 +265,8 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         """SHA-256 over the plan's canonical encoding."""
         encoded = asdict(self)
         del encoded["draws_by_counters"]
+        if self.first_sample is None:
+            del encoded["first_sample"]
         encoded["layout"] = _brief(self.layout)
         encoded["source_layout"] = _brief(self.source_layout, self.layout)
         # The places follow from the layout.
@@ -285,6 +294,11 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
     def came_anew(self, member: Member) -> bool:
         """Whether this participant has a place that it did not have before."""
         return member in self.newcomers or any(member == mover for _, mover in self.movers)
+
+    def comes_from(self, place: Coordinate) -> Coordinate:
+        """What the moves call the place whose state the worker at `place` holds."""
+        member = dict(self.rows[place.replica])[place]
+        return next((old for old, mover in self.movers if mover == member), place)
 
     def reads(self, place: Coordinate) -> bool:
         """Whether the worker at `place` reads its state from a checkpoint: nothing moves to it."""
@@ -326,6 +340,19 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
             begin = end
         return rows
 
+    def size_of(self, step: int) -> int:
+        """How many samples a step has."""
+        if self.salvage is not None and step == self.resume_step:
+            return self.salvage.samples
+        return sum(self.batch_split)
+
+    def first_of(self, step: int) -> int | None:
+        """As `first_sample`, of `resume_step` or a later step."""
+        if self.first_sample is None or step == self.resume_step:
+            return self.first_sample
+        between = (step - self.resume_step - 1) * sum(self.batch_split)
+        return self.first_sample + self.size_of(self.resume_step) + between
+
     def shares(self, step: int) -> Iterator[tuple[int, StepShare]]:
         """Each replica with the samples of `step` that its gradient is summed over."""
         numbers = [replica.replica for replica in self.layout.replicas]
@@ -335,7 +362,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
                 yield number, StepShare((), (Range(stop - size, stop),))
             return
         kept = {each.replica: each.samples for each in self.salvage.kept}
-        fresh = self.salvage.fresh(sum(self.batch_split))
+        fresh = self.salvage.fresh(self.salvage.samples)
         for number, samples in zip(numbers, fresh, strict=True):
             yield number, StepShare(kept.get(number, ()), samples)
 

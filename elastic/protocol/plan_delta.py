@@ -58,6 +58,7 @@ class PlanChange(Decision, frozen=True, tag=True, array_like=True, kw_only=True)
     rebuilt: tuple[int, ...]
     salvage: SalvageChange | None
     draws_by_counters: bool = False
+    first_sample: int | None = None
 
 
 def difference(base: Plan, plan: Plan) -> PlanChange | None:
@@ -80,6 +81,7 @@ def difference(base: Plan, plan: Plan) -> PlanChange | None:
         rebuilt=tuple(number for number in rows if number not in kept),
         salvage=_salvage_change(base, plan),
         draws_by_counters=plan.draws_by_counters,
+        first_sample=plan.first_sample,
     )
 
 
@@ -105,6 +107,7 @@ def changed(base: Plan, change: PlanChange) -> Plan:
         batch_split=tuple(shares.get(number, 0) for number in numbers),
         salvage=_salvage(base, change, numbers),
         draws_by_counters=change.draws_by_counters,
+        first_sample=change.first_sample,
     )
     if plan.digest != change.digest:
         raise ValueError(

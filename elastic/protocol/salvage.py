@@ -43,6 +43,11 @@ class Salvage:
         """Samples that need not be computed again."""
         return sum(count(each.samples) for each in self.kept)
 
+    @property
+    def samples(self) -> int:
+        """All samples of the step."""
+        return self.kept_samples + sum(self.shares)
+
     def is_whole(self, batch: int) -> bool:
         """Whether kept and computed samples are those of a batch, each of them once."""
         kept = sorted(chain.from_iterable(each.samples for each in self.kept))
@@ -51,7 +56,7 @@ class Salvage:
             disjoint
             and (not kept or kept[-1].stop <= batch)
             and min(self.shares, default=0) >= 0
-            and self.kept_samples + sum(self.shares) == batch
+            and self.samples == batch
         )
 
     def fresh(self, batch: int) -> list[tuple[Range, ...]]:

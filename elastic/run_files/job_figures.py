@@ -30,7 +30,7 @@ _NAMES = """
     halt last_checkpoint_awaited late_start non_finite phase_done plan pod_trouble probe
     quarantine_over quarantined quiesce replicas_differ restart restored resumed rollback
     running runs_compared signs_dropped stalled start store_outage taken_back took_over
-    wall_clock_set workers_ready device_speeds hang straggler
+    wall_clock_set workers_ready device_speeds hang straggler calibrated
 """
 EVENTS = frozenset(_NAMES.split())
 """What a journal of this version may tell of."""

@@ -72,8 +72,9 @@ class StepLine(msgspec.Struct, frozen=True):
         entry: dict[str, Any] = {}
         for name, value in asdict(self).items():
             entry |= asdict(value) if isinstance(value, StepFigures) else {name: value}
-        rare = {"samples": entry.pop("samples"), "metrics": dict(entry.pop("metrics"))}
-        return entry | {name: value for name, value in rare.items() if value}
+        rare = {name: entry.pop(name) for name in ("samples", "first_sample")}
+        rare["metrics"] = dict(entry.pop("metrics")) or None
+        return entry | {name: value for name, value in rare.items() if value is not None}
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,7 +5,9 @@ unit that may change hands, the *atom*. Which axes a model has is measured (`ntp
 The usual ones:
 
 - ``kv_group``: a KV head with the query heads that read it, and the matching columns of the output
-  projection. Cutting inside it would separate query heads from the keys they attend to.
+  projection.
+- ``query_head``: in its place, where groups are cut (`ntp.model.fragments`): a head, or as few as
+  the group's rows allow, with as large a part of these.
 - ``mlp_column``: column j of the MLP: gate j and up j (or only up j), and column j of down.
 - ``vocab_row``: one token id, in the embedding and in the output layer.
 - ``expert``: one expert of the mixture-of-experts layers, whole: its gate, up and down.
@@ -26,7 +28,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from math import prod
 
@@ -39,6 +41,7 @@ USUAL_AXES = KV_GROUP, MLP_COLUMN, VOCAB_ROW, EXPERT = (
     "vocab_row",
     "expert",
 )
+QUERY_HEAD = "query_head"
 
 
 def axis_order(axis: Axis) -> tuple[int, Axis]:
@@ -64,6 +67,7 @@ class TensorSpec:
     ``partial_gradient``: the tensor is replicated, but a slot's gradient covers only what its own
     atoms contribute (the norms of queries and keys see the slot's heads), so the gradients of all
     slots must be summed. ``own_values``: it begins with the values that its module gives it.
+    ``pieces``: so many atoms are one of the tensor as it is `saved`.
     """
 
     name: str
@@ -73,6 +77,7 @@ class TensorSpec:
     partial_gradient: bool = False
     update: Update = Update.GRADIENT
     own_values: bool = False
+    pieces: int = 1
 
     def __post_init__(self) -> None:
         split = 0 <= self.atom_dim < len(self.shape)
@@ -84,6 +89,23 @@ class TensorSpec:
         if self.axis is None:
             return self.shape
         return (*self.shape[: self.atom_dim], atoms, *self.shape[self.atom_dim + 1 :])
+
+    def by_heads(self, pieces: int) -> TensorSpec:
+        """A tensor of KV groups, with each cut into so many atoms."""
+        dim = self.atom_dim
+        cut = self.shape[dim] * pieces, self.shape[dim + 1] // pieces
+        shape = (*self.shape[:dim], *cut, *self.shape[dim + 2 :])
+        return replace(self, axis=QUERY_HEAD, shape=shape, pieces=pieces)
+
+    @property
+    def saved(self) -> TensorSpec:
+        """The same elements as checkpoints and digests have them: in whole KV groups."""
+        if self.pieces == 1:
+            return self
+        dim = self.atom_dim
+        whole = self.shape[dim] // self.pieces, self.shape[dim + 1] * self.pieces
+        shape = (*self.shape[:dim], *whole, *self.shape[dim + 2 :])
+        return replace(self, axis=KV_GROUP, shape=shape, pieces=1)
 
     @property
     def parameter(self) -> str:
@@ -158,15 +180,16 @@ class AtomSizes:
 
 def total_sizes(sizes: Iterable[AtomSizes]) -> AtomSizes:
     """Sizes of the atoms over several parts of a model, such as its pipeline stages."""
-    return _summed((axis, part.of(axis)) for part in sizes for axis in (None, *part.axes))
+    return summed((axis, part.of(axis)) for part in sizes for axis in (None, *part.axes))
 
 
 def atom_elements_by_axis(specs: tuple[TensorSpec, ...]) -> AtomSizes:
     """Total elements of one atom on each axis over all `specs`, and of the replicated tensors."""
-    return _summed((spec.axis, spec.atom_elements) for spec in specs)
+    return summed((spec.axis, spec.atom_elements) for spec in specs)
 
 
-def _summed(sizes: Iterable[tuple[Axis | None, int]]) -> AtomSizes:
+def summed(sizes: Iterable[tuple[Axis | None, int]]) -> AtomSizes:
+    """The sum of the sizes of each axis."""
     total: Counter[Axis] = Counter()
     for axis, elements in sizes:
         total[axis or ""] += elements

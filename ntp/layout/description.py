@@ -5,10 +5,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from math import prod
 
-from everstep.ntp.layout.atoms import AtomCounts, Axis, TensorSpec, Update
+from everstep.ntp.layout.atoms import KV_GROUP, QUERY_HEAD, AtomCounts, Axis, TensorSpec, Update
 
 FORMAT = 1
 EMBEDDING = "embedding.word_embeddings.weight"
@@ -32,7 +32,7 @@ class Description:
     parameters, and attends with `attention_channels` in all layers together. `sums_shared_keys`:
     see `ntp.model.latent`. `not_run` says why the model could not be run on a CPU; then nobody
     knows which gradients are partial without sequence parallelism. `settings` are what a provider
-    has set.
+    has set. A KV group can be cut into `pieces`, and a token goes to `active_experts`.
     """
 
     layers: int
@@ -45,6 +45,16 @@ class Description:
     not_run: str | None = None
     settings: dict[str, str] = field(default_factory=dict)
     format: int = FORMAT
+    pieces: int = 1
+    active_experts: int = 0
+
+    def by_heads(self) -> Description:
+        """The same model with query heads as atoms, if its KV groups can be cut."""
+        if self.pieces == 1:
+            return self
+        tensors = (t.by_heads(self.pieces) if t.axis == KV_GROUP else t for t in self.tensors)
+        fields = {QUERY_HEAD if a == KV_GROUP else a: names for a, names in self.fields.items()}
+        return replace(self, tensors=tuple(tensors), fields=fields, pieces=1)
 
     @property
     def counts(self) -> AtomCounts:

@@ -12,11 +12,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 
+def micro_batch_size(samples: int, most: int, stages: int, chunks: int) -> int:
+    """The samples of a replica's first microbatch: `most`, or fewer where that fills the stages of
+    an interleaved schedule."""
+    return min(most, samples if chunks == 1 else max(1, samples // stages), samples)
+
+
 def micro_batch_sizes(samples: int, most: int, stages: int, chunks: int) -> list[int]:
-    """The samples of each microbatch of a replica: `most`, or fewer where that fills the stages of
-    an interleaved schedule. The last one may be smaller."""
-    size = most if chunks == 1 else min(most, max(1, samples // stages))
-    return [min(size, samples - start) for start in range(0, samples, size)]
+    """Those of each microbatch. The last one may be smaller."""
+    size = micro_batch_size(samples, most, stages, chunks)
+    return [min(size, samples - start) for start in range(0, samples, size or 1)]
 
 
 def group_size(count: int, stages: int) -> int:

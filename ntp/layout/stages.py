@@ -13,7 +13,16 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from everstep.ntp.layout.atoms import TensorSpec, Update
+from everstep.ntp.layout.atoms import (
+    EXPERT,
+    KV_GROUP,
+    QUERY_HEAD,
+    AtomSizes,
+    Axis,
+    TensorSpec,
+    Update,
+    summed,
+)
 from everstep.ntp.layout.description import EMBEDDING, OUTPUT, Description
 
 # Transformer Engine fuses a norm with the linear layer behind it, which then owns its weights.
@@ -90,6 +99,32 @@ def stage_specs(
         for spec in model.tensors
         if any(chunk.holds(spec, model.shares_embedding) for chunk in chunks)
     )
+
+
+def stage_work(model: Description, chunks: tuple[Chunk, ...], length: int) -> AtomSizes:
+    """The multiplications of a stage for a token of a sequence of `length`, by atom.
+
+    Looking an embedding up is none. Experts get equal shares of the tokens. Causal attention sees
+    half of the sequence, with each channel once for the scores and once for their sums.
+    """
+    counts, has_output = model.counts, any(chunk.has_output for chunk in chunks)
+    heads = KV_GROUP if counts.kv_groups else QUERY_HEAD
+    of_heads = counts.of(heads) * sum(t.atom_elements for t in model.tensors if t.axis == heads)
+    multiplies_embedding = has_output and all(t.name != OUTPUT for t in model.tensors)
+    works: list[tuple[Axis | None, int]] = []
+    for spec in stage_specs(model, chunks, sequence_parallel=False):
+        work = spec.atom_elements
+        if spec.name.startswith("embedding."):
+            work *= spec.name == EMBEDDING and multiplies_embedding
+        elif spec.axis is None:
+            work *= len(spec.shape) > 1
+        elif spec.axis == EXPERT:
+            work = work * model.active_experts // counts.experts
+        elif spec.axis == heads:
+            # The scores are spread over the layers as the weights of attention are.
+            work += work * length * model.attention_channels // of_heads
+        works.append((spec.axis, work))
+    return summed(works)
 
 
 def copied_names(model: Description, chunks: tuple[Chunk, ...]) -> frozenset[str]:

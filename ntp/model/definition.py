@@ -20,8 +20,9 @@ from typing import Any, Final
 
 import torch
 
-from everstep.ntp.layout.atoms import EXPERT, KV_GROUP, MLP_COLUMN, VOCAB_ROW, Axis
+from everstep.ntp.layout.atoms import EXPERT, KV_GROUP, MLP_COLUMN, QUERY_HEAD, VOCAB_ROW, Axis
 from everstep.ntp.layout.description import NOT_IN_FLOAT64, ModelRefused
+from everstep.ntp.model.fragments import Fragments
 from everstep.ntp.model.slot import Slot
 
 GPT_OPTIONS: Final[Mapping[str, Any]] = {
@@ -187,7 +188,10 @@ def slot_config(model: Definition, numerics: ModelNumerics, slot: Slot) -> Any:
 
     degree, is_local = slot.group.size(), numerics.implementation == "local"
     # The router chooses among all experts.
-    local = model.resized({a: slot.atoms(a) * degree for a in slot.owned if a != EXPERT})
+    cut = [axis for axis in slot.owned if axis not in (EXPERT, QUERY_HEAD)]
+    local = model.resized({axis: slot.atoms(axis) * degree for axis in cut})
+    if slot.all_heads:
+        local = local.changed(Fragments.of(model.config, slot).fields)
     ours = {
         "tensor_model_parallel_size": degree,
         **UNDIVIDED,

@@ -21,10 +21,11 @@ from torch.utils.checkpoint import checkpoint
 from everstep.ntp.layout.atoms import VOCAB_ROW
 from everstep.ntp.layout.stages import Chunk
 from everstep.ntp.model.definition import GPT_OPTIONS, Definition, ModelNumerics, slot_config
+from everstep.ntp.model.fragments import Fragments
 from everstep.ntp.model.further_tokens import FurtherTokens
 from everstep.ntp.model.latent import sum_shared_keys
 from everstep.ntp.model.megatron_cpu import prepare
-from everstep.ntp.model.megatron_layers import Norm, builder, layer_specs
+from everstep.ntp.model.megatron_layers import Norm, builder, layer_specs, with_fragments
 from everstep.ntp.model.slot import Slot
 from everstep.ntp.model.vocabulary import VocabularyCrossEntropy, VocabularyShard, local_numbers
 
@@ -46,6 +47,8 @@ def build_chunk(
     config, groups = slot_config(model, numerics, slot), _group_collection(slot.group)
     chunk = chunk or Chunk(0, config.num_layers, has_embedding=True, has_output=True)
     specs, norm = layer_specs(model.spec, config, slot)
+    if slot.all_heads:
+        specs = [with_fragments(each, Fragments.of(model.config, slot)) for each in specs]
     layer = partial(_layer, specs, config, groups, numerics.recompute)
     numbers = range(chunk.first_layer, chunk.first_layer + chunk.layers)
     built = _gpt_model_class()(

@@ -18,6 +18,7 @@ import traceback
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from math import gcd
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
@@ -25,7 +26,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from everstep.ntp.layout.atoms import EXPERT, Axis, TensorSpec, Update
+from everstep.ntp.layout.atoms import EXPERT, KV_GROUP, Axis, TensorSpec, Update
 from everstep.ntp.layout.description import EMBEDDING, OUTPUT, Description, ModelRefused
 from everstep.ntp.layout.ranges import Range
 from everstep.ntp.model.attention import CausalAttention
@@ -37,6 +38,7 @@ from everstep.ntp.model.megatron_cpu import prepare
 from everstep.ntp.model.slot import Slot
 
 EXACT = ModelNumerics(torch.float64)
+_OF_GROUPS = ("linear_qkv.weight", "linear_qkv.bias", "linear_proj.weight", "softmax_offset")
 
 
 class Pretended(dist.ProcessGroup):
@@ -108,7 +110,20 @@ def measure(model: Definition) -> Description:
         attention_channels=sum(core.channels for core in cores),
         sums_shared_keys=sums_shared_keys,
         not_run=not_run,
+        pieces=_pieces(model, specs),
+        active_experts=config.moe_router_topk if EXPERT in used else 0,
     )
+
+
+def _pieces(model: Definition, specs: Sequence[TensorSpec]) -> int:
+    """Into how many atoms `ntp.model.fragments` can cut a KV group."""
+    heads, groups = model.config.num_attention_heads, model.config.num_query_groups
+    attention = [each for each in specs if each.axis == KV_GROUP]
+    if not attention or heads == groups or len(model.axes[KV_GROUP]) != 2:
+        return 1
+    if not all(each.name.endswith(_OF_GROUPS) for each in attention):
+        return 1
+    return gcd(heads // groups, *(each.shape[each.atom_dim + 1] for each in attention))
 
 
 def usual_value(name: str) -> float | None:

@@ -22,6 +22,7 @@ from torch import Tensor, nn
 from everstep.ntp.layout.description import ModelRefused
 from everstep.ntp.model.attention import CausalAttention
 from everstep.ntp.model.experts import ExpertShard
+from everstep.ntp.model.fragments import Fragments
 from everstep.ntp.model.latent import whole_linear
 from everstep.ntp.model.slot import Slot
 
@@ -56,6 +57,13 @@ def layer_specs(spec: Any, config: Any, slot: Slot) -> tuple[list[Any], Any]:
     ours = {key: _ours(each, slot) for key, each in {id(each): each for each in layers}.items()}
     norm = _ours(getattr(spec, "layer_norm", None) or Norm, slot)
     return [ours[id(each)] for each in layers], norm
+
+
+def with_fragments(spec: Any, fragments: Fragments, place: str = "") -> Any:
+    """A copy of a layer's spec for a slot that owns query heads."""
+    if place == "linear_qkv":
+        return builder(partial(fragments.projection, spec))
+    return _with_parts(spec, lambda part, name: with_fragments(part, fragments, name))
 
 
 def builder(make: Callable[..., nn.Module]) -> type:
@@ -154,10 +162,15 @@ def _ours(spec: Any, slot: Slot, place: str = "") -> Any:
             return builder(lambda config, **_: ExpertShard(config, slot))
         case "ColumnParallelLinear" if place in ("linear_q_down_proj", "linear_kv_down_proj"):
             return whole_linear()
+    return _with_parts(spec, lambda part, name: _ours(part, slot, name))
+
+
+def _with_parts(spec: Any, changed: Callable[[Any, str], Any]) -> Any:
+    """A copy of a spec whose parts are `changed`, each with its name."""
     if isinstance(spec, partial):
-        return partial(spec, **{name: _ours(each, slot) for name, each in spec.keywords.items()})
+        return partial(spec, **{name: changed(each, name) for name, each in spec.keywords.items()})
     if is_dataclass(spec) and not isinstance(spec, type):
-        parts = {f.name: _ours(getattr(spec, f.name), slot, f.name) for f in fields(spec)}
+        parts = {f.name: changed(getattr(spec, f.name), f.name) for f in fields(spec)}
         return replace(spec, **parts)
     return spec
 

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from everstep.ntp.layout.atoms import Axis
+from everstep.ntp.layout.atoms import QUERY_HEAD, Axis
 from everstep.ntp.layout.geometry import ShardMap
 from everstep.ntp.layout.ranges import Range
 
@@ -20,18 +20,20 @@ class Slot:
     the stage, in slot order; a StableGroup where there are experts.
 
     In the passes under way, positions from `length` on are padding, and gradients are those of the
-    loss times `loss_scale`.
+    loss times `loss_scale`. `all_heads` are the query heads of all slots, where these are atoms.
     """
 
     owned: Mapping[Axis, Sequence[Range]]
     group: Any
     length: int | None = None
     loss_scale: float = 1.0
+    all_heads: Sequence[Range] = ()
 
     @classmethod
     def of(cls, shards: ShardMap, slot: int, group: Any) -> Slot:
         """A slot of a replica."""
-        return cls({each.axis: each.owned[slot] for each in shards.axes}, group)
+        heads = [run for each in range(shards.tp_base) for run in shards.owned(QUERY_HEAD, each)]
+        return cls({each.axis: each.owned[slot] for each in shards.axes}, group, all_heads=heads)
 
     def atoms(self, axis: Axis) -> int:
         """How many it owns."""

@@ -119,7 +119,7 @@ def test_workers_die_with_a_killed_launcher(config: Path, tmp_path: Path) -> Non
         ("train.stepz=3", ["train.stepz", "train.steps"]),
         ("train.global_batch_size=1", ["1", "global_batch_size"]),
         ("cluster.nodes=1", ["4", "8"]),
-        ("model.num_query_groups=2", ["2", "4"]),
+        ("model.num_query_groups=3", ["3", "8"]),
         ("parallel.pipeline=2", ["pipeline"]),
     ],
 )

@@ -8,6 +8,7 @@ are put together here by atom index.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cache
@@ -22,7 +23,7 @@ from everstep.ntp.layout.description import EMBEDDING
 from everstep.ntp.layout.geometry import SlotRef
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.described import described
+from everstep.trainer.model.described import sharded
 
 STEPS = 20
 AFTER_FIRST, AFTER_LAST = 1e-12, 1e-9
@@ -35,6 +36,9 @@ IN_PAIRS = {"micro_batch_size": 2}
 TIED = {"untie_embeddings_and_output_weights": False}
 EXPERTS = {"num_moe_experts": 6, "moe_ffn_hidden_size": 11}
 GELU = {"gated_linear_unit": False, "activation": "gelu", "normalization": "LayerNorm"}
+SPLIT = {"split_kv_groups": True}
+SINKS = {"megatron": {"softmax_type": "learnable"}}
+GATE = {"megatron": {"attention_output_gate": True}}
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +46,7 @@ class Case:
     """A job and its story.
 
     `absent` names, by step, the (replica, stage, slot) that have no worker from that step on.
+    `rounding` multiplies the tolerances, for what megatron-core computes in float32.
     """
 
     tensor: int
@@ -50,6 +55,7 @@ class Case:
     model: Mapping[str, Any] = field(default_factory=lambda: GQA)
     parallel: Mapping[str, Any] = field(default_factory=dict)
     train: Mapping[str, Any] = field(default_factory=dict)
+    rounding: float = 1.0
 
 
 def lost(replica: int, *slots: int) -> tuple[tuple[int, int, int], ...]:
@@ -106,10 +112,32 @@ CASES = {
     "pp2_interleaved": Case(
         2, 2, {1: ((1, 0, 0),)}, {**GQA, "num_layers": 4}, {"pipeline": 2, "virtual_pipeline": 2}
     ),
+    "heads_sinks": Case(4, 2, {1: lost(1, 1), 5: lost(1, 0, 1), 9: ()}, {**FEW_GROUPS, **SINKS}),
+    "heads_gate": Case(4, 2, {1: lost(1, 1)}, {**FEW_GROUPS, **GATE}, rounding=1e5),
+    "heads_sequence_parallel_recompute": Case(
+        3,
+        2,
+        {1: lost(0, 0)},
+        {**GQA, **BIASES, "qk_layernorm": True, "recompute_granularity": "full"},
+        {**SPLIT, "sequence_parallel": True},
+        IN_PAIRS,
+    ),
+    **{
+        f"heads_{tensor}_to_{tensor - 1}_of_{groups}_groups": Case(
+            tensor,
+            2,
+            {0: lost(1, *range(1, tensor)), 1: lost(0, 2) + lost(1, *range(1, tensor))},
+            {"num_attention_heads": 32, "num_query_groups": groups, "kv_channels": 8},
+            SPLIT,
+        )
+        for tensor in (4, 8)
+        for groups in (8, 4, 2)
+    },
 }
 SAMPLE = {
     *("8_to_7_mha_gelu", "fail_heal_fail_heal", "unequal_batches", "pp2_interleaved"),
     *("pp2_tied_sequence_parallel_recompute", "experts_sequence_parallel"),
+    "heads_sinks",
 }
 """What ``make test`` runs, which together has everything; ``make chaos`` runs the others."""
 
@@ -148,9 +176,9 @@ def configuration(case: Case) -> RunConfig:
 
 
 @cache
-def reference(cluster: Cluster, model: tuple[tuple[str, Any], ...]) -> Told:
+def reference(cluster: Cluster, model: str) -> Told:
     """The model in one piece; recomputation off."""
-    kept = {name: value for name, value in model if name != "recompute_granularity"}
+    kept = json.loads(model) | {"recompute_granularity": None}
     config = configuration(Case(1, 1, {}, kept))
     told: Told = cluster.run(story_rank, 1, config, story(config, {}), None, (0, 1, STEPS - 1))[0]
     first, last = told.steps[0].figures.loss, told.steps[-1].figures.loss
@@ -160,7 +188,7 @@ def reference(cluster: Cluster, model: tuple[tuple[str, Any], ...]) -> Told:
 
 def check_case(cluster: Cluster, case: Case, trap: str | None = None) -> None:
     """Raise Mismatch unless the case is, step by step, the model in one piece."""
-    wanted = reference(cluster, tuple(sorted(case.model.items())))
+    wanted = reference(cluster, json.dumps(case.model, sort_keys=True))
     config = configuration(case)
     absent = {step: tuple(Coordinate(*place) for place in who) for step, who in case.absent.items()}
     chapters = story(config, absent)
@@ -174,9 +202,9 @@ def check_case(cluster: Cluster, case: Case, trap: str | None = None) -> None:
             raise Mismatch(f"step {done.step} consumed other samples")
         for what in ("loss", "grad_norm"):
             error = abs(getattr(ours, what) / getattr(theirs, what) - 1)
-            if not error <= (AFTER_FIRST if done.step <= 1 else AFTER_LAST):
+            if not error <= case.rounding * (AFTER_FIRST if done.step <= 1 else AFTER_LAST):
                 raise Mismatch(f"step {done.step}: {what} is off by {error:.1e}")
-    specs = {spec.name: spec for spec in described(config).tensors}
+    specs = {spec.name: spec for spec in sharded(config).tensors}
     for step, tolerance in watched.items():
         chapter = next(chapter for chapter in chapters if step < chapter.until)
         dense = next(snapshot for snapshot in wanted.snapshots if snapshot.step == step)
@@ -196,9 +224,9 @@ def check_case(cluster: Cluster, case: Case, trap: str | None = None) -> None:
                         got = [whole(specs[name], replica, parts)]
                         if specs[name].axis is None:
                             got = [part[name] for part in parts.values()]
-                        target = getattr(dense, what)[name]
+                        target = getattr(dense, what)[name].view(specs[name].shape)
                         error = max(relative_difference(each, target) for each in got)
-                        if not error <= tolerance:
+                        if not error <= case.rounding * tolerance:
                             raise Mismatch(
                                 f"step {step}: {what} of {name} in replica {replica.replica} "
                                 f"are off by {error:.1e}"

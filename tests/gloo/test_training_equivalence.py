@@ -148,8 +148,6 @@ def moving_story(config: RunConfig, absent: Mapping[int, tuple[Coordinate, ...]]
 @pytest.mark.parametrize(
     ("tensor", "pipeline", "absent"),
     [
-        # TP3 + TP3 become TP4 + TP2.
-        (4, 1, (Coordinate(0, 0, 3), Coordinate(1, 0, 2))),
         # A slot that lost a stage in either replica: the idle stage of one heals the other.
         (2, 2, (Coordinate(0, 0, 1), Coordinate(1, 1, 0))),
         (2, 2, (Coordinate(0, 0, 1), Coordinate(1, 0, 0))),
@@ -158,10 +156,7 @@ def moving_story(config: RunConfig, absent: Mapping[int, tuple[Coordinate, ...]]
 def test_workers_that_change_their_place_change_nothing(
     cluster: Cluster, tensor: int, pipeline: int, absent: tuple[Coordinate, ...]
 ) -> None:
-    # So that two slots of four are half as fast as all, and three no faster than two.
-    heads = {"num_attention_heads": 4, "num_query_groups": 4, "kv_channels": 40}
-    whole = configuration(1, 1, **heads)
-    config = configuration(tensor, 2, pipeline, **heads)
+    whole, config = configuration(1, 1), configuration(tensor, 2, pipeline)
     wanted = run_story(cluster, whole, story(whole, {}))
     got = run_story(cluster, config, moving_story(config, {2: absent, 4: ()}))
     for ours, theirs in zip(

@@ -11,8 +11,8 @@ from violations import first_violation
 
 from everstep.elastic.controller.membership import Membership
 from everstep.elastic.planning import (
-    degree_search,
     placement,
+    plan_choice,
     planner,
     recoverable_state,
     reshard_moves,
@@ -73,10 +73,8 @@ def test_pieces_that_are_swapped_are_found(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def test_a_fresh_worker_that_counts_as_a_survivor_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    def nobody_lost(
-        shape: Any, source: Any, layout: Any, lost: Any, leaving: Any, movers: Any
-    ) -> Any:
-        return reshard_moves.plan_moves(shape, source, layout, (), leaving, movers)
+    def nobody_lost(shape: Any, source: Any, layout: Any, lost: Any, *others: Any) -> Any:
+        return reshard_moves.plan_moves(shape, source, layout, (), *others)
 
     monkeypatch.setattr(planner, "plan_moves", nobody_lost)
     found = first_violation()[0]
@@ -94,7 +92,7 @@ def test_a_slot_that_lacks_a_stage_but_is_active_is_found(monkeypatch: pytest.Mo
     def any_stage(workers: Mapping[int, int], stages: int) -> tuple[int, ...]:
         return tuple(sorted(workers))
 
-    monkeypatch.setattr(degree_search, "complete_slots", any_stage)
+    monkeypatch.setattr(plan_choice, "complete_slots", any_stage)
     monkeypatch.setattr(placement, "_fill", lambda *_: [])
     found = first_violation()[0]
     assert "placement fills the layout's slots" in found

@@ -79,6 +79,9 @@ class Oracle:
         self.plans: dict[int, Plan] = {}
         self._returns: dict[int, Plan] = {}
         self.journaled: set[EntryId] = set()
+        # By step: its samples when it was last prepared for; by generation, where it ended.
+        self.sizes: dict[int, int] = {}
+        self._ends: dict[int, dict[int, int]] = {-1: {0: 0}}
         self.announcements: set[int] = set()
         self.avoidance = Avoidance(clock, shape)
         self.saves = SavesOracle(clock, location, shape, checkpoints, self.reference)
@@ -307,7 +310,7 @@ class Oracle:
     def _check_plan(self, plan: Plan) -> None:
         check = self._clock.check
         check(
-            sum(plan.batch_split) == self._shape.global_batch_size,
+            self._is_batch(sum(plan.batch_split)),
             f"the batch {plan.batch_split} is not the global batch",
         )
         checked: list[object] = []
@@ -343,6 +346,10 @@ class Oracle:
                     f"{worker.member} holds step {furthest}, to resume at {plan.resume_step}",
                 )
 
+    def _is_batch(self, samples: int) -> bool:
+        full = self._shape.global_batch_size
+        return full * (1 - self._shape.batch_tolerance) <= samples <= full
+
     def took(self, what: str, seconds: float) -> None:
         """A figure of the run's files: something took `seconds`."""
         # Of times on two hosts, each may be wrong by as much as wall clocks differ.
@@ -355,6 +362,15 @@ class Oracle:
         """A worker holds its reduced gradients."""
         key = worker.machine.generation, worker.machine.session.step
         self._prepared.setdefault(key, {})[worker.member] = tuple(worker.gradient.samples)
+        plan, step = worker.machine.plan, key[1]
+        if plan.generation == max(self._ends.setdefault(step, {plan.generation: 0}) | {key[0]: 0}):
+            self.sizes[step] = plan.size_of(step)
+        first = plan.first_of(step)
+        first = step * self._shape.global_batch_size if first is None else first
+        before = self._ends[step - 1]
+        ended = before[max(each for each in before if each <= plan.generation)]
+        self._clock.check(first == ended, "step %d begins with %d, not %d", step, first, ended)
+        self._ends[step][plan.generation] = first + plan.size_of(step)
 
     def votes(self, worker: SimWorker) -> None:
         """A worker holds the vote of its step, and is about to commit."""
@@ -395,7 +411,7 @@ class Oracle:
             )
             batch += next(iter(samples))
         self._clock.check(
-            sorted(batch) == list(range(self._shape.global_batch_size)),
+            sorted(batch) == list(range(plan.size_of(step))) and self._is_batch(len(batch)),
             "step %d was computed from the samples %s",
             *(step, sorted(batch)),
         )

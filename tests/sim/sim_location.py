@@ -47,6 +47,7 @@ class Folder:
     shares: dict[Coordinate, Share] = field(default_factory=dict)
     manifest: frozenset[Coordinate] | None = None
     is_damaged: bool = False
+    next_sample: int | None = None
 
     def values(self, stage: int) -> Values:
         """What the shares have of a stage."""
@@ -119,7 +120,9 @@ class SimKeeper:
         await self._answer()
         complete = self._location.complete()
         other = frozenset(self._location.folders).difference(complete)
-        return CheckpointsFound(dict.fromkeys(complete, 100), other)
+        samples = {each: self._location.folders[each].next_sample for each in complete}
+        known = {each: sample for each, sample in samples.items() if sample is not None}
+        return CheckpointsFound(dict.fromkeys(complete, 100), other, next_samples=known)
 
     async def remove(self, checkpoint: CheckpointId) -> None:
         await self._answer()

@@ -67,6 +67,7 @@ class SimNodeDisk:
                 tuple(sorted(map(str, folder.shares))),
                 len(folder.manifest),
                 SHARE_BYTES * len(folder.shares),
+                folder.next_sample,
             )
             for each, folder in self.folders.items()
             if folder.manifest is not None

@@ -237,9 +237,9 @@ class SimWorker:
 
     def _exchange(self, effect: events.Exchange) -> Thread:
         plan, place = effect.plan, effect.place
-        moves_away = any(member == self.member for _, member in plan.movers)
         # A mover sends what it holds of its old place.
-        old = self.held_at if moves_away else place
+        old = place if effect.donates else plan.comes_from(place)
+        moves_away = old != place
         held = self._restored if plan.checkpoint is not None else self.values
         try:
             sent = pieces.sent(plan, old.stage, old.slot_ref, held)
@@ -269,11 +269,10 @@ class SimWorker:
             self.oracle.switched(self, plan)
 
     def _apply(self, step: int, vote: tuple[float, ...]) -> Event:
-        self.clock.check(
-            vote[0] == self.world.shape.global_batch_size, "step %d had %s samples", step, vote[0]
-        )
+        size = self.oracle.sizes[step]
+        self.clock.check(vote[0] == size, "step %d had %s samples", step, vote[0])
         for piece, value in self.values.items():
-            self.values[piece] = mix(value, step, vote[0])
+            self.values[piece] = mix(value, step, self.world.shape.global_batch_size)
         figures = StepFigures(0.0, 0.0, int(vote[0]), "")
         return events.StepApplied(
             StepOutcome(figures, None, None), 0.0, self.world.own_seconds(self, step)

@@ -78,6 +78,7 @@ class SimWriter:
         def end() -> SaveReport:
             folder = self._folder(tier, checkpoint)
             folder.manifest = frozenset(place for place, _ in plan.placement)
+            folder.next_sample = seal.next_sample
             if tier is Tier.SHARED:
                 folder.is_damaged = self._location.rng.random() < 0.1
                 worker.oracle.saves.sealed(checkpoint)

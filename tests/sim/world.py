@@ -80,8 +80,8 @@ class World:
 
     def __init__(self, seed: int, *, sets_clocks: bool = True) -> None:
         self.clock = clock = Clock(seed)
-        self.shape = _shape(clock)
-        self.devices = _devices(clock, self.shape)
+        self.shape = self.draw_shape()
+        self.devices = self.draw_devices()
         self.disk = SimDisk(clock)
         self.location = SimLocation(clock)
         self.checkpoints = _with_local_tier(_checkpoints(self.location.rng), clock.seed)
@@ -102,6 +102,14 @@ class World:
         self._sync: dict[int, SyncPlan] = {}
         self._digests: dict[int, tuple[Plan, str]] = {}
         self._terms = 0
+
+    def draw_shape(self) -> JobShape:
+        """The job."""
+        return _shape(self.clock)
+
+    def draw_devices(self) -> tuple[DeviceId, ...]:
+        """Its cluster."""
+        return _devices(self.clock, self.shape)
 
     def run(self) -> Ended:
         """Play the whole run."""

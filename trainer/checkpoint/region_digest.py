@@ -46,14 +46,21 @@ def region_keys(spec: TensorSpec, owned: Sequence[Range], values: torch.Tensor) 
     """The keys of `values`, float32 or float64, which are the atoms `owned` of a tensor, in this
     order, or all of a replicated one."""
     words = values.itemsize // torch.int32.itemsize
-    along = []
-    for dim, size in enumerate(spec.shape):
-        each = words if dim == len(spec.shape) - 1 else 1
+    shape, along = spec.saved.shape, list[Numbers]()
+    for dim, size in enumerate(shape):
+        each = words if dim == len(shape) - 1 else 1
         ranges = owned if dim == spec.atom_dim else [Range(0, size)]
-        indexes = [
-            np.arange(part.start * each, part.stop * each, dtype=np.uint64) for part in ranges
-        ]
-        along.append(_random(f"{spec.name}.{dim}", np.concatenate(indexes)))
+        indexes = np.concatenate(
+            [np.arange(part.start * each, part.stop * each, dtype=np.uint64) for part in ranges]
+        )
+        if spec.pieces > 1 and dim == spec.atom_dim:
+            indexes //= np.uint64(spec.pieces)
+        keys = _random(f"{spec.name}.{dim}", indexes)
+        if spec.pieces > 1 and dim == spec.atom_dim + 1:
+            # An atom has the key of its KV group, and those of its own rows in that.
+            places = [atom % spec.pieces for part in owned for atom in range(part.start, part.stop)]
+            keys = (along.pop()[:, None] * keys.reshape(spec.pieces, -1)[places]).ravel()
+        along.append(keys)
     rows, columns = np.ones(1, np.uint64), along.pop()
     while along:
         if len(columns) < LEAST_COLUMNS:

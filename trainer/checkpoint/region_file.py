@@ -4,7 +4,7 @@ A share is one file: regions of global tensors, one after the other, each as tor
 without a zip file around it. So torch's own reader can use it. A region is at most `REGION_BYTES`
 long (but holds at least one atom), and is read whole, checked, and only then used. This bounds the
 memory that writing and reading take, and what is read in vain where a slot needs a part of a region
-only.
+only. Where slots own query heads, a region has whole KV groups, or some rows of one.
 
 The zip file's CRC32 would double the processor time of writing; reading does not depend on it.
 """
@@ -93,12 +93,12 @@ def write_share(path: str, regions: Iterable[StateRegion]) -> FileRecord:
         for region in regions:
             for piece in pieces(region):
                 begin = output.begin_region()
-                values = piece.values.contiguous()
+                offsets, values = _as_saved(piece)
                 if values.shape not in heads:
                     heads[values.shape] = _head(values)
                 output.write(heads[values.shape])
                 output.write(values.view(-1).view(torch.uint8).numpy().data)
-                records.append(_record(piece, begin, output))
+                records.append(_record(piece.name, offsets, values, begin, output))
     record = FileRecord(path.rpartition("/")[2], output.size, output.whole.hexdigest())
     with new_file(index_file(path)) as file:
         file.write(encode(ShareIndex(record, tuple(records))))
@@ -205,24 +205,34 @@ def _open_share(checkpoint: Checkpoint, share: str) -> BinaryIO:
 
 
 def _common(record: RegionRecord, target: StateRegion) -> Range | None:
-    """The atoms that are both in a saved region of a tensor and in `target`; of a replicated
-    tensor, all elements count as one atom."""
+    """The rows (`RegionRecord.rows`) that are both in a saved region of a tensor and in `target`;
+    of a replicated tensor, all elements count as one."""
     if target.atoms is None:
         return Range(0, 1)
-    start, atoms = record.offsets[target.spec.atom_dim], record.sizes[target.spec.atom_dim]
-    return intersect(Range(start, start + atoms), target.atoms)
+    return intersect(record.rows(target.spec.saved.shape, target.spec.atom_dim), _rows(target))
+
+
+def _rows(region: StateRegion) -> Range:
+    assert region.atoms is not None
+    each = (*region.spec.shape, 1)[region.spec.atom_dim + 1]
+    return Range(region.atoms.start * each, region.atoms.stop * each)
 
 
 def _copy_common(record: RegionRecord, values: torch.Tensor, target: StateRegion) -> int:
     """Copy what a saved region has of `target`. Returns the number of elements."""
-    atoms = _common(record, target)
-    if atoms is None:
+    rows = _common(record, target)
+    if rows is None:
         return 0
     part = target.values
     if target.atoms is not None:
-        dim = target.spec.atom_dim
-        values = values.narrow(dim, atoms.start - record.offsets[dim], len(atoms))
-        part = part.narrow(dim, atoms.start - target.atoms.start, len(atoms))
+        dim, first = (
+            target.spec.atom_dim,
+            record.rows(target.spec.saved.shape, target.spec.atom_dim),
+        )
+        # Unlike flatten, view never copies.
+        values, part = (t.view(*t.shape[:dim], -1, *t.shape[dim + 2 :]) for t in (values, part))
+        values = values.narrow(dim, rows.start - first.start, len(rows))
+        part = part.narrow(dim, rows.start - _rows(target).start, len(rows))
     part.copy_(values)
     return part.numel()
 
@@ -233,23 +243,38 @@ def pieces(region: StateRegion) -> Iterator[StateRegion]:
     if atoms is None:
         yield region
         return
-    most = max(1, REGION_BYTES // (spec.atom_elements * values.itemsize))
-    for start in range(atoms.start, atoms.stop, most):
-        piece = Range(start, min(start + most, atoms.stop))
-        part = values.narrow(spec.atom_dim, start - atoms.start, len(piece))
-        yield region._replace(atoms=piece, values=part)
+    most, start = max(1, REGION_BYTES // (spec.atom_elements * values.itemsize)), atoms.start
+    while start < atoms.stop:
+        count, within = min(most, atoms.stop - start), start % spec.pieces
+        if within or count < spec.pieces:
+            count = min(count, spec.pieces - within)
+        else:
+            count -= count % spec.pieces
+        part = values.narrow(spec.atom_dim, start - atoms.start, count)
+        yield region._replace(atoms=Range(start, start + count), values=part)
+        start += count
 
 
-def _record(piece: StateRegion, begin: int, output: _Checksummed) -> RegionRecord:
-    spec, atoms = piece.spec, piece.atoms
-    offsets = [0] * len(spec.shape)
+def _as_saved(piece: StateRegion) -> tuple[tuple[int, ...], torch.Tensor]:
+    """Where one of the `pieces` is in the saved tensor, and its values in the shape of that."""
+    spec, atoms, values = piece.spec, piece.atoms, piece.values.contiguous()
+    offsets, sizes, dim = [0] * len(spec.shape), list(values.shape), spec.atom_dim
     if atoms is not None:
-        offsets[spec.atom_dim] = atoms.start
+        offsets[dim], within = divmod(atoms.start, spec.pieces)
+        if spec.pieces > 1:
+            offsets[dim + 1] = within * sizes[dim + 1]
+            sizes[dim : dim + 2] = max(1, len(atoms) // spec.pieces), -1
+    return tuple(offsets), values.view(sizes)
+
+
+def _record(
+    name: str, offsets: tuple[int, ...], values: torch.Tensor, begin: int, output: _Checksummed
+) -> RegionRecord:
     return RegionRecord(
-        tensor=piece.name,
-        offsets=tuple(offsets),
-        sizes=tuple(piece.values.shape),
-        dtype=str(piece.values.dtype).removeprefix("torch."),
+        tensor=name,
+        offsets=offsets,
+        sizes=tuple(values.shape),
+        dtype=str(values.dtype).removeprefix("torch."),
         begin=begin,
         length=output.size - begin,
         checksum=output.region.hexdigest(),

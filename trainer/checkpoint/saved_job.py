@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 import torch
+from msgspec import UNSET
 
 from everstep.elastic.checkpoint.manifest import (
     FORMAT,
@@ -25,7 +26,7 @@ from everstep.ntp.model.local_shards import LocalShards
 from everstep.trainer.checkpoint.region_file import StateRegion, state_regions
 from everstep.trainer.checkpoint.staging import Share
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.described import described
+from everstep.trainer.model.described import described, sharded
 from everstep.trainer.model.mathematics import mathematics, settings_digest
 
 
@@ -89,8 +90,9 @@ class SavedJob:
         """The manifest of a checkpoint that was saved at `layout`, but for its files."""
         config, parallel = self.config, self.config.parallel
         settings = mathematics(config, self.corpus)
+        is_plain = config.model.is_plain and sharded(config) is described(config)
         return Manifest(
-            format=PLAIN_FORMAT if config.model.is_plain else FORMAT,
+            format=PLAIN_FORMAT if is_plain and seal.next_sample is None else FORMAT,
             job=config.job,
             step=seal.checkpoint.step,
             generation=seal.checkpoint.generation,
@@ -109,4 +111,5 @@ class SavedJob:
             loss_scale=loss_scale,
             left_out=seal.left_out,
             unsettled=seal.unsettled,
+            next_sample=UNSET if seal.next_sample is None else seal.next_sample,
         )

@@ -8,6 +8,10 @@ another order, which changes the last bits of the weights of a run that is entir
 How a run ended does not decide either, and one without summary.json has not ended, or could not
 say so.
 
+Where steps have left samples to the next one (`train.batch_tolerance`), samples count instead: each
+step must begin where the one before it ended, and is held against the step of the other run that
+has its middle sample. Losses of unlike batches differ by more than rounding.
+
 A file has each step once, also where a run went back to a checkpoint; one that repeats a step is
 damaged. A comparison without evidence (a run with no committed step) is refused rather than called
 equal.
@@ -16,9 +20,11 @@ equal.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from bisect import bisect_right
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import msgspec
 from rich.table import Table
@@ -47,6 +53,7 @@ class Comparison:
         first_weights_step: first of these whose digests differ.
         outcome_a: how a ended, from its summary.json; "no summary" without one.
         outcome_b: how b ended, likewise.
+        first_batch_step: first step whose batch begins elsewhere in b, or has another size.
         settings: those that differ, with both values; None unless both have a config.yaml.
     """
 
@@ -64,6 +71,7 @@ class Comparison:
     outcome_a: str
     outcome_b: str
     settings: Mapping[str, tuple[object, object]] | None
+    first_batch_step: int | None = None
 
     @property
     def equal(self) -> bool:
@@ -84,6 +92,8 @@ class _Step(msgspec.Struct, frozen=True):
     loss: int | float | None
     sample_digest: str | int
     weights_digest: str | int | None = None
+    samples: int | None = None
+    first_sample: int | None = None
 
 
 class _Summary(msgspec.Struct, frozen=True):
@@ -99,8 +109,21 @@ def compare_runs(a: Path, b: Path, tolerance: float) -> Comparison:
     if not tolerance >= 0:
         raise ValueError(f"tolerance is {tolerance}; it must be a number of at least 0")
     steps_a, steps_b = _read_steps(a / "steps.jsonl"), _read_steps(b / "steps.jsonl")
+    config_a, config_b = read_config(a), read_config(b)
     common = sorted(steps_a.keys() & steps_b.keys())
     pairs = {step: (steps_a[step], steps_b[step]) for step in common}
+    same_samples = {step: x.sample_digest == y.sample_digest for step, (x, y) in pairs.items()}
+    same_batch: dict[int, bool] = {}
+    if any(each.first_sample is not None for each in (*steps_a.values(), *steps_b.values())):
+        spans_a, spans_b = _spans(a, steps_a, config_a), _spans(b, steps_b, config_b)
+        same_batch = {step: spans_a[step] == spans_b[step] for step in common}
+        pairs = {x: (steps_a[x], steps_b[y]) for x, y in _by_samples(spans_a, spans_b)}
+        same_samples = {
+            step: (same or not same_batch[step])
+            and _follows(spans_a, step)
+            and _follows(spans_b, step)
+            for step, same in same_samples.items()
+        }
     losses = {step: _loss_difference(x.loss, y.loss) for step, (x, y) in pairs.items()}
     finite = {step: value for step, value in losses.items() if not math.isnan(value)}
     weighed = {
@@ -110,7 +133,6 @@ def compare_runs(a: Path, b: Path, tolerance: float) -> Comparison:
     }
     # max keeps the first of equal values, and the steps are in order.
     worst = max(finite, key=finite.__getitem__, default=None)
-    config_a, config_b = read_config(a), read_config(b)
     return Comparison(
         tolerance=tolerance,
         steps_a=len(steps_a),
@@ -120,15 +142,42 @@ def compare_runs(a: Path, b: Path, tolerance: float) -> Comparison:
         max_loss_step=worst,
         first_loss_step=_first({step: value <= tolerance for step, value in finite.items()}),
         first_nan_step=_first({step: not math.isnan(value) for step, value in losses.items()}),
-        first_sample_step=_first(
-            {step: x.sample_digest == y.sample_digest for step, (x, y) in pairs.items()}
-        ),
+        first_sample_step=_first(same_samples),
         weights_compared=len(weighed),
         first_weights_step=_first(weighed),
         outcome_a=_read_outcome(a / "summary.json"),
         outcome_b=_read_outcome(b / "summary.json"),
         settings=dict(differing(config_a, config_b)) if config_a and config_b else None,
+        first_batch_step=_first(same_batch),
     )
+
+
+def _spans(run: Path, steps: Mapping[int, _Step], config: Any) -> dict[int, range]:
+    """The samples of each step, by their numbers in the order of all."""
+    spans, end = {}, 0
+    for step, each in sorted(steps.items()):
+        if each.samples is None and not config:
+            raise DamagedFile(f"{run}: config.yaml is missing, which has the size of the batch")
+        start = end if each.first_sample is None else each.first_sample
+        end = start + (each.samples or config["train"]["global_batch_size"])
+        spans[step] = range(start, end)
+    return spans
+
+
+def _follows(spans: Mapping[int, range], step: int) -> bool:
+    """Whether a step begins where the one before it ended, as far as is known."""
+    return step - 1 not in spans or spans[step - 1].stop == spans[step].start
+
+
+def _by_samples(
+    ours: Mapping[int, range], theirs: Mapping[int, range]
+) -> Iterator[tuple[int, int]]:
+    """Our steps, each with theirs that has its middle sample, if one has."""
+    steps, starts = list(theirs), [span.start for span in theirs.values()]
+    for step, span in ours.items():
+        middle = span[len(span) // 2]
+        if middle in theirs[other := steps[bisect_right(starts, middle) - 1]]:
+            yield step, other
 
 
 def render(found: Comparison) -> Table:
@@ -144,6 +193,9 @@ def render(found: Comparison) -> Table:
         counts += f"; only one run has step {found.first_missing_step}"
     table.add_row("committed steps", counts, "yes")
     table.add_row("samples", _since(found.first_sample_step), "yes")
+    if found.first_batch_step is not None:
+        paired = "steps are compared by their samples"
+        table.add_row("batches", f"{_since(found.first_batch_step)}; {paired}", "no")
     if found.max_loss_step is None:
         loss = "no step with a number on both sides"
     else:

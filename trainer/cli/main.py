@@ -341,6 +341,10 @@ def plan(
             "0, in all its pipeline stages; node0/5 is device 5 of node 0.",
         ),
     ] = None,
+    lose: Annotated[
+        int | None, typer.Option(min=1, help="Lose so many devices at random instead.")
+    ] = None,
+    seeds: Annotated[int, typer.Option(min=1, help="Draws for --lose.")] = 20,
     overrides: Overrides = None,
     svg: Annotated[Path | None, typer.Option(help="Draw it too, into this file.")] = None,
 ) -> None:
@@ -348,8 +352,9 @@ def plan(
 
     Exit codes: 0, 2 refused, 3 the job would halt.
     """
-    from everstep.elastic.planning.forecast import failed_places, forecast
+    from everstep.elastic.planning.forecast import Plans, failed_places, forecast
     from everstep.elastic.protocol.plan import NoPlan
+    from everstep.trainer.cli.plan_losses import random_losses, what_would_help
     from everstep.trainer.cli.plan_svg import draw
     from everstep.trainer.cli.plan_text import render
     from everstep.trainer.model.described import described
@@ -358,6 +363,13 @@ def plan(
     loaded, _ = load_job(config, overrides or [], None)
     with refusing(ValueError):
         shape, devices = job_shape(loaded), cluster_devices(loaded)
+    if lose is not None:
+        if failures or svg:
+            refuse("--lose draws what is lost; leave it out for --fail and --svg")
+        if lose >= shape.workers:
+            refuse(f"--lose {lose}: the job has {shape.workers} devices in slots; lose fewer")
+        console().print(random_losses(loaded, lose, seeds))
+        return
     try:
         places = failed_places(failures or [], shape, devices)
     except ValueError as error:
@@ -372,7 +384,8 @@ def plan(
             svg.write_text(draw(loaded.job, ahead, element), encoding="utf-8")
         except OSError as error:
             refuse(f"--svg {svg} cannot be written: {error}")
-    console().print(render(loaded.job, ahead, element))
+    helps = what_would_help(loaded, places, Plans(ahead.before, ahead.after, ahead.gathered))
+    console().print(render(loaded.job, ahead, element, helps))
     typer.echo(f"the model has {described(loaded).parameters:,} parameters")
     if svg is not None:
         typer.echo(f"the drawing is in {svg}")

@@ -6,7 +6,7 @@ moves the largest are listed, and the totals count all.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
@@ -15,9 +15,9 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
-from everstep.elastic.planning.batch_split import slot_work
 from everstep.elastic.planning.explain import slot_name
 from everstep.elastic.planning.forecast import ElementBytes, Forecast, ReplicasAlike, imbalance
+from everstep.elastic.planning.pace import slot_work
 from everstep.ntp.layout.atoms import AtomSizes
 from everstep.ntp.layout.geometry import ShardMap, SlotRef
 from everstep.trainer.cli.plan_words import (
@@ -38,15 +38,17 @@ PAIRS_SHOWN = 12
 SHARES_SHOWN = 16
 
 MODEL = (
-    "Throughput is that of a model: a step takes as long as its slowest replica computes, samples x"
-    " work of the most loaded slot. It leaves out communication, a pipeline's bubble and the"
-    " rounding to whole microbatches, and takes all devices to be equally fast. Memory leaves out"
-    " activations, of which a slot has more for each sample as it has more of the model."
+    "Throughput is that of a model: a step takes as long as its slowest replica computes, with the"
+    " time to fill and drain its pipeline. It leaves out communication, and takes all devices to be"
+    " equally fast. Memory leaves out activations, of which a slot has more for each sample as it"
+    " has more of the model."
 )
 
 
-def render(job: str, forecast: Forecast, element: ElementBytes) -> Group:
-    """The whole forecast, from top to bottom."""
+def render(
+    job: str, forecast: Forecast, element: ElementBytes, more: Iterable[tuple[str, str]] = ()
+) -> Group:
+    """The whole forecast, from top to bottom; `more` are further figures, by name."""
     return Group(
         Text(f"{job}: {failure_title(forecast)}", style="bold"),
         Text(f"{forecast.after.action}: {forecast.after.reason}"),
@@ -54,7 +56,7 @@ def render(job: str, forecast: Forecast, element: ElementBytes) -> Group:
         Text(),
         *_moves(forecast, element),
         Text(),
-        _totals(forecast, element),
+        figure_table((*_figures(forecast, element), *more)),
         Text(),
         Text(MODEL, style="dim"),
     )
@@ -166,9 +168,10 @@ def _moves(forecast: Forecast, element: ElementBytes) -> Iterator[RenderableType
         yield Text(f"and {counted(len(hidden), 'more pair')} of at most {most}, {total} in all")
 
 
-def _totals(forecast: Forecast, element: ElementBytes) -> Table:
+def figure_table(figures: Iterable[tuple[str, str]]) -> Table:
+    """Figures beside their names."""
     table = Table.grid(padding=(0, 2))
-    for name, value in _figures(forecast, element):
+    for name, value in figures:
         table.add_row(Text(name, style="dim"), value)
     return table
 
@@ -203,6 +206,8 @@ def _figures(forecast: Forecast, element: ElementBytes) -> Iterator[tuple[str, s
     yield "batch split", " + ".join(map(str, split)) if few else f"{min(split)} to {max(split)}"
     throughput = forecast.throughput
     yield "throughput", f"{throughput.planned:.1%} of full strength"
+    if forecast.gathered is not forecast.after:
+        yield "  once the damage is gathered", f"{forecast.gathered.throughput:.1%}"
     yield "  with an equal split", f"{throughput.equal_split:.1%}"
     left = "" if throughput.without_reduced else " (none is whole)"
     yield "  without the reduced replicas", f"{throughput.without_reduced:.1%}{left}"

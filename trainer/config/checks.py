@@ -126,7 +126,7 @@ def _split_problems(model: ModelConfig, parallel: ParallelConfig) -> Iterator[st
     if model.num_moe_experts is not None:
         mlp = ("num_moe_experts", model.num_moe_experts, "experts cannot be cut")
     sizes = (
-        ("num_query_groups", model.query_groups, "KV groups cannot be cut"),
+        ("num_attention_heads", model.num_attention_heads or 0, "heads cannot be cut"),
         mlp,
         ("vocab_size", model.vocab_size, "vocabulary rows cannot be cut"),
     )

@@ -1,4 +1,4 @@
-"""Batches that are smaller at the begin of a run.
+"""Batches that are smaller at the begin of a run, and how far a step lags behind full ones.
 
 Plans always deal the places of a full batch. A smaller one has its samples spread evenly over these
 places. So whatever is dealt or kept of a step still has each sample once, and replicas keep their
@@ -7,6 +7,7 @@ proportions; one may get none.
 
 from __future__ import annotations
 
+from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.salvage import StepShare
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.run import TrainConfig
@@ -24,6 +25,12 @@ def samples_before(train: TrainConfig, step: int) -> int:
 def batch_size(train: TrainConfig, step: int) -> int:
     """How many samples a step takes."""
     return samples_before(train, step + 1) - samples_before(train, step)
+
+
+def lag_of(train: TrainConfig, plan: Plan, step: int) -> int:
+    """How many samples the steps before `step` have left to later ones."""
+    first = plan.first_of(step)
+    return 0 if first is None else samples_before(train, step) - first
 
 
 def thinned(share: StepShare, train: TrainConfig, step: int) -> StepShare:

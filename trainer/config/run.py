@@ -128,6 +128,9 @@ class TrainConfig(Settings):
     """Samples of one step, over all replicas."""
     batch_ramp: tuple[RampPart, ...] = ()
     """Smaller batches that the run begins with, one after the other."""
+    batch_tolerance: float = Field(default=0.0, ge=0, le=0.5)
+    """Share of its samples that a step may leave to the next one, where the job lacks devices and
+    is faster so. None is skipped, and the learning rate counts samples. 0: batches are exact."""
     micro_batch_size: int = Field(ge=1, le=MOST_SAMPLES)
     """Samples of one forward pass in a replica; its last one may have fewer."""
     split_batch_by: Literal["degree", "speed", "equal"] = "degree"

@@ -84,13 +84,15 @@ def schedule_of(train: TrainConfig) -> Schedule:
     )
 
 
-def rates_of(train: TrainConfig, step: int) -> list[float]:
-    """The learning rate of a step, and then that of each group of parameters."""
-    schedule, batches = schedule_of(train), samples_before(train, step) / train.global_batch_size
+def rates_of(train: TrainConfig, step: int, lag: int = 0) -> list[float]:
+    """The learning rate of a step, and then that of each group of parameters. `lag`: the samples
+    that earlier steps have left, which the schedule has not counted."""
+    schedule, full = schedule_of(train), train.global_batch_size
+    number = step + 1 - lag / full
+    if train.schedule_by_samples:
+        number = (samples_before(train, step) - lag) / full
     groups = (
         replace(schedule, peak=each.learning_rate, minimum=each.min_learning_rate)
         for each in train.parameter_groups
     )
-    return [
-        each.at(batches if train.schedule_by_samples else step + 1) for each in (schedule, *groups)
-    ]
+    return [each.at(number) for each in (schedule, *groups)]

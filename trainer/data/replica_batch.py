@@ -24,7 +24,7 @@ def indices_of(share: StepShare) -> tuple[int, ...]:
 
 
 class ReplicaBatch:
-    """The `share` that a replica has of a data step; each of its slots and stages builds the same.
+    """The `share` that a replica has of a step; each of its slots and stages builds the same.
 
     Samples whose gradients the replica keeps from an interrupted attempt are in no microbatch, but
     are counted and digested like the rest, which is cut for `stages` stages of `chunks`

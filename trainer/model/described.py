@@ -50,6 +50,13 @@ def described(config: RunConfig, *, checked: bool = False) -> Description:
     return description_of(request_of(config), checked)
 
 
+def sharded(config: RunConfig) -> Description:
+    """The model in the atoms that slots own."""
+    model, parallel = described(config), config.parallel
+    is_cut = parallel.split_kv_groups or model.counts.kv_groups < parallel.tensor
+    return model.by_heads() if is_cut else model
+
+
 def description_of(request: Request, checked: bool = False) -> Description:
     """The same for any model."""
     return _described(_encoded(request), checked)

@@ -24,8 +24,14 @@ def fitting(config: RunConfig, *, checked: bool = False) -> Description:
 def misfits(config: RunConfig, model: Description) -> Iterator[str]:
     """The problems, each with its remedy."""
     parallel, shapes = config.parallel, {spec.name: spec.shape for spec in model.tensors}
-    for axis, fields in model.fields.items():
-        if (atoms := model.counts.of(axis)) < parallel.tensor:
+    if parallel.split_kv_groups and model.pieces == 1:
+        yield (
+            "parallel.split_kv_groups: this model's KV groups cannot be cut, which takes plain "
+            "attention whose heads in a group share a divisor with its rows; set it to false"
+        )
+    finest = model.by_heads()
+    for axis, fields in finest.fields.items():
+        if (atoms := finest.counts.of(axis)) < parallel.tensor:
             yield (
                 f"parallel.tensor: {parallel.tensor} slots, but the model has {atoms} "
                 f"{atom_name(axis)}s ({', '.join(fields)}), which cannot be cut; set it to {atoms} "

@@ -9,19 +9,22 @@ from everstep.elastic.protocol.data_order import merged
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import atom_elements_by_axis
 from everstep.ntp.layout.ranges import Range
-from everstep.ntp.layout.stages import stage_chunks, stage_specs
+from everstep.ntp.layout.stages import stage_chunks, stage_specs, stage_work
+from everstep.trainer.config.ramp import samples_before
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.described import described
+from everstep.trainer.model.described import described, sharded
 from everstep.trainer.model.fit import fitting
 
 
 def job_shape(config: RunConfig) -> JobShape:
     """The job's model in atoms, its grid, its batch and its length."""
-    model, parallel = fitting(config), config.parallel
-    stages = (
+    fitting(config)
+    model, parallel, train = sharded(config), config.parallel, config.train
+    stages = [
         stage_chunks(model.layers, parallel.pipeline, stage, parallel.virtual_pipeline)
         for stage in range(parallel.pipeline)
-    )
+    ]
+    ramp_steps = sum(part.steps for part in train.batch_ramp)
     return JobShape(
         start_seconds=config.cluster.start_timeout_seconds,
         return_seconds=config.cluster.return_timeout_seconds,
@@ -30,6 +33,9 @@ def job_shape(config: RunConfig) -> JobShape:
             atom_elements_by_axis(stage_specs(model, chunks, parallel.sequence_parallel))
             for chunks in stages
         ),
+        works=tuple(stage_work(model, chunks, train.seq_length) for chunks in stages),
+        batch_tolerance=train.batch_tolerance,
+        ramp=(ramp_steps, samples_before(train, ramp_steps)),
         tensor=config.parallel.tensor,
         stages=parallel.pipeline,
         chunks=parallel.virtual_pipeline,

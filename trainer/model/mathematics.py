@@ -31,6 +31,7 @@ _INDIFFERENT = frozenset(
         "model.provider",  # as does each that it sets
         "model.recompute_granularity",
         "model.transformer_impl",
+        "train.batch_tolerance",  # checkpoints say where the next step begins
         "train.gradient_bucket_bytes",
         "train.max_skipped_updates",
         "train.micro_batch_size",

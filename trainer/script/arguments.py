@@ -41,7 +41,7 @@ TABLE: Final = (
     (
         REFUSED,
         "expert_model_parallel_size",
-        "experts are spread over the --tensor-model-parallel-size slots, at most one a KV group",
+        "experts are spread over the --tensor-model-parallel-size slots",
     ),
     (
         REFUSED,

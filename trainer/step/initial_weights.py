@@ -138,10 +138,10 @@ def read_initial(
     source = open_initial(config, specs)
     for state in states:
         for placement in state.shards.placements:
-            whole = source.read(placement.spec, state.master.dtype)
+            whole = source.read(placement.spec.saved, state.master.dtype)
             advanced()
             if whole is not None:
-                part = state.local_part(placement.spec, whole)
+                part = state.local_part(placement.spec, whole.view(placement.spec.shape))
                 state.shards.tensor(state.master, placement).copy_(part)
         state.publish()
     return xxh32_intdigest(source.version.encode())

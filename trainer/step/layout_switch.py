@@ -47,7 +47,7 @@ from everstep.ntp.sync.bucket_sync import SyncGroups
 from everstep.ntp.sync.grad_sync import GradientSync
 from everstep.ntp.sync.parameter_gather import ParameterGather
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.described import described
+from everstep.trainer.model.described import described, sharded
 from everstep.trainer.model.provider import definition_of
 from everstep.trainer.model.request import request_of
 from everstep.trainer.rerun.runtime import Reruns
@@ -133,7 +133,7 @@ class LayoutSwitch:
         self._config = config
         self._groups = groups
         self._device = device
-        self._model = described(config)
+        self._model = sharded(config)
         self._definition = definition_of(request_of(config))
         self._numerics = model_numerics(config)
         self._metrics = metrics
@@ -155,7 +155,7 @@ class LayoutSwitch:
             groups,
             config.checkpoint.location,
             saved_tensors(
-                self._model,
+                described(config),
                 config.parallel.pipeline,
                 config.parallel.virtual_pipeline,
                 config.parallel.sequence_parallel,
@@ -218,7 +218,7 @@ class LayoutSwitch:
                 for state in fresh.values():
                     initialize(state, seed, deviation, layers, plan.draws_by_counters, own)
                 if self._config.checkpoint.initial:
-                    given = self._config, self._model.tensors, tuple(fresh.values())
+                    given = self._config, described(self._config).tensors, tuple(fresh.values())
                     self._restoring.read_initial(plan, place, partial(read_initial, *given))
             case StateSource.CHECKPOINT:
                 manifest = self._restoring.read(plan, place, tuple(fresh.values()))
@@ -250,7 +250,7 @@ class LayoutSwitch:
         found: dict[Part | None, ShardState | LayoutChange] = {}
         for part in plan.parts:
             had = before.get(part)
-            held = (current.place, had) if current is not None and had is not None else None
+            held = (plan.comes_from(place), had) if had is not None else None
             if not plan.holds(place.replica, part):
                 if held is not None:
                     self._resharding.send(plan, *held)

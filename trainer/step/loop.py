@@ -42,12 +42,13 @@ from everstep.trainer.checkpoint.staging import new_memory
 from everstep.trainer.checkpoint.strikes import SaveStrikes
 from everstep.trainer.checkpoint.writer import Writer
 from everstep.trainer.config.payload import Payload
-from everstep.trainer.config.ramp import samples_before, thinned
+from everstep.trainer.config.ramp import lag_of, samples_before, thinned
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.data.read_ahead import ReadAhead
 from everstep.trainer.data.replica_batch import ReplicaBatch, indices_of
 from everstep.trainer.data.samples import Samples, copies_of, open_samples, open_validation
 from everstep.trainer.data.sampling import combine
+from everstep.trainer.data.step_samples import StepSamples
 from everstep.trainer.model.described import described, model_digest
 from everstep.trainer.model.megatron_import import import_megatron
 from everstep.trainer.rerun.machine import Finding, Next, Ruling
@@ -210,7 +211,8 @@ class StepLoop:
         worker = self._worker
         worker.begin_step()
         step = worker.machine.session.step
-        self.training.current.passes.position = step, samples_before(self._train, step)
+        lag = lag_of(self._train, self.training.current.plan, step)
+        self.training.current.passes.position = step, samples_before(self._train, step) - lag
         self._run = 1
         self.strike(FaultPhase.GATHER)
         worker.groups.trail.clock.slowed = self._faults.slowness(step)
@@ -263,7 +265,7 @@ class StepLoop:
         plan = current.plan
         place = list(plan.rows).index(current.place.replica)
         start, stop = (
-            len(slices) * sum(plan.batch_split[:end]) // self._train.global_batch_size
+            len(slices) * sum(plan.batch_split[:end]) // sum(plan.batch_split)
             for end in (place, place + 1)
         )
         for part in slices[start:stop]:
@@ -290,14 +292,13 @@ class StepLoop:
             self._train, samples, share, step, stages, chunks, self._device, bad_samples
         )
 
-    def _read_ahead(self, step: int) -> None:
+    def _read_ahead(self, samples: StepSamples, step: int) -> None:
         """Have the samples of the steps behind `step` read, as this plan shares them."""
         current, requests = self.training.current, []
         for later in range(step + 1, min(step + 1 + READ_AHEAD_STEPS, self._train.steps)):
             number = data_step(later, current.plan.left_out)
-            requests.append(
-                (number, indices_of(thinned(current.share(later), self._train, number)))
-            )
+            share = thinned(current.share(later), self._train, number)
+            requests += samples.requests(later, indices_of(share))
         self.data.expect(requests)
 
     def _run_share(self, again: bool = False) -> tuple[Vote, Ruling]:
@@ -370,10 +371,10 @@ class StepLoop:
             state.clear_gradients()
         else:
             self.training.begin_gradients(step)
-        number = data_step(step, current.plan.left_out)
-        share = thinned(share, self._train, number)
-        batch = self._batch_of(self.data, share, number, self._faults.factors)
-        self._read_ahead(step)
+        share = thinned(share, self._train, data_step(step, current.plan.left_out))
+        samples = StepSamples(self._train, current.plan, self.data, self._faults.factors)
+        batch = self._batch_of(samples, share, step, samples.factors)
+        self._read_ahead(samples, step)
         held = (lambda: True) if again else worker.stop_requested
         current.sync.begin(state.gradients, len(batch.sizes), held)
         self._wrong_numbers.begin()

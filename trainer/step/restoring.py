@@ -201,6 +201,11 @@ class _Reading(threading.Thread):
             raise DamagedCheckpoint(
                 f"{folder} is of another model: {'; '.join(unlike[:NAMED])}{more}"
             )
+        if manifest.position not in (None, self._plan.first_sample):
+            raise DamagedCheckpoint(
+                f"{folder} goes on with sample {manifest.position}, and the plan with "
+                f"{self._plan.first_sample}"
+            )
         self._advance()
         regions = [
             region

@@ -22,7 +22,7 @@ from everstep.ntp.layout.description import EMBEDDING
 from everstep.ntp.layout.parts import Part
 from everstep.trainer.checkpoint.saved_job import SlotState
 from everstep.trainer.checkpoint.saver import Saver
-from everstep.trainer.config.ramp import batch_size
+from everstep.trainer.config.ramp import batch_size, lag_of
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.schedule import rates_of
 from everstep.trainer.data.sampling import format_digest
@@ -95,7 +95,7 @@ class Training(LayoutSwitch):
             self._saver.wait_for_copy()
         train = self._config.train
         clip = min(1.0, train.clip_grad / (fields.grad_norm + 1e-6)) if train.clip_grad else 1.0
-        rate, *others = rates_of(train, step)
+        rate, *others = rates_of(train, step, lag_of(train, self.current.plan, step))
         scale = clip / (fields.tokens or 1) / self.loss_factor
         for number, each in enumerate(self.current.held):
             each.update(step, rate, scale, (lambda: None) if number else self._in_optimizer, others)
@@ -113,6 +113,9 @@ class Training(LayoutSwitch):
             digests, replicated = weights_digests(current.held, holders, replica)
         train, plan, sums = self._config.train, self.current.plan, vote[len(fields) :]
         names = [*self._metrics, *(f"valid {name}" for name in self._metrics)]
+        samples = batch_size(train, data_step(step, plan.left_out)) if train.batch_ramp else None
+        if (first := plan.first_of(step)) is not None:
+            samples = plan.size_of(step)
         figures = StepFigures(
             loss=fields.loss,
             grad_norm=fields.grad_norm,
@@ -120,8 +123,9 @@ class Training(LayoutSwitch):
             sample_digest=format_digest(int(fields.digest_upper), int(fields.digest_lower)),
             valid_loss=fields.valid_loss,
             loss_scale=self.loss_scale.value if self._has_loss_scale else None,
-            learning_rate=rates_of(train, step)[0],
-            samples=batch_size(train, data_step(step, plan.left_out)) if train.batch_ramp else None,
+            learning_rate=rates_of(train, step, lag_of(train, plan, step))[0],
+            samples=samples,
+            first_sample=first,
             metrics=tuple(
                 (name, total / count)
                 for name, total, count in zip(names, sums[::2], sums[1::2], strict=True)

@@ -196,3 +196,22 @@ def test_settings_that_differ_are_named_and_do_not_decide(first: Path, tmp_path:
     found = compare_runs(first, other, 0.0)
     assert found.equal and found.settings == {"parallel.tensor": (2, 4)}
     assert "parallel.tensor: 2 and 4" in printed(found)
+
+
+def in_batches(*sizes: int, gap: int = 0) -> list[dict[str, Any]]:
+    """Steps whose loss and digest follow from their first sample."""
+    firsts = [sum(sizes[:step]) + gap * (step > 2) for step in range(len(sizes))]
+    return [
+        {"step": step, "loss": 5 - first / 100, "sample_digest": f"{first} {size}"}
+        | {"samples": size, "first_sample": first}
+        for step, (first, size) in enumerate(zip(firsts, sizes, strict=True))
+    ]
+
+
+def test_steps_that_left_samples_are_compared_by_their_samples(tmp_path: Path) -> None:
+    exact = write(tmp_path / "exact", in_batches(*[10] * 12))
+    smaller = write(tmp_path / "smaller", in_batches(10, *[8] * 11))
+    found = compare_runs(exact, smaller, 0.05)
+    assert found.equal and found.first_batch_step == 1 and "by their samples" in printed(found)
+    assert not compare_runs(exact, smaller, 0.01).equal
+    assert against(exact, in_batches(10, *[8] * 11, gap=1), 1.0).first_sample_step == 3

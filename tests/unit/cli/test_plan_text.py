@@ -218,3 +218,19 @@ def test_nothing_is_cut_off_in_a_narrow_terminal(columns: int) -> None:
     assert "…" not in shown
     assert max(map(len, shown.splitlines())) <= columns
     assert "0-85 + 172-200" in " ".join(shown.split())
+
+
+def test_random_losses_and_what_would_keep_more() -> None:
+    def said(*arguments: str) -> tuple[int, str]:
+        result = CliRunner().invoke(app, ["plan", str(DEMO), *arguments])
+        return result.exit_code, " ".join(result.output.split())
+
+    code, words = said("--lose", "2", "--seeds", "30")
+    assert code == 0 and "2 of 8 devices lost at random, 30 draws ideal 75.0%" in words
+    for figure in ("with train.batch_tolerance=0.01", "with a batch of", "state is lost in"):
+        assert figure in words
+    assert said("--lose", "8") == (
+        2,
+        "refused: --lose 8: the job has 8 devices in slots; lose fewer",
+    )
+    assert said("--lose", "1", "--fail", "0.0")[0] == 2

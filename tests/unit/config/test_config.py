@@ -174,8 +174,8 @@ def test_context_parallelism_is_refused_as_such() -> None:
             " one; set it to 2 or more, or parallel.replicas to 1 or less",
         ),
         (
-            ("model.num_query_groups=2",),
-            "model.num_query_groups: 2 is less than parallel.tensor (4), and KV groups cannot be"
+            ("model.num_attention_heads=2", "model.num_query_groups=2"),
+            "model.num_attention_heads: 2 is less than parallel.tensor (4), and heads cannot be"
             " cut; set parallel.tensor to 2 or less",
         ),
         (

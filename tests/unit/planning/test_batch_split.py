@@ -3,20 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
 
 import pytest
 from builders import job_shape
-from hypothesis import given
-from hypothesis import strategies as st
 
 from benchmarks.layouts import vacate
-from everstep.elastic.planning.batch_split import (
-    replica_work,
-    replica_works,
-    sample_costs,
-    slot_work,
-)
+from everstep.elastic.planning.batch_split import sample_costs
 from everstep.elastic.planning.job_shape import SplitBatchBy
 from everstep.elastic.planning.replica_speed import ReplicaSpeed
 from everstep.ntp.layout.atoms import AtomCounts, AtomSizes
@@ -34,43 +26,11 @@ def reduced() -> ParallelLayout:
     return layout
 
 
-def test_the_work_of_a_slot_is_what_it_holds_without_replicated_tensors() -> None:
-    whole, three, one = (replica.shards for replica in reduced().replicas)
-    assert slot_work(whole, 0, SIZES[0]) == 2 * 100 + 3 * 10 + 4
-    assert slot_work(three, 2, SIZES[0]) == 0
-    assert slot_work(one, 2, SIZES[0]) == 8 * 100 + 12 * 10 + 16
-
-
-def test_a_replica_works_as_long_as_its_most_loaded_slot() -> None:
-    # Three slots of eight KV groups: one has 2, two have 3.
-    assert replica_works(reduced(), SIZES) == {0: 234, 1: 3 * 100 + 4 * 10 + 6, 2: 936}
-
-
-def test_the_slowest_stage_counts() -> None:
-    output = AtomSizes(kv_group=100, mlp_column=10, vocab_row=50, replicated=7)
-    layout = reduced().replicas[0]
-    assert replica_work(layout, (*SIZES, output)) == 2 * 100 + 3 * 10 + 4 * 50
-
-
-@given(st.lists(st.tuples(st.integers(0, 2), st.integers(0, 3)), max_size=6))
-def test_works_are_those_of_each_replica_alone(losses: list[tuple[int, int]]) -> None:
-    layout = full_layout(COUNTS, 4, 3)
-    for replica, slot in losses:
-        active = layout.replica(replica).active
-        if slot in active and len(active) > 1:
-            layout = vacate(layout, SlotRef(replica, slot))
-    slow = {
-        r.replica: max(slot_work(r.shards, slot, SIZES[0]) for slot in r.active)
-        for r in layout.replicas
-    }
-    assert replica_works(layout, SIZES) == slow
-
-
 def costs_of(
     layout: ParallelLayout, by: SplitBatchBy, speeds: Mapping[int, ReplicaSpeed] | None = None
 ) -> tuple[float, ...]:
-    shape = replace(job_shape(split_batch_by=by), sizes=SIZES)
-    return sample_costs(shape, replica_works(layout, SIZES), speeds or {})
+    shape = job_shape(4, split_batch_by=by, counts=COUNTS, sizes=SIZES)
+    return sample_costs(shape, layout, speeds or {})
 
 
 def test_costs_follow_the_setting() -> None:

@@ -60,8 +60,8 @@ def test_a_lost_slot_in_figures() -> None:
     assert (found.memory.before, found.memory.after) == (234 + 7, fullest + 7)
     # 7 and 5 samples: 7 x 234 = 1638 and 5 x 346 = 1730, against 6 x 234 at full strength.
     assert found.after.batch_split == (7, 5)
-    assert found.throughput.planned == 6 * 234 / (5 * 346)
-    assert found.throughput.equal_split == 6 * 234 / (6 * 346)
+    assert found.throughput.planned == pytest.approx(6 * 234 / (5 * 346))
+    assert found.throughput.equal_split == pytest.approx(234 / 346)
     assert found.throughput.without_reduced == 0.5
 
 
@@ -230,5 +230,5 @@ def test_a_reduced_replica_may_have_fewer_samples_than_stages_and_activations_ar
         lost,
     )
     assert isinstance(found, Forecast)
-    assert found.after.batch_split == (6, 2)
-    assert found.activations == (4, 6, 7)
+    assert found.after.batch_split == (7, 1)
+    assert found.activations == (4, 7, 7)

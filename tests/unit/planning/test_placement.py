@@ -9,6 +9,7 @@ from builders import job_shape
 from clusters import Cluster, start
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
+from everstep.elastic.planning import plan_choice
 from everstep.elastic.planning.job_shape import JobShape, PlacementRules, SplitBatchBy
 from everstep.elastic.planning.planner import newcomers
 from everstep.elastic.protocol.plan import Action, NoPlan, Plan, StateSource
@@ -107,36 +108,31 @@ def test_a_replica_that_was_dropped_comes_back_with_as_many_devices_as_there_are
     assert newcomers(back.shape, back.situation(), back.plan) == grown.newcomers
 
 
-# Trades.
+# Between replicas.
 
 
-def test_reduced_replicas_trade_a_slot_where_that_is_faster() -> None:
-    before = start(eight_groups(), per_node=4)
-    plan = plan_of(before.without_places((0, 0, 3), (1, 0, 2)))
-    # 3 + 3 slots take 3 groups each, that is two thirds of full speed; 4 + 2 make three quarters.
-    assert plan.degrees() == ((4,), (2,)) and plan.throughput == pytest.approx(0.75, abs=0.01)
-    ((old, member),) = plan.movers
-    assert old == Coordinate(1, 0, 3) and device_at(plan, 0, 0, 3) == member.device
-    assert plan.survives(member) and plan.donors == ()
-    assert "node1/3 moves from replica 1 slot 3 to replica 0 slot 3" in plan.reason
-    steady = plan.alternatives[0]
-    assert (steady.action, steady.throughput) == (Action.REDUCE_TP, pytest.approx(0.667, abs=0.01))
+def test_a_recovery_takes_no_active_slot_from_a_replica_that_goes_on() -> None:
+    plan = plan_of(start(eight_groups(), per_node=8).without_places((0, 0, 3), (1, 0, 2)))
+    assert plan.degrees() == ((3,), (3,)) and plan.movers == plan.donors == ()
 
 
-def test_a_trade_that_gains_too_little_is_only_mentioned() -> None:
-    shape = replace(eight_groups(), rules=PlacementRules(least_gain=0.5))
-    plan = plan_of(start(shape, per_node=4).without_places((0, 0, 3), (1, 0, 2)))
-    assert plan.degrees() == ((3,), (3,)) and plan.movers == ()
+def test_a_replica_is_not_given_up_for_too_little() -> None:
+    rules = PlacementRules(least_gain=1.3)
+    shape = replace(eight_groups(), split_batch_by=SplitBatchBy.EQUAL, replicas=3, rules=rules)
+    plan = plan_of(start(shape, per_node=4).without_places((2, 0, 1), (2, 0, 2), (2, 0, 3)))
+    assert plan.degrees() == ((4,), (4,), (1,))
     assert plan.alternatives[0].throughput > plan.throughput
-    assert "for less than 50% of what a replica does" in plan.alternatives[0].why_not
+    assert "for less than 130% of what a replica does" in plan.alternatives[0].why_not
 
 
-def test_no_replica_trades_across_nodes_where_that_is_forbidden() -> None:
-    shape = replace(eight_groups(), rules=AT_HOME)
-    plan = plan_of(start(shape, per_node=4).without_places((0, 0, 3), (1, 0, 2)))
-    assert plan.degrees() == ((3,), (3,)) and plan.movers == ()
-    # On one node they may.
-    assert plan_of(start(shape, per_node=8).without_places((0, 0, 3), (1, 0, 2))).movers
+def test_a_search_that_is_cut_short_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+    # Both replicas lost another slot in each stage: each can fill one of its slots.
+    shape = job_shape(tensor=4, stages=2, replicas=3, rules=AT_HOME)
+    lost = start(shape, per_node=4).without_places((0, 0, 1), (0, 1, 2), (1, 0, 1), (1, 1, 2))
+    whole = plan_of(lost)
+    assert whole.degrees() == ((3, 3), (3, 3), (4, 4)) and "cut short" not in whole.reason
+    monkeypatch.setattr(plan_choice, "MOST_TRIALS", 1)
+    assert "the search for better degrees was cut short" in plan_of(lost).reason
 
 
 def test_the_idle_stages_of_a_slot_heal_another_replica() -> None:

@@ -13,7 +13,7 @@ from msgspec import structs
 
 from everstep.elastic.controller.journal_entries import plan_entries
 from everstep.elastic.planning import planner
-from everstep.elastic.planning.batch_split import replica_works, split_batch
+from everstep.elastic.planning.batch_split import split_batch
 from everstep.elastic.planning.forecast import stage_moves
 from everstep.elastic.planning.job_shape import JobShape, SplitBatchBy, home_devices
 from everstep.elastic.planning.placement import AvailableWorkers, Placement
@@ -330,8 +330,7 @@ def test_at_full_strength_the_batch_is_split_as_evenly_as_it_divides(
     replicas: int, extra: int, by: SplitBatchBy
 ) -> None:
     shape = replace(SHAPE, replicas=replicas, global_batch_size=replicas + extra, split_batch_by=by)
-    works = replica_works(full_layout(shape.counts, 2, replicas), shape.sizes)
-    split = split_batch(shape, works, {})
+    split = split_batch(shape, full_layout(shape.counts, 2, replicas), {})
     assert sum(split) == replicas + extra and max(split) - min(split) <= 1
     assert list(split) == sorted(split, reverse=True)
 

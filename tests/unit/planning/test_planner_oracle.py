@@ -9,12 +9,13 @@ from itertools import combinations, product
 
 from builders import job_shape
 from clusters import Cluster, start
-from hypothesis import assume, example, given, settings
+from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
-from everstep.elastic.planning.batch_split import replica_works, split_batch
+from everstep.elastic.planning.batch_split import split_batch
 from everstep.elastic.planning.job_shape import JobShape, PlacementRules, SplitBatchBy
 from everstep.elastic.planning.memory import memory_fit
+from everstep.elastic.planning.pace import Pipeline, paces
 from everstep.elastic.planning.planner import newcomers, plan_generation
 from everstep.elastic.planning.situation import Answers
 from everstep.elastic.protocol.plan import Plan
@@ -151,6 +152,8 @@ def _assign(
     }
     nodes = settled or set(mates.values())
     at_home = [member for member in free if member.device == case.after.homes[place]]
+    if not nodes <= {d.node for p, d in case.after.homes.items() if p[:2] == group}:
+        at_home = []
     able = at_home or [m for m in free if not nodes or m.device.node in nodes]
     return any(
         _assign(case, {**kept, place: member}, rest, [m for m in free if m != member])
@@ -174,54 +177,17 @@ def throughput(case: Case, active: Mapping[int, tuple[int, ...]]) -> float:
     return slowest(shape, whole) / slowest(shape, layout)
 
 
-def slowest(shape: JobShape, layout: ParallelLayout) -> int:
-    works = replica_works(layout, shape.sizes)
-    split = split_batch(shape, works, {})
-    return max(share * work for share, work in zip(split, works.values(), strict=True))
+def slowest(shape: JobShape, layout: ParallelLayout) -> float:
+    shares = zip(layout.replicas, split_batch(shape, layout, {}), strict=True)
+    return max(paces(shape)[each.degree] * Pipeline.of(shape).span(n) for each, n in shares)
 
 
-def two_trades_from_the_best() -> Case:
-    """Six workers for three samples: no single trade improves on TP3+TP3, and three replicas at TP2
-    are 1.75 times as fast."""
-    shape = job_shape(
-        tensor=3,
-        replicas=3,
-        counts=AtomCounts(4, 6, 6),
-        stage_sizes=AtomSizes(28, 10, 1, 7),
-        global_batch_size=3,
-        split_batch_by=SplitBatchBy.DEGREE,
-        rules=PlacementRules(tensor_across_nodes=True),
-    )
-    whole = start(shape, per_node=1, spares=1)
-    first, later = ([whole.devices[each] for each in lost] for lost in ((5, 8, 9), (1, 6, 7, 8)))
-    before = whole.without(first).advance().back(*first)
-    return Case(before, before.without(later))
-
-
-@settings(max_examples=150, deadline=None)
-@given(cases())
-@example(two_trades_from_the_best())
-def test_the_plan_is_within_the_threshold_of_the_best(case: Case) -> None:
-    plan = case.after.next_plan()
-    if not isinstance(plan, Plan):
-        return
-    choices = [active for active in choices_of_slots(case) if can_be_filled(case, active)]
-    rated = [(copies(active), throughput(case, active)) for active in choices]
-    most_copies = max(number for number, rate in rated if rate)
-    assert min(2, len(plan.layout.replicas)) == most_copies
-    best = max(rate for number, rate in rated if number == most_copies)
-    least = case.after.shape.rules.least_gain / case.after.shape.replicas
-    # The search takes the degree for the work, which is off by an odd atom here and there.
-    assert plan.throughput >= 0.97 * best - least - 1e-9
-
-
-@settings(max_examples=100, deadline=None, derandomize=True)
-@given(cases(across=False))
-def test_with_groups_bound_to_nodes_no_repair_is_better(case: Case) -> None:
-    """Trades between nodes are found one by one then, and not all of them.
-
-    Nor are all repairs, so these cases are always the same. One that is missed: TP2 x PP2 x 2 with
-    3 samples, on nodes of three devices of which 1, 2, 2 and 1 are left, gets half the throughput.
+@settings(max_examples=250, deadline=None, derandomize=True)
+@given(st.booleans().flatmap(lambda across: cases(across=across)))
+def test_no_repair_that_keeps_the_active_slots_is_better(case: Case) -> None:
+    """Not all repairs are found, so these cases are always the same. One that is missed: TP2 x PP2
+    x 2 with 3 samples, on nodes of three devices of which 1, 2, 2 and 1 are left, gets half the
+    throughput.
     """
     assume(case.after.shape.split_batch_by is SplitBatchBy.DEGREE)
     plan = case.after.next_plan()

@@ -9,15 +9,13 @@ from builders import job_shape
 from hypothesis import given
 from hypothesis import strategies as st
 
-from everstep.elastic.planning.batch_split import apportion, replica_work, replica_works
+from everstep.elastic.planning.batch_split import apportion, best_step
 from everstep.elastic.planning.job_shape import JobShape, SplitBatchBy
+from everstep.elastic.planning.pace import fullest_slot
 from everstep.elastic.planning.replica_speed import ReplicaSpeed
 from everstep.elastic.planning.throughput import (
     TYPICAL_SLOWNESS,
     ReplicaKind,
-    fullest_slot,
-    makespan,
-    planned_throughput,
     relative_slowness,
     throughput_model,
 )
@@ -34,12 +32,12 @@ def test_the_makespan_is_that_of_the_split(replicas: list[tuple[int, int]], extr
     total = len(costs) + extra
     shares = apportion(total, costs)
     slowest = max(share * cost for share, cost in zip(shares, costs, strict=True))
-    assert makespan(total, replicas) == slowest
+    assert best_step(total, total, Counter(costs)) == (total, slowest)
 
 
 def test_too_few_samples_or_nobody_make_no_step() -> None:
-    assert makespan(3, [(1, 4)]) is None
-    assert makespan(3, []) is None
+    assert best_step(3, 3, {1: 4}) is None
+    assert best_step(3, 3, {}) is None
 
 
 @given(st.integers(1, 6), st.integers(0, 20), st.integers(0, 20), st.data())
@@ -51,10 +49,8 @@ def test_the_fullest_slot_of_a_degree_is_that_of_its_layout(
     whole = full_layout(counts, tensor, 1).replicas[0]
     active = data.draw(st.sets(st.integers(0, tensor - 1), min_size=1).map(sorted))
     reduced = with_active(whole, tuple(active))
-    bound = fullest_slot(counts, sizes, len(active))
-    # Each axis deals out its odd atoms by itself, so not always to the same slots.
-    assert bound - (7 + 3 + 2) < replica_work(reduced, (sizes,)) <= bound
-    assert fullest_slot(counts, sizes, tensor) == replica_work(whole, (sizes,))
+    most = [max(sum(map(len, owned)) for owned in axis.owned) for axis in reduced.shards.axes]
+    assert fullest_slot(counts, sizes, len(active)) == 7 * most[0] + 3 * most[1] + 2 * most[2]
 
 
 def test_throughput_is_relative_to_full_strength() -> None:
@@ -63,14 +59,18 @@ def test_throughput_is_relative_to_full_strength() -> None:
     assert model.throughput(Counter({ReplicaKind(2): 1, ReplicaKind(0): 1})) == 0.5
     assert model.throughput({}) == 0.0
     # TP1 takes 3 samples of 56 in the time of 5 of 29.
-    assert model.throughput(Counter({ReplicaKind(2): 1, ReplicaKind(1): 1})) == 4 * 29 / (3 * 56)
+    assert model.throughput(Counter({ReplicaKind(2): 1, ReplicaKind(1): 1})) == pytest.approx(
+        4 * 29 / (3 * 56)
+    )
 
 
 def test_an_equal_split_waits_for_the_slowest() -> None:
     shape = job_shape(split_batch_by=SplitBatchBy.EQUAL)
     model = throughput_model(shape, {})
-    assert model.throughput(Counter({ReplicaKind(2): 1, ReplicaKind(1): 1})) == 29 / 56
-    assert model.step(Counter({ReplicaKind(2): 3})) == 3 * 29 * TYPICAL_SLOWNESS
+    assert model.throughput(Counter({ReplicaKind(2): 1, ReplicaKind(1): 1})) == pytest.approx(
+        29 / 56
+    )
+    assert model.step(Counter({ReplicaKind(2): 3})) == (8, 3 * 29 * TYPICAL_SLOWNESS)
 
 
 @pytest.mark.parametrize("by", SplitBatchBy)
@@ -86,6 +86,6 @@ def test_speeds_count_only_if_the_batch_is_split_by_them(by: SplitBatchBy) -> No
 
 def test_the_throughput_of_a_plan_is_that_of_its_layout_and_split() -> None:
     shape: JobShape = job_shape()
-    works = replica_works(full_layout(shape.counts, 2, 2), shape.sizes)
-    assert planned_throughput(shape, works, (4, 4), {}) == 1.0
-    assert planned_throughput(shape, works, (2, 6), {}) == 4 / 6
+    model, layout = throughput_model(shape, {}), full_layout(shape.counts, 2, 2)
+    assert model.planned(layout, (4, 4)) == 1.0
+    assert model.planned(layout, (2, 6)) == pytest.approx(4 / 6)

@@ -1,0 +1,167 @@
+"""What lost devices cost large jobs, by the planner's forecast and by playing their pipelines.
+
+    python -m benchmarks.cost_of_loss [--seeds 8] [--parts forecast real]
+
+*forecast*: devices are lost at random, and nothing is replaced. The planner recovers and gathers
+the damage. Its last plan is then played (`benchmarks.pipeline_events`), with the work of each slot
+counted here from the sizes of the model. A node is a stage's group of 8, a microbatch one sequence
+of 8,192 tokens, and the vocabulary so small that the output layer does not count.
+
+*real*: a pipeline of CPU workers loses one and two of them. Its layers wait in proportion to the
+slot's weights (`benchmarks.waiting_devices`), as all workers share the cores.
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Iterator
+from pathlib import Path
+from statistics import mean, median
+from typing import Any, NamedTuple
+
+from rich.console import Console
+from rich.table import Table
+
+from benchmarks.common import DEMO_CONFIG, progress, run_everstep, run_main, scratch_folder
+from benchmarks.pipeline_events import played
+from everstep.elastic.planning.forecast import Plans, plans_after
+from everstep.elastic.protocol.plan import Plan
+from everstep.ntp.layout.atoms import KV_GROUP, MLP_COLUMN, QUERY_HEAD
+from everstep.ntp.layout.geometry import ReplicaLayout
+from everstep.ntp.layout.stages import stage_chunks
+from everstep.trainer.cli.plan_losses import random_places
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.model.job_shape import cluster_devices, job_shape
+
+
+class Job(NamedTuple):
+    """A Llama at TP8, with so many `samples` a replica."""
+
+    name: str
+    layers: int
+    hidden: int
+    ffn: int
+    stages: int
+    replicas: int
+    samples: int
+
+    def config(self, tolerance: float, by_heads: bool) -> RunConfig:
+        """Its settings."""
+        model = {"num_layers": self.layers, "hidden_size": self.hidden, "ffn_hidden_size": self.ffn}
+        heads = {"num_attention_heads": self.hidden // 128, "num_query_groups": 8}
+        grid = {"tensor": 8, "pipeline": self.stages, "replicas": self.replicas}
+        batch = {"global_batch_size": self.replicas * self.samples, "batch_tolerance": tolerance}
+        return RunConfig.model_validate(
+            {
+                "cluster": {"nodes": self.stages * self.replicas, "tensor_across_nodes": False},
+                "parallel": {**grid, "split_kv_groups": by_heads},
+                "model": {**model, **heads, "vocab_size": 256},
+                "train": {**batch, "steps": 9, "micro_batch_size": 1, "seq_length": 8192},
+            }
+        )
+
+
+JOBS = (
+    Job("70B, 8,192 devices", 80, 8192, 28672, 8, 128, 32),
+    Job("70B, 1,024 devices", 80, 8192, 28672, 8, 16, 32),
+    Job("405B, 8,192 devices", 126, 16384, 53248, 16, 64, 16),
+)
+SETTINGS = {"exact batch": (0.0, False), "and heads": (0.0, True), "and 2 % may wait": (0.02, True)}
+REAL = (
+    *("cluster.nodes=4", "cluster.devices_per_node=3", "cluster.tensor_across_nodes=false"),
+    *("parallel.tensor=3", "parallel.pipeline=2", "parallel.replicas=2"),
+    *("model.num_layers=2", "model.hidden_size=64", "model.ffn_hidden_size=200"),
+    *("model.num_attention_heads=9", "model.num_query_groups=3", "model.kv_channels=16"),
+    *("train.seq_length=4", "train.global_batch_size=12", "train.micro_batch_size=1"),
+    *("train.weights_digest_every=0", "train.steps=24"),
+)
+LAYERS_WAIT = ("-c", "from benchmarks.waiting_devices import main; main(in_layers=True)")
+
+
+def main() -> None:
+    """Measure and print."""
+    parser = argparse.ArgumentParser(description="What lost devices cost.")
+    parser.add_argument("--seeds", type=int, default=8, help="draws of each loss (default 8)")
+    parser.add_argument("--parts", nargs="+", choices=("forecast", "real"))
+    options = parser.parse_args()
+    for job in JOBS if "forecast" in (options.parts or ["forecast"]) else ():
+        Console().print(_forecasts(job, options.seeds))
+    if "real" in (options.parts or ["real"]):
+        table = Table("degrees", "forecast", "measured", "off by; target 5 %", title="Throughput")
+        with scratch_folder() as scratch:
+            for row in _real(scratch):
+                table.add_row(*row)
+        Console().print(table)
+
+
+def played_rate(config: RunConfig, plan: Plan) -> float:
+    """Samples in a unit of time, where each replica of a dense, gated GPT takes its share."""
+    train, chunks = config.train, config.parallel.virtual_pipeline
+    shares = zip(plan.layout.replicas, plan.batch_split, strict=True)
+    times = (played(_paces(config, each), n, train.micro_batch_size, chunks) for each, n in shares)
+    return sum(plan.batch_split) / max(times)
+
+
+def _paces(config: RunConfig, replica: ReplicaLayout) -> tuple[float, ...]:
+    model, parallel = config.model, config.parallel
+    assert model.hidden_size and model.num_attention_heads and model.num_layers
+    # Of each axis the largest share that a slot has.
+    most = {
+        each.axis: max(sum(map(len, owned)) for owned in each.owned) / each.atoms
+        for each in replica.shards.axes
+    }
+    queries = model.num_attention_heads * model.head_channels
+    keys = model.query_groups * model.head_channels
+    attention = 2 * model.hidden_size * (queries + keys) + config.train.seq_length * queries
+    layer = attention * (most.get(KV_GROUP) or most[QUERY_HEAD])
+    layer += 3 * model.hidden_size * model.ffn_size * most[MLP_COLUMN]
+    grid = model.num_layers, parallel.pipeline
+    stages = (stage_chunks(*grid, n, parallel.virtual_pipeline) for n in range(parallel.pipeline))
+    return tuple(layer * sum(chunk.layers for chunk in chunks) for chunks in stages)
+
+
+def _forecasts(job: Job, seeds: int) -> Table:
+    title = f"{job.name}: per cent of full strength, forecast (played)"
+    table, worst = Table("lost", "ideal", "at once", *SETTINGS, title=title), 0.0
+    devices = 8 * job.stages * job.replicas
+    for lost in (1, round(0.002 * devices), round(0.004 * devices)):
+        progress(f"{job.name}: {lost} lost")
+        cells = [f"{lost}", f"{100 * (1 - lost / devices):.2f}"]
+        for number, settings in enumerate(SETTINGS.values()):
+            config = job.config(*settings)
+            shape, everyone = job_shape(config), cluster_devices(config)
+            found = (
+                plans_after(shape, everyone, random_places(shape, lost, n)) for n in range(seeds)
+            )
+            draws = [each for each in found if isinstance(each, Plans)]
+            full = played_rate(config, draws[0].before)
+            for plans in ([d.after for d in draws], [d.gathered for d in draws])[bool(number) :]:
+                pairs = [(plan.throughput, played_rate(config, plan) / full) for plan in plans]
+                worst = max(worst, *(abs(ours / true - 1) for ours, true in pairs))
+                ours, true = (100 * mean(each) for each in zip(*pairs, strict=True))
+                cells.append(f"{ours:.2f} ({true:.2f})")
+        table.add_row(*cells)
+    table.caption = f"a forecast is off by {worst:.2%} at most; target 1 %"
+    return table
+
+
+def _real(scratch: Path) -> Iterator[tuple[str, ...]]:
+    losses: list[dict[str, Any]] = [
+        {"at_step": step, "kind": "sigkill", "target": {"replica": n, "stage": n, "slot": 1}}
+        for n, step in enumerate((4, 8))
+    ]
+    progress("a job of 12 workers, for two minutes")
+    run = run_everstep(DEMO_CONFIG, REAL, losses, scratch / "run", program=LAYERS_WAIT)
+    full = 0.0
+    for plan in (each for each in run.journal if each["event"] == "plan"):
+        steps = [step for step in run.steps if step["generation"] == plan["generation"]][1:]
+        if steps:
+            seconds = median(step["seconds"] for step in steps)
+            kept, full = (full or seconds) / seconds, full or seconds
+            degrees = "+".join(f"TP{each[0]}" for each in plan["degrees"])
+            figures = plan["throughput"], kept, abs(plan["throughput"] / kept - 1)
+            yield degrees, *(f"{each:.1%}" for each in figures)
+
+
+if __name__ == "__main__":
+    run_main(main)
