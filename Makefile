@@ -78,8 +78,9 @@ conda-demo: conda-install ## Install the last commit with conda-forge's Python, 
 
 conda-test: conda-install ## Run scripts of Megatron-LM, and models, on the newest megatron-core
 	$(CONDA)/bin/python -m pip install $$(grep -E '^(hypothesis|pytest)==' constraints.txt)
-	PYTHONPATH=$(CURDIR)/src $(CONDA)/bin/python -m pytest -q \
-		tests/scripts/test_megatron_lm.py tests/gloo/test_models.py
+	PYTHONPATH=$(CURDIR)/src $(CONDA)/bin/python -m pytest -q -m 'chaos or not chaos' \
+		tests/scripts/test_megatron_lm.py tests/gloo/test_models.py \
+		tests/gloo/test_models_beside_megatron.py -k 'megatron_lm or beside or regains or uneven_shards or fast_paths'
 
 # What a machine with Python 3.12 and torch may lack, for one without a package index.
 WHEELS := build/wheels
@@ -159,7 +160,8 @@ STRICT := anomalies corruption kills recoveries restores saves sequences spares
 chaos: $(STAMP) planted s3-test ## Kill workers in every phase, cut nodes off, mix twenty faults in a job (an hour)
 	EVERSTEP_SIM_SEEDS=2000 $(BIN)/python -m pytest -q -n auto tests/sim
 	$(BIN)/python -m pytest -q -n 2 --dist loadfile -m chaos \
-		tests/unit/burn_in tests/store tests/gloo tests/weights tests/allocation tests/slurm tests/chaos
+		tests/unit/burn_in tests/store tests/shells tests/gloo tests/weights tests/observe tests/released \
+		tests/allocation tests/slurm tests/chaos
 	EVERSTEP_STRICT=1 $(BIN)/python -m pytest -q -n 2 --dist loadfile -m 'chaos or not chaos' \
 		$(addprefix tests/chaos/test_,$(addsuffix .py,$(STRICT))) tests/gloo/test_sharded_optimizer.py
 
@@ -194,6 +196,7 @@ bench: $(STAMP) $(KUBE) $(PEERS)/.installed ## Measure recovery, overhead, wrong
 	$(BIN)/python -m benchmarks.uneven
 	$(BIN)/python -m benchmarks.reshard
 	$(BIN)/python -m benchmarks.uneven_step
+	$(BIN)/python -m benchmarks.cost_of_loss
 	$(BIN)/python -m benchmarks.gradient_sync
 	$(BIN)/python -m benchmarks.recovery --runs $(RUNS)
 	$(BIN)/python -m benchmarks.overhead

@@ -30,6 +30,7 @@ def test_a_kill_in_each_phase_changes_nothing(
     check_like_calm(run, calm_run("float64"), tolerance=1e-9, failures=len(places))
 
 
+@pytest.mark.chaos
 def test_stages_lose_a_worker_and_get_it_back(
     tmp_path: Path, calm_run: Callable[[str], Run], _strict: None
 ) -> None:

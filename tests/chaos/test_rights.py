@@ -96,6 +96,7 @@ async def inject(endpoint: str, user: str) -> None:
         await store.close()
 
 
+@pytest.mark.chaos
 def test_each_role_can_do_what_the_page_says_and_nothing_else(
     tmp_path: Path, endpoint: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

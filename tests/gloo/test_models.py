@@ -29,6 +29,7 @@ from tests.chaos.checks import check_like_calm
 from tests.chaos.launcher import ONE_PIECE, run_job
 
 LOST = Coordinate(1, 0, 1)
+SAMPLE = ("deepseek_v3", "own_module")
 
 
 def job(model, tensor=1, replicas=1, train=(), **parallel):
@@ -38,7 +39,10 @@ def job(model, tensor=1, replicas=1, train=(), **parallel):
     return RunConfig.model_validate(settings | {"model": model, "parallel": parallel})
 
 
-@pytest.mark.parametrize("name", FAMILIES)
+# `make conda-test` has all of them.
+@pytest.mark.parametrize(
+    "name", [n if n in SAMPLE else pytest.param(n, marks=pytest.mark.chaos) for n in FAMILIES]
+)
 def test_a_job_loses_and_regains_a_worker_and_goes_on_at_another_layout(name, tmp_path):
     model = [f"model={json.dumps(FAMILIES[name])}", "train.seq_length=13", "train.steps=20"]
     model += ["train.decay_steps=20", "train.learning_rate=0.01", "train.global_batch_size=5"]

@@ -67,6 +67,7 @@ def lines(path: Path) -> list[dict[str, Any]]:
     return [line for _, line in read_lines(path, dict)]
 
 
+@pytest.mark.chaos
 def test_prometheus_sees_one_job_whatever_is_lost(tmp_path: Path, endpoint: str) -> None:
     programs = program("prometheus"), program("prometheus-alertmanager")
     run_dir, config = tmp_path / "run", tmp_path / "job.yaml"

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+
 from benchmarks.common import BenchmarkError
 from benchmarks.ranks import rank_server, run_forked
 from benchmarks.restarts import _steps_resumed
@@ -52,6 +54,7 @@ def test_first_steps_are_read_from_a_journal_that_is_being_written(tmp_path: Pat
     assert _steps_resumed(tmp_path) == [12.5, 22.5]
 
 
+@pytest.mark.chaos
 def test_ranks_save_and_step(tmp_path: Path) -> None:
     job = Job(4, SMALL)
 

@@ -1,6 +1,6 @@
 """Recovery under every interleaving that a seed can think of, with the real decisions.
 
-``make test`` plays 400 seeds, ``make chaos`` 2,000. EVERSTEP_SIM_SEEDS sets another number,
+``make test`` plays 200 seeds, ``make chaos`` 2,000. EVERSTEP_SIM_SEEDS sets another number,
 EVERSTEP_SIM_SEED plays one alone.
 """
 
@@ -16,18 +16,18 @@ from world import Ended, World
 from everstep.elastic.controller import generations
 from everstep.elastic.leader.term import Term
 
-SEEDS = int(os.environ.get("EVERSTEP_SIM_SEEDS", "400"))
+SEEDS = int(os.environ.get("EVERSTEP_SIM_SEEDS", "200"))
 
 
-QUARTERS = range(4)
+HALVES = range(2)
 """Parts of the seeds that can be played side by side."""
 
 
-def seeds(quarter: int) -> Sequence[int]:
+def seeds(half: int) -> Sequence[int]:
     """The seeds to play: one, if a person asks for it."""
     chosen = os.environ.get("EVERSTEP_SIM_SEED")
-    mine = range(quarter, SEEDS, len(QUARTERS))
-    return mine if chosen is None else [int(chosen)][quarter:]
+    mine = range(half, SEEDS, len(HALVES))
+    return mine if chosen is None else [int(chosen)][half:]
 
 
 @pytest.fixture(autouse=True)
@@ -36,9 +36,9 @@ def few_plans(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(generations, "KEPT_PLANS", 2)
 
 
-@pytest.mark.parametrize("quarter", QUARTERS)
-def test_all_invariants_hold_for_all_seeds(quarter: int) -> None:
-    ended: list[Ended] = [World(seed).run() for seed in seeds(quarter)]
+@pytest.mark.parametrize("half", HALVES)
+def test_all_invariants_hold_for_all_seeds(half: int) -> None:
+    ended: list[Ended] = [World(seed).run() for seed in seeds(half)]
     outcomes = Counter(each.outcome for each in ended)
     assert sum(outcomes.values()) == len(ended)
     if len(ended) >= 100:
