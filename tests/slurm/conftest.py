@@ -85,6 +85,12 @@ class Slurm:
 
 
 def kill(processes):
+    """Children first: the kernel wakes a stopped orphan with SIGHUP, and srun would end its job."""
+    depths = {}
+    for process in processes:
+        with suppress(psutil.NoSuchProcess):
+            depths[process] = len(process.parents())
+    processes = sorted(depths, key=depths.get, reverse=True)
     for act in (psutil.Process.suspend, psutil.Process.kill):
         for process in processes:
             with suppress(psutil.NoSuchProcess):
