@@ -179,14 +179,15 @@ def _hangs(trials: int, scratch: Path) -> Iterator[Row]:
         "partition": None,
     }
     for kind, cause in causes.items():
-        faults, strikes, every = [], [], 12 if cause else 40
+        faults, strikes, every = [], [], 12 if cause else 45
         for seed in range(trials):
             target, device = _drawn(seed, 2, 2)
             fault: dict[str, Any] = {"at_step": 5 + every * seed, "kind": kind, "target": target}
             if cause:
                 fault |= {"phase": ("forward", "backward")[seed % 2], "heal_at_step": 0}
             else:
-                fault |= {"target": {"node": target["replica"]}, "heal_at_step": 6 + every * seed}
+                # The launcher may learn of steps late, and would heal what it has only just cut.
+                fault |= {"target": {"node": target["replica"]}, "heal_at_step": 13 + every * seed}
             faults.append(fault)
             devices = [device] if cause else [device[:-1] + slot for slot in "01"]
             strikes.append(Strike(kind, {}, frozenset(devices)))
