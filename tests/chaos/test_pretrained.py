@@ -53,7 +53,8 @@ def test_smollm2_is_trained_further_and_exported(tmp_path, monkeypatch):
 
     ids = words(TEXT, return_tensors="pt").input_ids
     assert ids.shape == (1, 17), "the text is one sample"
-    published = transformers.LlamaForCausalLM.from_pretrained(NAME, dtype="float32")
+    # In float32 its own rounding is beyond the tolerance on some processors.
+    published = transformers.LlamaForCausalLM.from_pretrained(NAME, dtype="float64")
     first = json.loads(Path("run/steps.jsonl").read_text().splitlines()[0])
     assert first["loss"] == pytest.approx(published(ids, labels=ids).loss.item(), abs=1e-5)
 
