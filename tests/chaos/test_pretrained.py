@@ -32,8 +32,10 @@ def everstep(line, *more):
     return ended.stdout
 
 
-def test_smollm2_is_trained_further_and_exported(tmp_path, monkeypatch):
-    transformers = pytest.importorskip("transformers")
+@pytest.fixture
+def transformers(tmp_path, monkeypatch):
+    """The package, in a folder with the job and its tokens."""
+    package = pytest.importorskip("transformers")
     try:
         tokenizer = model_file(NAME, "tokenizer.json")
     except ModelRefused as error:
@@ -42,6 +44,10 @@ def test_smollm2_is_trained_further_and_exported(tmp_path, monkeypatch):
     for name, text in {"job.yaml": JOB, "faults.yaml": KILL, "text.txt": TEXT}.items():
         Path(name).write_text(text)
     everstep(f"data build text.txt --out tokens --workers 1 --tokenizer hf:{tokenizer}")
+    return package
+
+
+def test_smollm2_is_trained_further_and_exported(transformers):
     assert "134,515,008 parameters" in everstep("plan job.yaml")
     everstep("run job.yaml --run-dir run --faults faults.yaml")
     everstep("checkpoint export run --to hf out")
@@ -51,27 +57,25 @@ def test_smollm2_is_trained_further_and_exported(tmp_path, monkeypatch):
     prompt = words("The capital of France is", return_tensors="pt")
     assert "Paris" in words.decode(trained.generate(**prompt, max_new_tokens=3)[0])
 
-    ids = words(TEXT, return_tensors="pt").input_ids
-    assert ids.shape == (1, 17), "the text is one sample"
-    # In float32 its own rounding is beyond the tolerance on some processors.
-    published = transformers.LlamaForCausalLM.from_pretrained(NAME, dtype="float64")
-    first = json.loads(Path("run/steps.jsonl").read_text().splitlines()[0])
-    assert first["loss"] == pytest.approx(published(ids, labels=ids).loss.item(), abs=1e-5)
 
-
-def test_its_weights_come_back_bit_for_bit_if_nothing_is_learnt(tmp_path, monkeypatch):
+def test_it_has_the_published_loss_and_weights_if_nothing_is_learnt(transformers):
     from safetensors.torch import load_file
+    from torch.nn.functional import cross_entropy
 
-    try:
-        published = load_file(model_file(NAME, "model.safetensors"))
-    except ModelRefused as error:
-        pytest.skip(str(error))
-    monkeypatch.chdir(tmp_path)
-    Path("job.yaml").write_text(JOB)
     # Counted by samples, the warm-up begins with a rate of 0.
-    still = "data={kind: mock}", "train.steps=1", "train.schedule_by_samples=true"
-    everstep("run job.yaml --run-dir run", *(f"--set={each}" for each in still))
+    everstep("run job.yaml --run-dir run --set train.steps=1 --set train.schedule_by_samples=true")
     everstep("checkpoint export run --to hf out --dtype bfloat16")
+
+    ids = transformers.AutoTokenizer.from_pretrained("out")(TEXT, return_tensors="pt").input_ids
+    assert ids.shape == (1, 17), "the text is one sample"
+    logits = transformers.LlamaForCausalLM.from_pretrained(NAME, dtype="float32")(ids).logits
+    # Its own loss sums the vocabulary in float32, which on some processors is off by 1.5e-5.
+    loss = cross_entropy(logits[0, :-1].double(), ids[0, 1:]).item()
+    step = json.loads(Path("run/steps.jsonl").read_text())
+    assert step["degrees"] == [[3]]
+    assert step["loss"] == pytest.approx(loss, abs=1e-5)
+
+    published = load_file(model_file(NAME, "model.safetensors"))
     ours = {k: v for file in Path("out").glob("*.safetensors") for k, v in load_file(file).items()}
     assert ours.keys() == published.keys()
     assert all(ours[name].equal(each) for name, each in published.items())
