@@ -35,6 +35,8 @@ def prepare() -> None:
     # torch 2.13 renamed the reduce-scatter that sequence parallelism calls in every layer.
     warnings.filterwarnings("ignore", message=".*reduce_scatter_single.*", category=FutureWarning)
     warnings.filterwarnings("ignore", message=".*all_gather_single.*", category=FutureWarning)
+    # megatron-core 0.16 warns of its own default for cuda_graph_scope.
+    warnings.filterwarnings("ignore", message="full scope is deprecated", category=UserWarning)
     if not torch.cuda.is_available():
         torch.cuda.current_device = _cpu_device  # type: ignore[assignment]
         torch.cuda.is_current_stream_capturing = bool
