@@ -1,0 +1,59 @@
+"""Stands in for Transformer Engine's kernels, so that its own Python runs on emulated GPUs.
+
+Transformer Engine's pure-Python wheel has its modules, autograd functions and communication. Only
+the compiled extension and the Triton kernels below them are replaced, by plain torch. Like the real
+ones, the replacements run on the current stream and do not make the host wait.
+
+There is no FP8 arithmetic, flash-attn, Userbuffers, fused router or KV cache. A kernel that is
+absent raises NotImplementedError with its name.
+"""
+
+import importlib
+import os
+import sys
+
+from tests.emulator.engine import absent
+from tests.emulator.imports import after_import
+
+_TRITON = "transformer_engine.common.triton"
+
+
+def install():
+    """Prepare for an import of Transformer Engine. This imports neither it nor torch."""
+    os.environ["NVTE_PROJECT_BUILDING"] = "1"  # It then loads none of CUDA's libraries.
+    os.environ["NVTE_TORCH_COMPILE"] = "0"
+    after_import("transformer_engine.common", _replace_kernels)
+    after_import("transformer_engine.pytorch.cpp_extensions.gemm", _shrink_workspaces)
+    after_import("transformer_engine.pytorch.triton.permutation", _replace_permutations)
+
+
+def _own(name):
+    return importlib.import_module(f"{__name__}.{name}")
+
+
+def _replace_kernels(common):
+    common.load_framework_extension = _load_extension
+
+
+def _load_extension(framework):
+    """Take the place of the function that loads the shared library of a framework."""
+    if framework != "torch":
+        raise ImportError(f"The emulator has no Transformer Engine kernels for {framework}.")
+    sys.modules["transformer_engine_torch"] = _own("extension")
+    sys.modules[f"{_TRITON}.cross_entropy"] = _own("cross_entropy")
+    for name in (
+        f"{_TRITON}.grouped_dbias_dscales",
+        f"{_TRITON}.pad",
+        f"{_TRITON}.permutation",
+        "transformer_engine.pytorch.onnx_extensions",  # It would need onnx and onnxscript.
+    ):
+        sys.modules[name] = absent.module(name)
+
+
+def _shrink_workspaces(gemm):
+    """Nothing uses cuBLAS's workspaces here, and they are larger than the models of the tests."""
+    gemm.get_cublas_workspace_size_bytes = lambda: 1024
+
+
+def _replace_permutations(launchers):
+    vars(launchers).update(_own("kernel").kernels_of(_own("permutation")))

@@ -1,0 +1,55 @@
+"""Activation functions. A gated one multiplies the activated first half by the second half."""
+
+import functools
+
+import torch
+from torch.nn import functional
+
+from tests.emulator.engine.kernel import kernel, refuse_quantization, wide
+
+
+def _plain(function, derivative):
+    """The forward and backward kernels of an activation."""
+
+    def activation(x, quantizer):
+        refuse_quantization(quantizer)
+        return function(wide(x)).to(x.dtype)
+
+    def activation_backward(dy, x, quantizer):
+        refuse_quantization(quantizer)
+        return derivative(wide(dy).reshape(x.shape), wide(x)).to(x.dtype)
+
+    return kernel(activation), kernel(activation_backward)
+
+
+def _gated(function, derivative):
+    def gated_activation(x, quantizer):
+        refuse_quantization(quantizer)
+        gate, linear = wide(x).chunk(2, -1)
+        return (function(gate) * linear).to(x.dtype)
+
+    def gated_activation_backward(dy, x, quantizer):
+        refuse_quantization(quantizer)
+        gate, linear = wide(x).chunk(2, -1)
+        dy = wide(dy).reshape(gate.shape)
+        return torch.cat([derivative(dy * linear, gate), dy * function(gate)], -1).to(x.dtype)
+
+    return kernel(gated_activation), kernel(gated_activation_backward)
+
+
+_GELU = (
+    functools.partial(functional.gelu, approximate="tanh"),
+    functools.partial(torch.ops.aten.gelu_backward, approximate="tanh"),
+)
+_SILU = functional.silu, torch.ops.aten.silu_backward
+_RELU = torch.relu, lambda dy, x: dy * (x > 0)
+_SQUARED_RELU = lambda x: x.relu().square(), lambda dy, x: 2 * dy * x.relu()
+
+gelu, dgelu = _plain(*_GELU)
+silu, dsilu = _plain(*_SILU)
+relu, drelu = _plain(*_RELU)
+srelu, dsrelu = _plain(*_SQUARED_RELU)
+geglu, dgeglu = _gated(*_GELU)
+swiglu, dswiglu = _gated(*_SILU)
+reglu, dreglu = _gated(*_RELU)
+sreglu, dsreglu = _gated(*_SQUARED_RELU)

@@ -1,0 +1,88 @@
+"""The Triton kernels of the vocabulary-parallel cross entropy.
+
+Only the kernels are replaced, so Transformer Engine's own code still asks the process group for its
+rank and gathers the summaries. It passes every argument by name, which fixes the names here.
+
+A rank summarizes each row of its logits by their maximum, the sum of their exponentials below that
+maximum, the target's logit (-inf if another rank has it) and their sum.
+"""
+
+import torch
+
+from tests.emulator.engine import absent
+from tests.emulator.engine.kernel import kernel, store, wide
+
+
+class _Launched:
+    """A Triton kernel is launched as `kernel[grid](...)`."""
+
+    def __init__(self, function):
+        self._function = kernel(function)
+
+    def __getitem__(self, grid):
+        return self._function
+
+
+@_Launched
+def cross_entropy_forward_kernel(**given):
+    _finish(_summarize(given, rank=0)[None], given)
+
+
+@_Launched
+def cross_entropy_tp_pre_kernel(**given):
+    store(given["local_data_ptr"], _summarize(given, given["rank"]))
+
+
+@_Launched
+def cross_entropy_tp_post_kernel(**given):
+    _finish(given["gathered_data_ptr"].view(given["world_size"], given["n_rows"], -1), given)
+
+
+@_Launched
+def cross_entropy_backward_kernel(**given):
+    """The gradient overwrites the saved logits."""
+    logits, smoothing = wide(given["saved_input_ptr"]).flatten(0, 1), given["label_smoothing"]
+    maximum, total = given["stats_ptr"].split(1, dim=1)
+    wanted = _is_target(given, given["rank"]) * (1 - smoothing)
+    wanted += smoothing / (given["n_cols"] * given["world_size"])
+    dloss = given["grad_output_ptr"].reshape(-1, 1)
+    if given["reduce_loss"]:
+        dloss = dloss / given["n_non_ignore_ptr"]
+    grad = ((logits - maximum).exp() / total - wanted) * dloss
+    store(given["saved_input_ptr"], grad.masked_fill(_is_ignored(given)[:, None], 0))
+
+
+def _summarize(given, rank):
+    if given["COMPUTE_ARGMAX"]:
+        absent.refuse("argmax in parallel_cross_entropy")
+    if given["COPY_INPUT"]:
+        store(given["saved_input_ptr"], given["X_ptr"])
+    if given["COUNT_NON_IGNORE"]:
+        store(given["n_non_ignore"], (~_is_ignored(given)).sum())
+    logits = wide(given["X_ptr"]).flatten(0, 1)
+    maximum = logits.amax(1)
+    total = (logits - maximum[:, None]).exp().sum(1)
+    target = logits.masked_fill(~_is_target(given, rank), -torch.inf).amax(1)
+    return torch.stack([maximum, total, target, logits.sum(1)], 1)
+
+
+def _finish(summaries, given):
+    """Combine the summaries of all ranks into the loss and what the backward pass needs."""
+    maxima, totals, targets, sums = summaries.unbind(2)
+    maximum = maxima.amax(0)
+    total = (totals * (maxima - maximum).exp()).sum(0)
+    expected = targets.amax(0)
+    if smoothing := given["label_smoothing"]:
+        mean = sums.sum(0) / (given["n_cols"] * len(summaries))
+        expected = expected * (1 - smoothing) + mean * smoothing
+    store(given["loss_ptr"], (maximum - expected + total.log()).masked_fill(_is_ignored(given), 0))
+    store(given["stats_ptr"], torch.stack([maximum, total], 1))
+
+
+def _is_target(given, rank):
+    targets, columns = given["Y_ptr"].reshape(-1, 1), given["n_cols"]
+    return targets == torch.arange(rank * columns, (rank + 1) * columns, device=targets.device)
+
+
+def _is_ignored(given):
+    return given["Y_ptr"].flatten() == given["ignore_idx"]

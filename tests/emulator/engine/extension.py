@@ -1,0 +1,49 @@
+"""The module that Transformer Engine imports as `transformer_engine_torch`."""
+
+from enum import EnumType
+
+from tests.emulator.engine import (
+    absent,
+    activations,
+    attention,
+    enums,
+    gemm,
+    norms,
+    optimizers,
+    packed,
+    rope,
+    softmax,
+)
+from tests.emulator.engine.kernel import kernels_of
+
+
+def get_cudnn_version():
+    return 92400
+
+
+def get_cublasLt_version():  # noqa: N802
+    return 130100
+
+
+def get_num_cublas_streams():
+    return 1
+
+
+class FP8TensorMeta:
+    """Holds the scaling factors that Transformer Engine's Python assigns to it."""
+
+
+class _Userbuffers:
+    def __init__(self, *arguments, **named):
+        absent.refuse("Userbuffers")
+
+
+CommOverlap = CommOverlapP2P = CommOverlapHelper = _Userbuffers
+
+_exported = {name: each for name, each in vars(enums).items() if isinstance(each, EnumType)}
+for _module in activations, attention, gemm, norms, optimizers, packed, rope, softmax:
+    _exported |= kernels_of(_module)
+globals().update(_exported)
+
+__all__ = [*_exported, "FP8TensorMeta", "get_cublasLt_version", "get_cudnn_version"]
+__getattr__ = absent.attribute
