@@ -3,7 +3,9 @@
 A folder beside this file is named after the commit of a release. `surface.json` has the names that
 it offered (see `surface.py`); `runs` has jobs that it ran, of which one lost a worker, and
 `JOB.steps.jsonl` the steps that it then took from their checkpoints. `plans.json` is what it wrote
-to the store, which a version that is rolled out beside it reads.
+to the store, which a version that is rolled out beside it reads. A job is either a job file,
+`JOB.yaml`, or a script that calls `everstep.train`, `JOB.py`. `JOB.on_step.json` holds the last
+argument of that script's `on_step`. The folder `megatron` is for `test_released_megatron_lm.py`.
 """
 
 from __future__ import annotations
@@ -16,25 +18,29 @@ import sys
 from pathlib import Path
 
 import pytest
+import yaml
 
 from everstep.elastic.protocol.keys import decode
 from everstep.elastic.protocol.plan_delta import changed
+from everstep.trainer.config.file import load
+from tests.released.checks import assert_contains, assert_same_steps, everstep, steps_of
 from tests.released.surface import surface
 
 HERE = Path(__file__).parent
 RELEASES = sorted(path.parent for path in HERE.glob("*/surface.json"))
-JOBS = sorted(HERE.glob("*/*.yaml"))
-ROUNDING = {"dense": 1e-5, "experts": 1e-3}
-"""Relative, of losses in float32 and bfloat16: other versions of torch may add in another order."""
+JOBS = sorted([*HERE.glob("*/*.yaml"), *HERE.glob("*/*.py")])
+SCRIPTS = [job for job in JOBS if job.suffix == ".py"]
 
 
-def everstep(folder: Path, *words: str) -> str:
-    """What a command prints that is called in a folder without a checkout."""
-    done = subprocess.run(
-        [sys.executable, "-m", "everstep", *words], cwd=folder, capture_output=True, text=True
-    )
-    assert done.returncode == 0, f"{words}: {done.returncode}\n{done.stdout}\n{done.stderr}"
-    return done.stdout
+def name(path: Path) -> str:
+    """The release and the name of a stored file, as the ID of a test."""
+    return f"{path.relative_to(HERE).parts[0]}-{path.stem}"
+
+
+def train(folder: Path, job: Path, *options: str) -> None:
+    """Start or resume a job in `folder`, which is a copy of its release."""
+    command = "script" if job.suffix == ".py" else "run"
+    everstep(folder, command, "--run-dir", f"runs/{job.stem}", *options, job.name)
 
 
 def assert_no_field_is_gone(journal: Path, stored: Path) -> None:
@@ -66,7 +72,7 @@ def test_train_keeps_its_arguments() -> None:
     }
 
 
-@pytest.mark.parametrize("job", JOBS, ids=lambda path: path.stem)
+@pytest.mark.parametrize("job", JOBS, ids=name)
 def test_a_stored_job_goes_on_as_it_did_then(job: Path, tmp_path: Path) -> None:
     folder, run = Path(shutil.copytree(job.parent, tmp_path / "release")), f"runs/{job.stem}"
     before = (folder / run / "steps.jsonl").read_text().splitlines()
@@ -74,13 +80,15 @@ def test_a_stored_job_goes_on_as_it_did_then(job: Path, tmp_path: Path) -> None:
     everstep(folder, "checkpoint", "verify", run)
     everstep(folder, "report", run)
     assert json.loads(everstep(folder, "status", run, "--json"))["condition"] == "completed"
-    everstep(folder, "run", job.name, "--run-dir", run, "--set", "train.steps=12")
+    if job in SCRIPTS:
+        (on_step := folder / f"{job.stem}.on_step.json").unlink()
+    train(folder, job, "--set", "train.steps=12")
     steps = (folder / run / "steps.jsonl").read_text().splitlines()
     assert steps[: len(before)] == before
-    then = map(json.loads, (folder / f"{job.stem}.steps.jsonl").read_text().splitlines())
-    for now, step in zip(map(json.loads, steps[len(before) :]), then, strict=True):
-        assert now.keys() >= step.keys() and now["sample_digest"] == step["sample_digest"]
-        assert now["loss"] == pytest.approx(step["loss"], rel=ROUNDING[job.stem])
+    then = steps_of(folder / f"{job.stem}.steps.jsonl")
+    assert_same_steps(steps_of(folder / run / "steps.jsonl")[len(before) :], then, job.stem)
+    if job in SCRIPTS:
+        assert_same_steps(steps_of(on_step), steps_of(job.with_name(on_step.name)), job.stem)
     assert_no_field_is_gone(folder / run / "journal.jsonl", job.parent / run / "journal.jsonl")
     later = json.loads((folder / run / "summary.json").read_text())
     assert later.keys() >= summary.keys()
@@ -99,8 +107,21 @@ def test_a_stored_job_begins_again_with_the_weights_that_it_had(store: str, tmp_
     everstep(folder, "run", "dense.yaml", "--run-dir", run, *settings)
     now = [*map(json.loads, steps.read_text().splitlines())][:-1]
     assert now[0]["at"] != then[0]["at"]
-    losses = [[step["loss"] for step in each] for each in (now, then)]
-    assert losses[0] == pytest.approx(losses[1], rel=ROUNDING["dense"])
+    assert_same_steps(now, then, "dense")
+
+
+@pytest.mark.chaos
+@pytest.mark.parametrize("script", SCRIPTS, ids=name)
+def test_a_stored_script_trains_from_scratch_as_it_did_then(script: Path, tmp_path: Path) -> None:
+    shutil.copy(script, tmp_path)
+    train(tmp_path, script)
+    steps = f"runs/{script.stem}/steps.jsonl"
+    assert_same_steps(steps_of(tmp_path / steps), steps_of(script.parent / steps), script.stem)
+
+
+@pytest.mark.parametrize("job", sorted(HERE.glob("*/megatron/*.yaml")), ids=name)
+def test_the_job_file_of_a_dry_run_loads_with_the_values_that_it_had(job: Path) -> None:
+    assert_contains(load(job).model_dump(mode="json"), yaml.safe_load(job.read_text()))
 
 
 @pytest.mark.parametrize(
