@@ -4,8 +4,8 @@ Transformer Engine's pure-Python wheel has its modules, autograd functions and c
 the compiled extension and the Triton kernels below them are replaced, by plain torch. Like the real
 ones, the replacements run on the current stream and do not make the host wait.
 
-There is no FP8 arithmetic, flash-attn, Userbuffers, fused router or KV cache. A kernel that is
-absent raises NotImplementedError with its name.
+There is no FP8 arithmetic, flash-attn, Userbuffers or KV cache. A kernel that is absent raises
+NotImplementedError with its name.
 """
 
 import importlib

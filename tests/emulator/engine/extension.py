@@ -12,6 +12,7 @@ from tests.emulator.engine import (
     optimizers,
     packed,
     rope,
+    router,
     softmax,
 )
 from tests.emulator.engine.kernel import kernels_of
@@ -41,7 +42,7 @@ class _Userbuffers:
 CommOverlap = CommOverlapP2P = CommOverlapHelper = _Userbuffers
 
 _exported = {name: each for name, each in vars(enums).items() if isinstance(each, EnumType)}
-for _module in activations, attention, gemm, norms, optimizers, packed, rope, softmax:
+for _module in activations, attention, gemm, norms, optimizers, packed, rope, router, softmax:
     _exported |= kernels_of(_module)
 globals().update(_exported)
 
