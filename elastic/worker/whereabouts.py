@@ -56,8 +56,16 @@ def _frames() -> list[str]:
     started = {each.ident for each in threading.enumerate() if "Dummy" not in each.name}
     tops, main = sys._current_frames(), threading.main_thread().ident
     threads = [*(tops.keys() - started), main or 0]
-    walked = (each for thread in threads for each in traceback.walk_stack(tops[thread]))
-    return [f"{frame.f_code.co_filename}:{line} {frame.f_code.co_name}" for frame, line in walked]
+    try:
+        return [
+            f"{frame.f_code.co_filename}:{line} {frame.f_code.co_name}"
+            for thread in threads
+            for frame, line in traceback.walk_stack(tops[thread])
+        ]
+    finally:
+        # `tops` holds this function's frame, which holds `tops`. That cycle would keep the frames
+        # of the training thread, and their tensors, alive until the next garbage collection.
+        tops.clear()
 
 
 def _name(within: Communicator, channel: Channel) -> str:
