@@ -11,6 +11,11 @@ that is large: a band that moves by its own width from row to row, and so meets 
 column. Later runs of the step sum everything too, and so do all runs once a result has healed by
 itself: the sample may have missed what was wrong, and the next time it shows.
 
+Nondeterministic kernels round differently in each run, so their runs are compared with a relative
+tolerance. Sums are of no use for that: their terms cancel, often to zero, and rounding then changes
+them by any factor. Such a job records the L2 norm in place of each sum. The relative error of a
+norm is no larger than that of the tensor's elements.
+
 The order of a rank's contributions is the same in each run of a step.
 """
 
@@ -45,17 +50,19 @@ class Trace:
         sums = self.sums or self.samples
         return next((i for i, each in enumerate(sums) if not math.isfinite(each)), None)
 
-    def first_difference(self, other: Trace) -> int | None:
-        """The first sum that is not the same in another run; nan is the same as nan."""
+    def first_difference(self, other: Trace, tolerance: float = 0.0) -> int | None:
+        """The first sum that differs in another run by more than the relative `tolerance`; nan is
+        the same as nan. A tolerance needs traces of norms (`PartialSums.takes_norms`)."""
         mine, theirs = self.samples, other.samples
         if self.sums and other.sums:
             mine, theirs = self.sums, other.sums
         pairs = zip(mine, theirs, strict=True)
-        return next((i for i, pair in enumerate(pairs) if not _is_same(*pair)), None)
+        return next((i for i, pair in enumerate(pairs) if not _is_same(*pair, tolerance)), None)
 
 
-def _is_same(first: float, second: float) -> bool:
-    return first == second or (math.isnan(first) and math.isnan(second))
+def _is_same(first: float, second: float, tolerance: float) -> bool:
+    both_nan = math.isnan(first) and math.isnan(second)
+    return both_nan or math.isclose(first, second, rel_tol=tolerance)
 
 
 class PartialSums:
@@ -69,6 +76,8 @@ class PartialSums:
         self._bands: dict[torch.Size, _Band] = {}
         self.is_thorough = False
         """Whether first runs sum everything, too."""
+        self.takes_norms = False
+        """Whether L2 norms are recorded in place of sums."""
         self.begin(again=False)
 
     def begin(self, again: bool) -> None:
@@ -87,9 +96,10 @@ class PartialSums:
             if shape not in self._bands:
                 self._bands[shape] = _band(shape)
             sample = values.as_strided(*self._bands[shape])
-        self._samples.append(sample.sum(dtype=self._dtype))
+        reduce = _norm if self.takes_norms else Tensor.sum
+        self._samples.append(reduce(sample, dtype=self._dtype))
         if self._sums is not None:
-            self._sums.append(values.sum(dtype=self._dtype))
+            self._sums.append(reduce(values, dtype=self._dtype))
 
     def got(self, tensor: Tensor) -> None:
         """`tensor` came from another pipeline stage."""
@@ -103,6 +113,14 @@ class PartialSums:
             tuple(number in self._foreign for number in range(len(self._samples))),
             tuple(map(float, self._sums or ())),
         )
+
+
+def _norm(values: Tensor, *, dtype: torch.dtype) -> Tensor:
+    # The kernel widens 16-bit floats without a copy, but refuses integers and wider floats.
+    if values.dtype not in (torch.float16, torch.bfloat16):
+        values = values.to(dtype)
+    norm: Tensor = torch.linalg.vector_norm(values, dtype=dtype)
+    return norm
 
 
 _Band = tuple[tuple[int, ...], tuple[int, ...]]

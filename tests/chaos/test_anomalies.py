@@ -91,7 +91,8 @@ def test_a_wrong_device_is_found_in_the_same_step(layout: str, tmp_path: Path, c
 
 
 @pytest.mark.chaos
-def test_what_a_spike_comes_from_is_found_without_any_nan(tmp_path: Path, calm: Run) -> None:
+@pytest.mark.parametrize("tolerance", [0.0, 0.001])
+def test_what_a_spike_comes_from_is_found_without_any_nan(tolerance: float, tmp_path: Path) -> None:
     # So short a window knows hardly anything, but the factor is large.
     spiky = ("spike.window=8", f"train.steps={STEPS + 18}", f"train.decay_steps={STEPS}")
     factor = {"factor": 10_000}
@@ -99,7 +100,7 @@ def test_what_a_spike_comes_from_is_found_without_any_nan(tmp_path: Path, calm: 
         wrong(22, (1, 0, 2), "spike", **factor),
         wrong(26, (0, 0, 1), "spike", persistent=True, **factor),
     ]
-    run = run_job(tmp_path / "job", faults, [*SMALL, *spiky])
+    run = run_job(tmp_path / "job", faults, [*SMALL, *spiky, f"rerun.tolerance={tolerance}"])
     assert run.exit_code == 0, run.output
     found = [each for each in run.summary["anomalies"] if each["diagnosis"] != "correct"]
     assert [(each["step"], each["device"]) for each in found] == [(22, "node1/2"), (26, "node0/1")]

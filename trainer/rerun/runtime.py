@@ -49,6 +49,10 @@ class Reruns:
         # NCCL's order of a sum depends on the group, and on where a number lies in its tensor.
         tolerance = 0.0 if self.are_alike and not groups.world.queues else rounding
         self._machine = RerunMachine(settings, len(teams), patience, tolerance, plan.doubt)
+        # The setting is chosen for loss and gradient norm, which average rounding errors out. A
+        # single tensor can differ by more, so it is allowed at least the rounding of its dtype.
+        self._trace_tolerance = max(settings.tolerance, rounding) if settings.tolerance else 0.0
+        sums.takes_norms = settings.tolerance > 0
         self._plan, self._place = plan, place
         self._groups, self._device, self._sums = groups, device, sums
         # Of the last run of the own share, of the run before it, and of that of another share.
@@ -102,7 +106,7 @@ class Reruns:
             if doubt is not None and doubt.step == self._step:
                 # The runs before were in an earlier generation, and their sums are gone.
                 return doubt.suspects if len(doubt.suspects) == 1 else ()
-            return self._culprit(self._own.first_difference(self._before))
+            return self._culprit(self._own.first_difference(self._before, self._trace_tolerance))
         if finding.diagnosis is Diagnosis.PERSISTENT and finding.replica is None:
             return doubt.suspects if doubt is not None else ()
         if finding.diagnosis is Diagnosis.UNDECIDED and finding.remedy is Remedy.REDO:
@@ -117,7 +121,7 @@ class Reruns:
         if self.are_alike:
             right = self._trace_of(teams[(finding.replica + 1) % len(teams)])
             is_here = self._plan.team_of(self._place.replica) == wrong
-            first = self._own.first_difference(right) if is_here else None
+            first = self._own.first_difference(right, self._trace_tolerance) if is_here else None
         return self._culprit(first) or tuple(member for _, member in self._plan.team_row(wrong))
 
     def _culprit(self, first: int | None) -> tuple[Member, ...]:

@@ -63,3 +63,15 @@ def test_any_tensor_can_be_summed(tensor: torch.Tensor) -> None:
     sums = traced(tensor, again=True)
     assert sums.sums == (tensor.numel(),)
     assert 0 <= sums.samples[0] <= tensor.numel()
+
+
+@pytest.mark.parametrize(
+    "dtype", [torch.bool, torch.int64, torch.float16, torch.bfloat16, torch.float64], ids=str
+)
+@pytest.mark.parametrize("shape", [(), (0, 64), (LARGE // 64, 64)], ids=str)
+def test_the_norm_of_any_tensor_can_be_taken(dtype: torch.dtype, shape: tuple[int, ...]) -> None:
+    sums = PartialSums()
+    sums.takes_norms = True
+    sums.begin(again=True)
+    sums.gave(torch.ones(shape, dtype=dtype))
+    assert sums.trace().sums == (pytest.approx(math.sqrt(math.prod(shape))),)
