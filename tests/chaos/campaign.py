@@ -13,7 +13,6 @@ import random
 import signal
 import time
 import traceback
-from collections.abc import Iterator
 from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -25,10 +24,10 @@ from everstep.elastic.checkpoint.manifest import INITIAL, MANIFEST, CheckpointId
 from everstep.elastic.checkpoint.verify import verify
 from everstep.elastic.linux.system_calls import adopt_orphans
 from everstep.elastic.run_files.tail import Tail
-from everstep.elastic.store.private_etcd import NAME
 from tests.chaos.checks import check_comparison
 from tests.chaos.forked import descendants, left_over, start
 from tests.chaos.launcher import SMALL_JOB, Run, pause, wait_for
+from tests.chaos.shared_memory import isolate
 
 STEPS, EVERY = 9, 2
 JOB = (
@@ -67,11 +66,6 @@ def kill_all(launcher: int, rng: random.Random) -> None:
     with contextlib.suppress(ChildProcessError):
         while True:
             os.waitpid(-1, 0)
-
-
-def shared_memory() -> Iterator[Path]:
-    """All shared memory with a name but that of stores, which belong to jobs of another kind."""
-    return (each for each in Path("/dev/shm").iterdir() if NAME not in each.name)
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,7 +188,7 @@ def kill_and_go_on(seed: int, folder: Path, calm: Path) -> None:
     rng = random.Random(seed)
     job = KilledJob(rng, folder)
     kills = rng.choice((1, 1, 2))
-    shared = set(shared_memory())
+    isolate(shared_memory := folder / "shm")
     for number in range(kills):
         launcher = start(job.arguments(number), folder / f"run{number}.log")
         job.wait_for_instant(launcher)
@@ -206,7 +200,7 @@ def kill_and_go_on(seed: int, folder: Path, calm: Path) -> None:
     _, status = os.waitpid(launcher, 0)
     run = Run(job.run_dir, os.waitstatus_to_exitcode(status), log.read_text(), left_over())
     check(run, calm, sound)
-    assert not set(shared_memory()) - shared
+    assert not (leaked := list(shared_memory.iterdir())), leaked
 
 
 def check(run: Run, calm: Path, sound: CheckpointId) -> None:

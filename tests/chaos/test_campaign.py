@@ -14,6 +14,7 @@ import pytest
 from tests.chaos.campaign import JOB, run_seed
 from tests.chaos.forked import server
 from tests.chaos.launcher import ONE_PIECE, Run, run_job
+from tests.chaos.shared_memory import warn_unless_isolated
 
 SEEDS = int(os.environ.get("EVERSTEP_CAMPAIGN_SEEDS", "10"))
 LONGEST_SECONDS = 300.0
@@ -32,6 +33,7 @@ def calm(tmp_path_factory: pytest.TempPathFactory) -> Run:
 def test_a_killed_job_with_a_damaged_checkpoint_goes_on(
     seed: int, tmp_path: Path, calm: Run
 ) -> None:
+    warn_unless_isolated(tmp_path)
     log = tmp_path / "seed.log"
     process = server().start(run_seed, log, seed, str(tmp_path / "job"), str(calm.directory))
     try:

@@ -24,6 +24,7 @@ from tests.chaos.launcher import (
     wait_for_file,
     wait_until_gone,
 )
+from tests.chaos.shared_memory import isolated, warn_unless_isolated
 
 ENDLESS = "train.steps=100000"
 
@@ -101,16 +102,17 @@ def test_a_job_that_diverged_halts_with_the_reason(tmp_path: Path) -> None:
 
 
 def test_workers_die_with_a_killed_launcher(config: Path, tmp_path: Path) -> None:
-    segments = set(Path("/dev/shm").iterdir())
+    warn_unless_isolated(tmp_path)
+    shared_memory = tmp_path / "shm"
     arguments = ["run", str(config), "--set", ENDLESS, "--run-dir", str(tmp_path / "run")]
-    with launch(arguments) as started:
+    with launch(arguments, (*isolated(shared_memory), str(EVERSTEP))) as started:
         started.wait_for_line("generation 1 runs")
         workers = started.descendants()
         assert len(workers) >= 8
         os.kill(started.process.pid, signal.SIGKILL)
         assert wait_until_gone(workers, timeout_seconds=10) == []
         assert started.left_over() == ()
-    assert set(Path("/dev/shm").iterdir()) <= segments
+    assert not list(shared_memory.iterdir())
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import re
@@ -124,7 +125,7 @@ def test_workers_whose_words_get_lost_wait_for_each_other_only_until_all_nodes_s
 def test_nothing_is_left_of_a_network_however_its_run_ends(
     number: signal.Signals, tmp_path: Path
 ) -> None:
-    before = interfaces()
+    before = interfaces(os.getpid())
     config, faults = tmp_path / "job.yaml", tmp_path / "faults.yaml"
     config.write_text(yaml.safe_dump(SMALL_JOB))
     faults.write_text(
@@ -136,15 +137,26 @@ def test_nothing_is_left_of_a_network_however_its_run_ends(
     with launch(arguments) as started:
         started.wait_for_line("DROP_REPLICA")
         inside = started.descendants()
+        job = [started.process.pid, *inside]
+        made = set().union(*map(interfaces, job)) - before
+        assert made and names_of_networks(job) <= names_of_networks([os.getpid()])
         os.kill(started.process.pid, number)
-        assert wait_until_gone([started.process.pid, *inside], timeout_seconds=20) == []
+        assert wait_until_gone(job, timeout_seconds=20) == []
         assert started.process.wait() == (18 if number is signal.SIGINT else -number)
         # A namespace without a name ends with the last process in it.
         assert started.left_over() == ()
-    assert interfaces() == before
+    assert not made & interfaces(os.getpid())
 
 
-def interfaces() -> set[str]:
-    """This machine's network interfaces and named networks."""
-    places = (Path("/sys/class/net"), Path("/run/netns"))
-    return {entry.name for place in places if place.exists() for entry in place.iterdir()}
+def interfaces(pid: int) -> set[str]:
+    """The network interfaces that a process sees; none if it has ended."""
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+        return set(re.findall(r"^ *(\S+):", Path(f"/proc/{pid}/net/dev").read_text(), re.M))
+    return set()
+
+
+def names_of_networks(pids: list[int]) -> set[str]:
+    """The names that `ip netns` has for the network namespaces of these processes."""
+    commands = (["ip", "netns", "identify", str(pid)] for pid in pids)
+    answers = (subprocess.run(each, capture_output=True, text=True) for each in commands)
+    return {name for answer in answers for name in answer.stdout.split()}
