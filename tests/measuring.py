@@ -26,8 +26,8 @@ def ask(function, question, _doing):
 
 
 def _answer(connection, function, question, folder, path):
-    from everstep.trainer.examination.model import reply
+    from tests.chaos.forked import reply_without_gpus
 
     os.chdir(folder)
     sys.path[:] = path
-    connection.send(reply(function, question))
+    connection.send(reply_without_gpus(function, question))

@@ -1,7 +1,6 @@
 """The command line in processes that are forked with all of its imports.
 
-With EVERSTEP_STRICT in the environment, the workers' groups have the rules of NCCL's
-(`tests.gloo.strict_nccl`).
+Within `tests.emulator.environment.emulated_gpus`, the workers have emulated GPUs.
 
 The imports take most of the time of a small job. What a launcher does then is the product's own
 code; only its fork server is forked, too, in the place of being started.
@@ -15,30 +14,45 @@ import signal
 import socket
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache
 from multiprocessing.connection import Connection
 from pathlib import Path
+from unittest.mock import patch
 
 from everstep.elastic.agent import fork_server, spawn
 from everstep.elastic.linux.system_calls import adopt_orphans, end_with
 from everstep.trainer.cli.main import app
 from everstep.trainer.examination.model import reply
 from everstep.trainer.model import apart
-from tests.gloo.strict_nccl import install
+from tests.emulator.environment import ENGINE, GPUS, TRANSFORMER_ENGINE
+
+
+def server() -> spawn.ForkServer:
+    """Forks processes that have all that a job imports, and emulated GPUs if the environment asks
+    for them at this moment. It ends with this process."""
+    return _server(GPUS in os.environ, bool(os.environ.get(TRANSFORMER_ENGINE)))
 
 
 @cache
-def server() -> spawn.ForkServer:
-    """Forks processes that have all that a job imports; it ends with this one."""
+def _server(is_emulated: bool, has_engine: bool) -> spawn.ForkServer:
     preload = ("everstep.trainer.step.preload", "everstep.trainer.cli.launch", __name__)
     preload += ("everstep.trainer.step.script_preload",)
-    return spawn.ForkServer(preload, Path(tempfile.mkdtemp()) / "fork_server.log")
+    if is_emulated:
+        preload = ("tests.emulator.preload", *preload)
+    # A fork server takes the path of this process, and not PYTHONPATH.
+    with patch.object(sys, "path", [*sys.path, *[str(ENGINE)] * has_engine]):
+        return spawn.ForkServer(preload, Path(tempfile.mkdtemp()) / "fork_server.log")
 
 
-def run_everstep(arguments: Sequence[str], log: Path) -> tuple[int, tuple[str, ...]]:
-    """Run ``everstep ARGUMENTS``; returns its exit code, and the commands that it left running."""
-    here = (dict(os.environ), str(Path.cwd()))
+def run_everstep(
+    arguments: Sequence[str], log: Path, patches: Sequence[Callable[[], None]] = ()
+) -> tuple[int, tuple[str, ...]]:
+    """Run ``everstep ARGUMENTS``; returns its exit code, and the commands that it left running.
+
+    `patches` are called before the launcher is forked, so what they change holds in all workers.
+    """
+    here = (dict(os.environ), str(Path.cwd()), patches)
     process = server().start(_run, log.with_suffix(".runner"), list(arguments), str(log), *here)
     try:
         ended: tuple[int, tuple[str, ...]] = process.connection.recv()
@@ -55,13 +69,14 @@ def _run(
     log: str,
     environment: Mapping[str, str],
     folder: str,
+    patches: Sequence[Callable[[], None]],
 ) -> None:
     """Whatever the launcher leaves behind becomes a child of this process."""
     os.environ.clear()
     os.environ.update(environment)
     os.chdir(folder)
-    if "EVERSTEP_STRICT" in os.environ:
-        install()
+    for each in patches:
+        each()
     adopt_orphans()
     _, status = os.waitpid(start(arguments, Path(log)), 0)
     connection.send((os.waitstatus_to_exitcode(status), left_over()))
@@ -88,7 +103,7 @@ def start(arguments: list[str], log: Path) -> int:
         fork_server.main(3, launcher, ())
     theirs.close()
 
-    apart._ask = reply
+    apart._ask = reply_without_gpus
     begin = spawn.ForkServer.__init__
 
     def adopt(self: spawn.ForkServer, preload: tuple[str, ...], log: Path) -> None:
@@ -110,6 +125,12 @@ def start(arguments: list[str], log: Path) -> int:
             os.waitpid(server, 0)
         sys.stdout.flush()
         os._exit(status)
+
+
+def reply_without_gpus(function: str, question: bytes, *_: str) -> bytes:
+    """What `apart` asks a new process for, from this one, which has the imports."""
+    with patch.dict(os.environ, CUDA_VISIBLE_DEVICES=""):
+        return reply(function, question)
 
 
 def descendants(pid: int) -> Iterator[int]:

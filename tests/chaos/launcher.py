@@ -269,7 +269,10 @@ def pause(step: int, seconds: float) -> dict[str, Any]:
 
 
 def run_job(
-    directory: Path, faults: Sequence[dict[str, Any]] = (), overrides: Sequence[str] = ()
+    directory: Path,
+    faults: Sequence[dict[str, Any]] = (),
+    overrides: Sequence[str] = (),
+    patches: Sequence[Callable[[], None]] = (),
 ) -> Run:
     """Run the small job to its end with the faults given, or go on with that in `directory`."""
     directory.mkdir(parents=True, exist_ok=True)
@@ -283,7 +286,7 @@ def run_job(
         arguments += ["--faults", str(directory / "faults.yaml")]
     log = directory / "everstep.log"
     log.unlink(missing_ok=True)
-    exit_code, left_over = run_everstep(arguments, log)
+    exit_code, left_over = run_everstep(arguments, log, patches)
     return Run(directory / "run", exit_code, log.read_text(), left_over)
 
 

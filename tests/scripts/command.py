@@ -6,7 +6,7 @@ from tests.chaos.forked import run_everstep
 from tests.chaos.launcher import Run
 
 
-def run_script(folder, *line, faults=()):
+def run_script(folder, *line, faults=(), patches=()):
     """`line`: options, script and arguments, of which each text may have several."""
     folder.mkdir(exist_ok=True)
     words = [word for part in line for word in str(part).split()]
@@ -15,7 +15,8 @@ def run_script(folder, *line, faults=()):
         words = ["--faults", str(folder / "faults.yaml"), *words]
     (log := folder / "everstep.log").unlink(missing_ok=True)
     patient = ("--set", "health.quiesce_timeout_seconds=20")
-    code, left = run_everstep(["megatron", "--run-dir", str(folder / "run"), *patient, *words], log)
+    arguments = ["megatron", "--run-dir", str(folder / "run"), *patient, *words]
+    code, left = run_everstep(arguments, log, patches)
     return Run(folder / "run", code, log.read_text(), left)
 
 

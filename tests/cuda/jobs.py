@@ -1,0 +1,86 @@
+"""A job that loses a worker on emulated GPUs and gets it back, beside the same job on one CPU."""
+
+import json
+import threading
+
+from everstep.elastic.worker.machine import WorkerMachine
+from everstep.trainer.step.loop import StepLoop
+from tests.chaos.checks import check_like_calm
+from tests.chaos.launcher import ONE_PIECE, SHORT_QUARANTINE, run_job
+from tests.emulator.environment import emulated_gpus
+
+KILLED_IN, BACK_AFTER, STEPS = 2, 5, 8
+PATIENCE_SECONDS = 120
+ON_GPUS = (
+    *SHORT_QUARANTINE,
+    # Its large matmuls would take a minute of a CPU.
+    "health.burn_in='off'",
+    f"health.progress_floor_seconds={PATIENCE_SECONDS}",
+)
+
+
+def layout(**parallel):
+    """The settings of a job on one node, with these `parallel` degrees."""
+    devices = parallel["replicas"] * parallel.get("tensor", 1) * parallel.get("pipeline", 1)
+    cluster = {"nodes": 1, "devices_per_node": devices}
+    return f"cluster={json.dumps(cluster)}", f"parallel={json.dumps(parallel)}"
+
+
+def kill(phase="backward", replica=1, slot=0, stage=0):
+    """A fault that kills a worker, whose GPU returns a step later."""
+    target = {"replica": replica, "stage": stage, "slot": slot}
+    when = {"at_step": KILLED_IN, "phase": phase, "heal_at_step": KILLED_IN + 1}
+    return {"kind": "sigkill", "target": target, **when}
+
+
+def run_on_gpus(folder, settings, faults, *, transformer_engine=False, patches=()):
+    """Run the small job of `tests.chaos.launcher` with `settings`. Raises EmulatorReported."""
+    settings = (f"train.steps={STEPS}", *ON_GPUS, *settings)
+    with emulated_gpus(8, transformer_engine=transformer_engine):
+        return run_job(folder, faults, settings, (wait_for_lost_workers, *patches))
+
+
+def run_on_one_cpu(folder, settings):
+    """Run the same job undisturbed, with megatron-core's own layers."""
+    alone = (*layout(replicas=1), *ONE_PIECE, "model.transformer_impl=local")
+    run = run_job(folder, (), (f"train.steps={STEPS}", *settings, *alone))
+    assert run.exit_code == 0, run.output
+    return run
+
+
+def check_survives(folder, settings, fault, *, tolerance=1e-9, transformer_engine=False):
+    """Assert that the job survives `fault` with the losses of a CPU, and return its run."""
+    run = run_on_gpus(folder / "gpus", settings, [fault], transformer_engine=transformer_engine)
+    check_like_calm(run, run_on_one_cpu(folder / "cpu", settings), tolerance, failures=1)
+    check_lost_and_returned(run)
+    return run
+
+
+def check_lost_and_returned(run):
+    """Assert that the job trained on GPUs, for some steps with fewer, and at last with all."""
+    degrees = [step["degrees"] for step in run.steps]
+    assert degrees[0] == degrees[-1] != degrees[BACK_AFTER - 1], run.output
+
+
+def wait_for_lost_workers():
+    """A patch: step `BACK_AFTER` waits until a lost worker is ready to join. A job this short would
+    otherwise be over before that."""
+    take_step, receive = StepLoop._step, WorkerMachine.receive
+    received = threading.Condition()
+
+    def notifying(machine, message):
+        effects = receive(machine, message)
+        with received:
+            received.notify_all()
+        return effects
+
+    def step(loop):
+        assert loop._device.type == "cuda"
+        machine, training = loop._worker.machine, loop.training
+        is_short = len(training.current.plan.placement) < training._config.parallel.devices
+        if machine.session.step == BACK_AFTER and is_short:
+            with received:
+                received.wait_for(lambda: machine.wants_pause, PATIENCE_SECONDS / 2)
+        take_step(loop)
+
+    StepLoop._step, WorkerMachine.receive = step, notifying

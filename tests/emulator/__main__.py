@@ -1,0 +1,63 @@
+"""Run a command on emulated GPUs. Every Python process that it starts sees them.
+
+The exit code is the command's. If the emulator reports a race, an early free, a second CUDA context
+or collectives that do not match, the reports are printed at the end and the exit code is 3.
+"""
+
+import argparse
+import signal
+import subprocess
+import sys
+
+from tests.emulator.build import CannotEmulate
+from tests.emulator.environment import MOST_GPUS, EmulatorReported, emulated_gpus
+
+EXAMPLE = "example: python -m tests.emulator --gpus 2 -- torchrun --nproc-per-node 2 train.py"
+
+
+def main():
+    parser = argparse.ArgumentParser(
+        "python -m tests.emulator",
+        usage="%(prog)s --gpus N [--transformer-engine] -- COMMAND ...",
+        description=__doc__,
+        epilog=EXAMPLE,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("--gpus", type=int, required=True, metavar="N", help=f"1 to {MOST_GPUS}")
+    parser.add_argument(
+        "--transformer-engine",
+        action="store_true",
+        help="make Transformer Engine importable, with its kernels in plain torch",
+    )
+    parser.add_argument("command", nargs="+", metavar="COMMAND", help="a program and its arguments")
+    options = parser.parse_args()
+    if not 1 <= options.gpus <= MOST_GPUS:
+        parser.error(f"--gpus is {options.gpus}, and must be between 1 and {MOST_GPUS}")
+    try:
+        with emulated_gpus(options.gpus, transformer_engine=options.transformer_engine):
+            return run(options.command)
+    except CannotEmulate as error:
+        parser.exit(2, f"{error}\n")
+    except EmulatorReported as error:
+        parser.exit(3, f"{error}\n")
+    except KeyboardInterrupt:
+        return 128 + signal.SIGINT
+
+
+def run(command):
+    """Wait for the command, also while it reacts to a signal. Returns what a shell would."""
+    try:
+        process = subprocess.Popen(command)
+    except OSError as error:
+        print(f"Cannot run {command[0]}: {error.strerror}.", file=sys.stderr)
+        return 127
+    # The terminal sends Ctrl-C to the command too.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    for number in signal.SIGTERM, signal.SIGHUP:
+        signal.signal(number, lambda number, _: process.send_signal(number))
+    code = process.wait()
+    return code if code >= 0 else 128 - code
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,38 @@
+"""Arranges for each part of the emulator to be installed with the package that it stands behind."""
+
+import os
+from importlib import import_module
+
+from tests.emulator.imports import after_import
+
+PARTS = (
+    ("torch._C", "driver"),
+    ("torch", "torch_python"),
+    ("torch", "nccl.c10d"),
+    ("megatron.core", "megatron_kernels"),
+)
+"""After the module on the left is imported, `install` of the part on the right is called."""
+
+
+def install():
+    """Give this process the GPUs that its environment asks for, once it imports torch."""
+    for module, part in PARTS:
+        after_import(module, lambda _, part=part: _part(part).install())
+    after_import("everstep.trainer.cli.needs", _count_gpus)
+    if os.environ.get("EMULATED_TRANSFORMER_ENGINE"):
+        _part("engine").install()
+
+
+def _part(name):
+    return import_module(f"tests.emulator.{name}")
+
+
+def _count_gpus(needs):
+    """everstep's launcher does not import torch. It would look for device files in /dev."""
+
+    def count_accelerators():
+        present = int(os.environ["EMULATED_GPUS"])
+        visible = os.environ.get("CUDA_VISIBLE_DEVICES")
+        return present if visible is None else min(present, len(visible.replace(",", " ").split()))
+
+    needs.count_accelerators = count_accelerators

@@ -1,0 +1,10 @@
+"""Has megatron-core take its plain torch paths where it would launch Triton kernels."""
+
+from tests.emulator.imports import after_import
+
+WITH_TRITON = ("fusions.fused_row_copy", "fusions.fused_bias_swiglu")
+
+
+def install():
+    for name in WITH_TRITON:
+        after_import(f"megatron.core.{name}", lambda module: setattr(module, "HAVE_TRITON", False))

@@ -1,0 +1,1 @@
+"""NCCL for emulated GPUs. `backend` lists the rules that it keeps."""

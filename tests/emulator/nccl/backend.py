@@ -1,0 +1,199 @@
+"""`torch.distributed.ProcessGroupNCCL` for emulated GPUs. What NCCL forbids fails here too.
+
+Its rules are those of torch 2.13 (torch/csrc/distributed/c10d/ProcessGroupNCCL.cpp):
+
+- A group connects through the store, with all members, in its first operation. The first use of
+  each algorithm, and the first message between two ranks, connect again. The host waits meanwhile.
+- A message outside of a batch has a communicator of its own, which connects through the store.
+- A blocking group cannot be aborted while it first connects. A nonblocking one can, and has the
+  timeout TORCH_NCCL_NONBLOCKING_TIMEOUT.
+- Operations are kernels, which run one after the other. Messages match in order, and not by tag.
+- `wait` returns at once, and makes the current stream wait. An operation that is not asynchronous
+  runs on the current stream, and returns None.
+- An operation whose peer is lost never ends. `abort` ends it without an error and without a result,
+  and later calls raise. `abort` then waits for the kernels of all other groups, and raises after
+  the group's timeout.
+- A batch that a thread began and never ended swallows that thread's later operations.
+- `_start_coalescing` takes no device, and `shrink` clones the store.
+- The watchdog ends the process after an abort (TORCH_NCCL_ASYNC_ERROR_HANDLING), and a monitor
+  thread uses the group's connection to the store (TORCH_NCCL_DUMP_ON_TIMEOUT).
+"""
+
+import os
+import threading
+from contextlib import suppress
+from datetime import timedelta
+from types import SimpleNamespace
+
+import torch
+import torch.distributed as dist
+
+from tests.emulator.nccl.communicator import Communicator, Work, wait_until_idle
+from tests.emulator.nccl.operations import Operations
+
+WATCHDOG_EXIT = 134
+DEFAULT_TIMEOUT = timedelta(minutes=10)
+
+
+class _OpenBatches(threading.local):
+    """How many batches this thread has begun and not ended, in whatever group."""
+
+    depth = 0
+
+
+_OPEN = _OpenBatches()
+
+
+class ProcessGroupNCCL:
+    """It has the methods and the signatures of the original."""
+
+    supports_coalescing = False  # c10d.py makes the batches in torch's place.
+    supports_splitting = False
+
+    class Options:
+        def __init__(self, is_high_priority_stream=False):
+            self.is_high_priority_stream = is_high_priority_stream
+            self.config = SimpleNamespace(blocking=1)
+            self._timeout = DEFAULT_TIMEOUT
+
+    def __init__(self, store, rank, size, options):
+        self._store, self._rank, self._size, self.options = store, rank, size, options
+        self._make = Operations(rank, size)
+        self._communicators = {}
+        self._batch = None
+        self._is_aborted = False
+        self._has_watchdog = os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING") != "0"
+        if os.environ.get("TORCH_NCCL_DUMP_ON_TIMEOUT") != "0":
+            threading.Thread(target=self._ask_for_dumps).start()
+
+    def rank(self):
+        return self._rank
+
+    def size(self):
+        return self._size
+
+    def name(self):
+        return "nccl"
+
+    def allreduce(self, tensors, opts=None):
+        return self.allreduce_coalesced(tensors, opts or dist.AllreduceOptions())
+
+    def allreduce_coalesced(self, tensors, opts):
+        return self._launch([self._make.all_reduce(each, opts.reduceOp) for each in tensors], opts)
+
+    def reduce(self, tensors, opts):
+        return self._launch([self._make.reduce(*tensors, opts.reduceOp, opts.rootRank)], opts)
+
+    def broadcast(self, tensors, opts):
+        return self._launch([self._make.broadcast(*tensors, opts.rootRank)], opts)
+
+    def allgather(self, outputs, inputs, opts=None):
+        return self._launch([self._make.all_gather(*outputs, *inputs)], opts)
+
+    def _allgather_base(self, output, given, opts=None):
+        return self.allgather_into_tensor_coalesced([output], [given], opts)
+
+    def allgather_into_tensor_coalesced(self, outputs, inputs, opts=None):
+        pairs = zip(outputs, inputs, strict=True)
+        return self._launch([self._make.all_gather([to], given) for to, given in pairs], opts)
+
+    def reduce_scatter(self, outputs, inputs, opts):
+        return self._launch([self._make.reduce_scatter(*outputs, *inputs, opts.reduceOp)], opts)
+
+    def _reduce_scatter_base(self, output, given, opts):
+        return self.reduce_scatter_tensor_coalesced([output], [given], opts)
+
+    def reduce_scatter_tensor_coalesced(self, outputs, inputs, opts):
+        pairs, op = zip(outputs, inputs, strict=True), opts.reduceOp
+        return self._launch([self._make.reduce_scatter(to, [each], op) for to, each in pairs], opts)
+
+    def alltoall(self, outputs, inputs, opts=None):
+        return self._launch([self._make.all_to_all(outputs, inputs)], opts)
+
+    def alltoall_base(self, output, given, output_rows, given_rows, opts=None):
+        rows = [list(map(int, each)) for each in (output_rows, given_rows)]
+        return self._launch([self._make.all_to_all([output], [given], *rows)], opts)
+
+    def gather(self, outputs, inputs, opts):
+        outputs = outputs[0] if outputs else []
+        return self._launch([self._make.gather(outputs, *inputs, opts.rootRank)], opts)
+
+    def scatter(self, outputs, inputs, opts):
+        inputs = inputs[0] if inputs else []
+        return self._launch([self._make.scatter(*outputs, inputs, opts.rootRank)], opts)
+
+    def barrier(self, opts=None):
+        operation = self._make.all_reduce(torch.zeros(1, device="cuda"), dist.ReduceOp.SUM)
+        return Work(self._communicator().launch([operation]), blocks_host=True)
+
+    def send(self, tensors, dstRank, tag):  # noqa: N803
+        return self._message(self._make.send, tensors, dstRank)
+
+    def recv(self, tensors, srcRank, tag):  # noqa: N803
+        return self._message(self._make.recv, tensors, srcRank)
+
+    def _start_coalescing(self):
+        _OPEN.depth += 1
+        self._batch = []
+
+    def _end_coalescing(self):
+        _OPEN.depth -= 1
+        batch, self._batch = self._batch, None
+        return self._launch(batch, None)
+
+    def shrink(self, ranks_to_exclude):
+        ranks = [rank for rank in range(self._size) if rank not in ranks_to_exclude]
+        store = dist.PrefixStore("shrunk", self._store.clone())
+        return ProcessGroupNCCL(store, ranks.index(self._rank), len(ranks), self.options)
+
+    def abort(self):
+        if self._has_watchdog:
+            os._exit(WATCHDOG_EXIT)
+        self._is_aborted = True
+        communicators = list(self._communicators.values())
+        for each in communicators:
+            each.interrupt()
+        for each in communicators:
+            each.close()
+        if not wait_until_idle(self.options._timeout.total_seconds()):
+            raise dist.DistBackendError("NCCL: the abort timed out")
+
+    def shutdown(self):
+        self._is_aborted = True
+        for each in self._communicators.values():
+            each.close()
+        for each in self._communicators.values():
+            each.join()
+
+    def _launch(self, operations, opts):
+        if self._batch is not None:
+            self._batch += operations
+            return None
+        if _OPEN.depth or not operations:
+            return Work(torch.cuda.current_stream())
+        asynchronous = getattr(opts, "asyncOp", True)
+        stream = self._communicator().launch(operations, asynchronous=asynchronous)
+        return Work(stream) if asynchronous else None
+
+    def _message(self, make, tensors, peer):
+        if _OPEN.depth:
+            return self._launch([make(*tensors, peer)], None)
+        pair = tuple(sorted({self._rank, peer}))
+        return Work(self._communicator(pair).launch([make(*tensors, pair.index(peer))]))
+
+    def _communicator(self, ranks=None):
+        """That of the whole group, or that of these ranks for messages outside of a batch."""
+        if ranks not in self._communicators:
+            members = ranks or range(self._size)
+            store = dist.PrefixStore(str(ranks), self._store)
+            rank, blocking = members.index(self._rank), self.options.config.blocking
+            self._communicators[ranks] = Communicator(store, rank, len(members), blocking=blocking)
+        # It is asked afterwards, as another thread may abort the group at any moment.
+        if self._is_aborted:
+            raise dist.DistBackendError("NCCL communicator was aborted")
+        return self._communicators[ranks]
+
+    def _ask_for_dumps(self):
+        """The original asks every second. Once shows that a second thread uses the store."""
+        with suppress(RuntimeError):
+            self._store.check(["exception_dump"])

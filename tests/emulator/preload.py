@@ -1,0 +1,16 @@
+"""What a fork server with emulated GPUs imports first.
+
+Transformer Engine initializes CUDA when it is imported, so the product has each worker import it.
+That would take most of the time of a test. Here it is imported once, and the emulator forgets it.
+"""
+
+from contextlib import suppress
+from importlib import import_module
+
+from everstep.trainer.model.megatron_import import import_megatron
+from tests.emulator.torch_python import forget_initialization
+
+import_megatron()
+with suppress(ImportError):
+    import_module("megatron.training")
+forget_initialization()

@@ -1,0 +1,47 @@
+"""What the emulator finds that raises no error on a GPU either, and the file that collects it."""
+
+import json
+import os
+import sys
+import threading
+import traceback
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+VARIABLE = "EMULATED_GPU_REPORTS"
+"""It names the file to which all processes append. Without it, reports go to standard error."""
+FRAMES = 10
+
+
+@dataclass(frozen=True)
+class Report:
+    """One finding. Its `kind` is RACE, FREED, CONTEXT or MISMATCH, which README.md explains."""
+
+    kind: str
+    text: str
+    where: str
+
+    def __str__(self):
+        return f"{self.kind}: {self.text}\n{self.where}"
+
+
+def report(kind, text):
+    """Record a finding, with the stack of this thread."""
+    own = str(Path(__file__).parent)
+    frames = [each for each in traceback.extract_stack() if not each.filename.startswith(own)]
+    where = f"  in process {os.getpid()}, {threading.current_thread().name}:\n"
+    found = Report(kind, text, where + "".join(traceback.format_list(frames[-FRAMES:])))
+    if VARIABLE not in os.environ:
+        print(found, file=sys.stderr)
+        return
+    with Path(os.environ[VARIABLE]).open("ab", buffering=0) as file:
+        file.write(json.dumps(asdict(found)).encode() + b"\n")
+
+
+def read_reports(path):
+    """The findings in a file. Of those that several processes made, the first one is returned."""
+    distinct = {}
+    for line in path.read_text().splitlines() if path.exists() else ():
+        found = Report(**json.loads(line))
+        distinct.setdefault((found.kind, found.text), found)
+    return list(distinct.values())
