@@ -14,7 +14,6 @@ from functools import cache, partial
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
@@ -23,6 +22,7 @@ from everstep.ntp.layout.stages import Chunk
 from everstep.ntp.model.definition import GPT_OPTIONS, Definition, ModelNumerics, slot_config
 from everstep.ntp.model.fragments import Fragments
 from everstep.ntp.model.further_tokens import FurtherTokens
+from everstep.ntp.model.global_state import use_tensor_group
 from everstep.ntp.model.latent import sum_shared_keys
 from everstep.ntp.model.megatron_cpu import prepare
 from everstep.ntp.model.megatron_layers import (
@@ -51,7 +51,7 @@ def build_chunk(
     prepare()
     from megatron.core.transformer.transformer_block import TransformerBlockSubmodules
 
-    config, groups = slot_config(model, numerics, slot), _group_collection(slot.group)
+    config, groups = slot_config(model, numerics, slot), use_tensor_group(slot.group)
     chunk = chunk or Chunk(0, config.num_layers, has_embedding=True, has_output=True)
     specs, norm = layer_specs(model.spec, config, slot)
     if slot.all_heads:
@@ -229,17 +229,3 @@ def _gpt_model_class() -> Any:
             return losses.transpose(0, 1).contiguous()
 
     return UnevenGPTModel
-
-
-def _group_collection(group: dist.ProcessGroup) -> Any:
-    from megatron.core import parallel_state
-    from megatron.core.process_groups_config import ProcessGroupCollection
-
-    # What megatron-core asks of the axes that are not split.
-    alone = dist.ProcessGroup(0, 1)  # type: ignore[call-arg]
-    # Some modules ask there in the place of the group that they were given.
-    parallel_state._TENSOR_MODEL_PARALLEL_GROUP = group
-    parallel_state._DATA_PARALLEL_GROUP = parallel_state._PIPELINE_MODEL_PARALLEL_GROUP = alone
-    return ProcessGroupCollection(
-        tp=group, pp=alone, cp=alone, tp_cp=group, embd=None, pos_embd=None, ep=alone, dp_cp=alone
-    )
