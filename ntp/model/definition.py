@@ -231,7 +231,8 @@ def slot_config(model: Definition, numerics: ModelNumerics, slot: Slot) -> Any:
     if numerics.shares_sequences and model.config.multi_latent_attention:
         # That kernel counts positions from 0.
         ours["apply_rope_fusion"] = False
-    if is_local and not layers._grad_accum_fusion_available:
+    # megatron-core's own linear layers need Apex for it, and the output layer is always one.
+    if not layers._grad_accum_fusion_available:
         ours["gradient_accumulation_fusion"] = False
     return local.changed(ours | (NOT_IN_FLOAT64 if numerics.dtype is torch.float64 else {})).config
 
