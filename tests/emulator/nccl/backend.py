@@ -173,7 +173,8 @@ class ProcessGroupNCCL:
             return Work(torch.cuda.current_stream())
         asynchronous = getattr(opts, "asyncOp", True)
         stream = self._communicator().launch(operations, asynchronous=asynchronous)
-        return Work(stream) if asynchronous else None
+        outputs = [tensor for each in operations for tensor in each.writes]
+        return Work(stream, outputs=outputs) if asynchronous else None
 
     def _message(self, make, tensors, peer):
         if _OPEN.depth:

@@ -31,7 +31,9 @@ _busy = set()
 class Work:
     """An operation that was launched. `wait` makes the current stream wait, and not the host."""
 
-    def __init__(self, stream, *, blocks_host=False):
+    def __init__(self, stream, *, outputs=(), blocks_host=False):
+        # As in torch, outputs live as long as their Work. Transformer Engine relies on it.
+        self._outputs = outputs
         self._device, self._end, self._blocks_host = (
             stream.device,
             stream.record_event(),
