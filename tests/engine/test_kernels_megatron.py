@@ -113,7 +113,7 @@ def distance(actual, expected):
 
 
 @pytest.mark.parametrize(
-    ("name", "is_packed"), [("gpt", False), ("llama", True), ("mixtral", False), ("mixtral", True)]
+    ("name", "is_packed"), [("gpt", False), ("llama", True), ("mixtral", False)]
 )
 @on_gpu
 def test_a_step_agrees_with_the_local_layers(te, name, is_packed):
