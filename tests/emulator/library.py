@@ -27,6 +27,7 @@ for names, arguments in _ARGUMENTS.items():
     for name in names.split():
         function = getattr(library, name)
         function.argtypes, function.restype = arguments, c_int64
+library.stop_trace.restype = c_char_p
 library.install(_on_report)
 # Tensors are still freed when Python can no longer be called.
 atexit.register(library.stop_reports)

@@ -30,7 +30,7 @@ inline void synchronize_device() {
 // Whether all up to `clock` has run. A host that learns this has waited for it.
 inline bool query(const Clock& clock) {
   if (Locked locked(lock); !has_reached(clock, locked)) return false;
-  synchronize(clock);
+  synchronize(clock, /*is_traced=*/false);
   return true;
 }
 

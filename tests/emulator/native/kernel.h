@@ -58,7 +58,7 @@ class Call {
   Values run() {
     int64_t stream = current_stream(device_);
     if (!is_kernel()) return run_on_host(stream);
-    if (must_synchronize()) synchronize(clock_of(stream));
+    if (must_synchronize()) synchronize(clock_of(stream), /*is_traced=*/false);
     if (!is_idle(stream))
       if (auto results = rehearse()) return finish(*results, enqueue(stream, replay(*results)));
     catch_up(clock_of(stream));

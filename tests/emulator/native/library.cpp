@@ -90,6 +90,20 @@ void empty_cache() { memory.reserved = memory.allocated; }
 int64_t pin_memory(const void* address, int64_t bytes) { return pin(address, bytes); }
 int64_t unpin_memory(const void* address) { return unpin(address); }
 
+void start_trace() {
+  Locked locked(lock);
+  trace.lines.clear();
+  trace.is_on = true;
+}
+
+// The result is valid until the next call.
+const char* stop_trace() {
+  static auto& taken = *new std::string;
+  Locked locked(lock);
+  trace.is_on = false;
+  return (taken = std::move(trace.lines)).c_str();
+}
+
 // Launches an operation that Python carries out, and returns its tick. It reads `tensors`, and writes
 // those from `first_written` on. Their bytes stay until it is released, as torch sees to for NCCL.
 int64_t hold_stream(int64_t stream, const char* name, c10::TensorImpl** tensors, int64_t count,

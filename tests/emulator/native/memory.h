@@ -77,6 +77,7 @@ inline void record_stream(const c10::DataPtr& data, int64_t stream) {
 // A strided view counts from its first byte to its last.
 inline void note_access(const at::Tensor& tensor, Launch launch, bool writes,
                         const std::string& operation) {
+  trace_access(launch.stream, launch.tick, operation, writes, tensor);
   Block* block = block_of(tensor.storage().data_ptr());
   if (!block || !tensor.numel()) return;
   int64_t first = tensor.storage_offset(), last = first, size = tensor.itemsize();

@@ -20,6 +20,7 @@
 #include <vector>
 
 #include "process.h"
+#include "trace.h"
 
 // Of the Python that loads this library.
 extern "C" int PyGILState_Check();
@@ -130,7 +131,8 @@ inline void catch_up(const Clock& clock) {
 }
 
 // The host waits for all operations up to `clock`.
-inline void synchronize(const Clock& clock) {
+inline void synchronize(const Clock& clock, bool is_traced = true) {
+  if (is_traced) trace_synchronization();
   catch_up(clock);
   std::vector<Arrival> due, later;
   {

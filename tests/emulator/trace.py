@@ -1,0 +1,61 @@
+"""What a process launches on its GPU, and when its host waits for the GPU.
+
+The emulator's own kernels write the trace, so it has all threads, autograd's too. A dispatch mode
+would not do: torch takes other paths under one, and it does not see collectives of a Python group.
+Views and allocations launch nothing, and are left out.
+"""
+
+from contextlib import contextmanager
+from itertools import groupby
+from typing import NamedTuple
+
+
+class Operator(NamedTuple):
+    """A kernel, a copy or a collective. Each of its tensors reads like `BFloat16[12, 32]`.
+
+    The default stream is 0, and the others are numbered as the trace first uses them. Tensors of
+    the host are left out, so a `copy_` that writes nothing goes to the host.
+    """
+
+    name: str
+    stream: int | None = None
+    reads: tuple[str, ...] = ()
+    writes: tuple[str, ...] = ()
+
+    @property
+    def is_collective(self):
+        """A batch of collectives or messages is one operator, with the name of its first."""
+        return self.name.startswith("NCCL")
+
+
+SYNCHRONIZE = Operator("synchronize")
+"""The host waits for the GPU: for a stream, an event, a value or a blocking copy."""
+
+
+@contextmanager
+def traced():
+    """Yields a list, which has the operators of the block when that ends. Blocks do not nest."""
+    # Processes without emulated GPUs import this module to read traces.
+    from tests.emulator.library import library
+
+    operators = []
+    library.start_trace()
+    try:
+        yield operators
+    finally:
+        operators += _parse(library.stop_trace().decode())
+
+
+def _parse(text):
+    """native/trace.h writes a line for each tensor. A stream and a tick name one launch."""
+    streams = {"0": 0}
+    rows = (line.split("\t") for line in text.splitlines())
+    for launch, tensors in groupby(rows, key=lambda row: row[:3]):
+        if launch == [SYNCHRONIZE.name]:
+            yield from (SYNCHRONIZE for _ in tensors)
+            continue
+        stream, _, name = launch
+        used = {"reads": (), "writes": ()}
+        for *_, use, tensor in tensors:
+            used[use] += (tensor,)
+        yield Operator(name, streams.setdefault(stream, len(streams)), **used)
