@@ -39,7 +39,8 @@ def _server(is_emulated: bool, has_engine: bool) -> spawn.ForkServer:
     preload = ("everstep.trainer.step.preload", "everstep.trainer.cli.launch", __name__)
     preload += ("everstep.trainer.step.script_preload",)
     if is_emulated:
-        preload = ("tests.emulator.preload", *preload)
+        # Ranks that run a function of a test would each take a second to import the last two.
+        preload = ("tests.emulator.preload", *preload, "pytest", "hypothesis.strategies")
     # A fork server takes the path of this process, and not PYTHONPATH.
     with patch.object(sys, "path", [*sys.path, *[str(ENGINE)] * has_engine]):
         return spawn.ForkServer(preload, Path(tempfile.mkdtemp()) / "fork_server.log")

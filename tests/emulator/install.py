@@ -19,12 +19,19 @@ def install():
     for module, part in PARTS:
         after_import(module, lambda _, part=part: _part(part).install())
     after_import("everstep.trainer.cli.needs", _count_gpus)
+    after_import("everstep.trainer.step.preload", _import_compiler)
     if os.environ.get("EMULATED_TRANSFORMER_ENGINE"):
         _part("engine").install()
 
 
 def _part(name):
     return import_module(f"tests.emulator.{name}")
+
+
+def _import_compiler(_preload):
+    """With a CUDA build, the fork server imports it with megatron-core. Here each worker would
+    spend seconds on it, in `torch.use_deterministic_algorithms`."""
+    import_module("torch._inductor.config")
 
 
 def _count_gpus(needs):
