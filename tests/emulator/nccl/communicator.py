@@ -127,6 +127,9 @@ class Communicator:
         except Interrupted:
             raise DistBackendError("NCCL communicator was aborted") from None
         except (ConnectionError, TimeoutError) as error:
+            # In a connected group, NCCL keeps trying to reach a peer that refuses.
+            if self._thread and deadline:
+                self._aborted.wait(deadline - time.monotonic())
             self.interrupt()
             raise DistBackendError(f"NCCL error: cannot connect to a peer: {error}") from None
 
