@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import weakref
 from typing import Any
 
@@ -43,12 +42,6 @@ class Counted(TorchDispatchMode):
     def _take(self, size: int) -> None:
         self._bytes += size
         self.peak_bytes = max(self.peak_bytes, self._bytes)
-
-
-def held_bytes() -> int:
-    """What all tensors of this process take."""
-    tensors = [each for each in gc.get_objects() if type(each) is Tensor]
-    return sum({each.data_ptr(): each.nbytes() for each in _storages(tensors)}.values())
 
 
 def _storages(tree: Any) -> list[torch.UntypedStorage]:

@@ -1,6 +1,7 @@
-"""Hold everstep's promises against the NVIDIA GPUs of this machine, in at most eight minutes.
+"""Check everstep's guarantees on the NVIDIA GPUs of this machine, in at most eight minutes.
 
-Prints a table and writes it to a file. Exit codes: 0 all holds, 1 something does not, 2 no GPU.
+It prints a table and writes it to a file. The exit code is 0 if all checks pass, 1 if one fails,
+and 2 if there is no GPU. With --cpu it is 3 if the emulator reports a fault, such as a race.
 """
 
 from __future__ import annotations
@@ -16,34 +17,36 @@ from collections.abc import Callable, Iterator
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
+from typing import NoReturn
 
 from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
 from benchmarks.common import ROOT, progress, run_main
-from benchmarks.gpu_check.session import ON_CPU, Row, Session, Verdict
+from benchmarks.gpu_check.session import Row, Session, Verdict, is_emulated
 from benchmarks.ranks import rank_server
 from everstep.trainer.cli.needs import count_accelerators
 
 LIMIT_SECONDS = 470.0
-NO_GPU = "torch finds no NVIDIA GPU here; --cpu runs the same checks on CPUs, by the rules of NCCL"
+NO_GPU = "torch finds no NVIDIA GPU here. Use --cpu to run the checks on emulated GPUs."
+EMULATED_GPUS = 4
 Check = Callable[[Session], Iterator[Row]]
 
 
 def main() -> None:
     """Check, print, write and exit."""
     parser = argparse.ArgumentParser("python -m benchmarks.gpu_check", description=__doc__)
-    parser.add_argument("--cpu", action="store_true", help="on CPUs, by the rules of NCCL")
+    parser.add_argument("--cpu", action="store_true", help="run on GPUs that CPUs emulate")
     parser.add_argument("--only", default="", help="the checks whose names have this text")
     parser.add_argument("--output", type=Path, default="gpu-check.json", help="(%(default)s)")
     parser.add_argument(
         "--seconds", type=float, default=LIMIT_SECONDS, help="for all (%(default)g)"
     )
     options = parser.parse_args()
-    if options.cpu:
-        os.environ.update({ON_CPU: "1", "CUDA_VISIBLE_DEVICES": ""})
-    elif count_accelerators() == 0:
+    if options.cpu and not is_emulated():
+        _restart_on_emulator()
+    if count_accelerators() == 0:
         parser.exit(2, NO_GPU + "\n")
     began = time.monotonic()
     (ROOT / "runs").mkdir(exist_ok=True)
@@ -75,6 +78,13 @@ def main() -> None:
     options.output.write_text(json.dumps(report, indent=2) + "\n")
     print(f"{'all that was tried holds' if holds else 'not all holds'}: {options.output}, {folder}")
     sys.exit(0 if holds else 1)
+
+
+def _restart_on_emulator() -> NoReturn:
+    # It would hide emulated GPUs too.
+    os.environ.pop("CUDA_VISIBLE_DEVICES", None)
+    emulator = [sys.executable, "-m", "tests.emulator", "--gpus", str(EMULATED_GPUS), "--"]
+    os.execv(sys.executable, [*emulator, sys.executable, "-m", __package__, *sys.argv[1:]])
 
 
 def _checks() -> dict[str, Check]:

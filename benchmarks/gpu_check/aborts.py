@@ -13,7 +13,7 @@ from threading import Thread, Timer
 import torch
 import torch.distributed as dist
 
-from benchmarks.gpu_check.session import Row, Session, is_on_cpu, needs, promise
+from benchmarks.gpu_check.session import Row, Session, is_emulated, needs, promise
 from benchmarks.ranks import LOOPBACK, STORE_TIMEOUT_SECONDS, give
 from everstep.elastic.linux.system_calls import pidfd_open
 from everstep.elastic.rendezvous.client import RendezvousStore
@@ -50,11 +50,10 @@ class _Rank:
     """A process with one group, on a card."""
 
     def __init__(self, rank: int, card: int, address: str) -> None:
-        self.device = torch.device("cpu") if is_on_cpu() else torch.device("cuda", card)
-        if not is_on_cpu():
-            torch.cuda.set_device(card)
+        self.device = torch.device("cuda", card)
+        torch.cuda.set_device(card)
         self.values = torch.ones(ELEMENTS, device=self.device)
-        seconds = 3.0 if is_on_cpu() else 15.0
+        seconds = 5.0 if is_emulated() else 15.0
         self.groups = ProcessGroups(GroupSettings("nccl", LOOPBACK, seconds, seconds, self.device))
         self._rank, self._address, self._generation = rank, address, 0
 
@@ -85,14 +84,11 @@ class _Rank:
 def _beside_a_kernel(connection: Connection, rank: int, size: int, address: str) -> None:
     me = _Rank(rank, rank, address)
     me.connect(size)
-    if not is_on_cpu():
-        torch.cuda._sleep(BUSY_CYCLES)
+    torch.cuda._sleep(BUSY_CYCLES)
     me.add_up()
     since, error = time.monotonic(), None
     severing = Timer(0.1, me.groups.sever)
     severing.start()
-    if is_on_cpu():
-        severing.join()  # Nothing keeps it from the result there.
     try:
         me.result()
     except RuntimeError as raised:

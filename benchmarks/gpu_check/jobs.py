@@ -12,7 +12,7 @@ from typing import Any
 from benchmarks import bare_loop
 from benchmarks.common import DEMO_CONFIG, BenchmarkError, EverstepRun, run_everstep
 from benchmarks.gpu_check import aborts, watched
-from benchmarks.gpu_check.session import Row, Session, is_on_cpu, measured, needs, promise
+from benchmarks.gpu_check.session import Row, Session, is_emulated, measured, needs, promise
 from everstep.elastic.planning.forecast import Forecast, forecast
 from everstep.trainer.cli.compare import compare_runs
 from everstep.trainer.cli.demo import TOLERANCE
@@ -45,7 +45,9 @@ PATIENT = (
     "health.quarantine_max_seconds=0.01",
 )
 """For workers that wait for a lost one, or for the profiler."""
-KILLED = (*SMALL, f"train.steps={watched.ROUND * len(PHASES) + 2}")
+NO_BURN_IN = "health.burn_in='off'"
+KILLED = (*SMALL, NO_BURN_IN, f"train.steps={watched.ROUND * len(PHASES) + 2}")
+"""With the burn-in, each GPU that returns would be tested for a minute."""
 
 
 def grid(tensor: int, replicas: int) -> tuple[str, ...]:
@@ -57,7 +59,9 @@ def grid(tensor: int, replicas: int) -> tuple[str, ...]:
 def alone(session: Session) -> Iterator[Row]:
     """A job of one worker over NCCL, in bfloat16 and with all checks of its numbers."""
     length = "train.steps=20", "checkpoint.every_steps=13", "train.learning_rate=0.0001"
-    settings = (*grid(1, 1), *(SMALL if is_on_cpu() else LARGE), *length, "train.dtype=bfloat16")
+    # The large matmuls of the burn-in would take a minute of a CPU.
+    sizes = (*SMALL, NO_BURN_IN) if is_emulated() else LARGE
+    settings = (*grid(1, 1), *sizes, *length, "train.dtype=bfloat16")
     config = load(DEMO_CONFIG, settings)
     run = _run(session, "alone", settings)
     losses = [step["loss"] for step in run.steps]
@@ -74,7 +78,7 @@ def alone(session: Session) -> Iterator[Row]:
     yield promise("between two steps, MB", fits, seen["held"] / MEGABYTE)
     yield measured("at its peak, MB", seen["peak"] / MEGABYTE)
     if seen["idle"] is None:
-        yield needs("a profiler that may see the device")
+        yield needs("a profiler that can trace the GPU")
     else:
         yield measured("device waits for the host, %", 100 * seen["idle"])
 
@@ -96,7 +100,7 @@ def sharing_over_gloo(session: Session) -> Iterator[Row]:
 def sharing_over_nccl(session: Session) -> Iterator[Row]:
     """The same over NCCL, where there is no second card to try that with."""
     machine = session.machine
-    if not is_on_cpu() and (len(machine.cards) > 1 or machine.nccl < SHARING_NCCL):
+    if len(machine.cards) > 1 or machine.nccl < SHARING_NCCL:
         yield needs("a single card, and NCCL 2.30")
         return
     try:
@@ -129,8 +133,6 @@ def _killed(session: Session, name: str, tensor: int, *settings: str) -> Iterato
         }
         for number, phase in enumerate(PHASES)
     ]
-    # A device that comes back would be checked for a minute.
-    settings += ("health.burn_in='off'",)
     summary = _run(session, name, (*KILLED, *grid(tensor, 2), *settings), faults).summary
     failures, lost = summary["failures"], summary["lost_steps"] + summary["restored_steps"]
     in_each = tuple(each["phase"] for each in failures) == PHASES

@@ -1,4 +1,4 @@
-"""Which cards and versions there are, as a worker finds them."""
+"""The GPUs and library versions that a worker finds."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 import torch
 
-from benchmarks.gpu_check.session import Machine, is_on_cpu
+from benchmarks.gpu_check.session import Machine, is_emulated
 from benchmarks.ranks import give, run_forked
 from everstep.elastic.agent.spawn import ForkServer
 
@@ -17,7 +17,7 @@ FP8_CAPABILITY = (8, 9)
 
 
 def look(server: ForkServer, folder: Path) -> Machine:
-    """Ask a process of `server`, so that this one takes no memory of a card."""
+    """Ask a process of `server`, so that this one uses no GPU memory."""
     machine: Machine = run_forked(server, _look, 1, folder / "machine", limit_seconds=60)[0]
     return machine
 
@@ -26,10 +26,11 @@ def _look(connection: Connection, *_: object) -> None:
     cards = tuple(map(torch.cuda.get_device_name, range(torch.cuda.device_count())))
     can_fp8 = bool(cards) and torch.cuda.get_device_capability() >= FP8_CAPABILITY
     machine = Machine(
-        cards=("CPU", "CPU") if is_on_cpu() else cards,
+        cards=cards,
         torch=str(torch.__version__),
         megatron=version("megatron-core"),
         nccl=tuple(torch.cuda.nccl.version()[:3]) if cards else (),
         has_fp8=can_fp8 and find_spec("transformer_engine") is not None,
+        is_emulated=is_emulated(),
     )
     give(connection, machine)

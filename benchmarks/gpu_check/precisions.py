@@ -1,10 +1,8 @@
-"""Uneven shards in narrow formats: a replica that lost one of four slots, against TP1."""
+"""Uneven shards in bfloat16 and FP8: TP4 that lost one rank is compared with TP1."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import nullcontext
-from importlib import import_module
 from importlib.util import find_spec
 from multiprocessing.connection import Connection
 from typing import Any
@@ -12,7 +10,7 @@ from typing import Any
 import torch
 
 from benchmarks.common import DEMO_CONFIG
-from benchmarks.gpu_check.session import Row, Session, is_on_cpu, needs, promise
+from benchmarks.gpu_check.session import Row, Session, is_emulated, needs, promise
 from benchmarks.ranks import LOOPBACK, STORE_TIMEOUT_SECONDS, give
 from everstep.elastic.rendezvous.client import RendezvousStore
 from everstep.health.events import DeviceId
@@ -46,17 +44,25 @@ RICH = (
 )
 """A token takes all experts, or rounding would choose others at TP1."""
 FAST = ("cross_entropy_loss_fusion", "moe_grouped_gemm", "gradient_accumulation_fusion")
+FP8 = ("model.megatron={fp8: hybrid, fp8_recipe: tensorwise, columns_per_atom: 16}",)
+"""This recipe computes each scale from the current tensor, so it has no state."""
 LOSS_ROUNDING = 1e-2
 GRADIENT_ROUNDING = {False: 0.05, True: 0.4}
 """Relative, in the norm of a tensor, in bfloat16 and FP8; a shard in a wrong place is off by 1."""
 
 
 def uneven(session: Session, *, fp8: bool, fast: bool = False) -> Iterator[Row]:
-    """Loss and gradients of one microbatch; `fast`: with fused kernels, against none."""
+    """Compare the loss and gradients of one microbatch. With `fast`, only TP3 has fused kernels."""
+    if fp8 and session.machine.is_emulated:
+        yield needs("a real GPU")
+        return
     if fp8 and not session.machine.has_fp8:
         yield needs("Transformer Engine, and a card with FP8")
         return
     name = "fp8" if fp8 else "fast" if fast else "bfloat16"
+    # This fills the cache. Otherwise each rank would start a process that measures the model.
+    for config in configurations(fp8=fp8, fast=fast):
+        described(config)
     found = session.ranks(name, _rank, len(ACTIVE), fp8, fast)
     # Unlike Python's, torch's maximum is nan if any is.
     loss, gradient, repeated = torch.tensor(found).amax(0).tolist()
@@ -65,16 +71,24 @@ def uneven(session: Session, *, fp8: bool, fast: bool = False) -> Iterator[Row]:
     yield promise("a second run has the same bits", repeated == 0)
 
 
+def configurations(*, fp8: bool, fast: bool) -> tuple[RunConfig, RunConfig]:
+    """The configuration of the reference at TP1, and that of the uneven shards."""
+    engine = "model.transformer_impl=transformer_engine"
+    settings = [*MODEL, f"train.seq_length={32 if is_emulated() else 1024}", *RICH * fast]
+    settings += [engine, *FP8] if fp8 else ["model.transformer_impl=local"]
+    reference = load(DEMO_CONFIG, settings)
+    if not fast:
+        return reference, reference
+    if find_spec("transformer_engine"):
+        settings.append(engine)
+    settings += [f"model.megatron.{each}=true" for each in FAST]
+    return reference, load(DEMO_CONFIG, settings)
+
+
 def _rank(
     connection: Connection, rank: int, size: int, address: str, fp8: bool, fast: bool
 ) -> None:
-    layers = f"model.transformer_impl={'transformer_engine' if fp8 else 'local'}"
-    settings = [*MODEL, layers, f"train.seq_length={32 if is_on_cpu() else 1024}", *RICH * fast]
-    config = plain = load(DEMO_CONFIG, settings)
-    if fast:
-        if find_spec("transformer_engine") and not is_on_cpu():
-            settings.append("model.transformer_impl=transformer_engine")
-        config = load(DEMO_CONFIG, [*settings, *(f"model.megatron.{each}=true" for each in FAST)])
+    plain, config = configurations(fp8=fp8, fast=fast)
     device, backend = take_device(DeviceId(0, 0), config)
     seconds = STORE_TIMEOUT_SECONDS
     groups = ProcessGroups(GroupSettings(backend, LOOPBACK, seconds, seconds, device))
@@ -114,13 +128,6 @@ def _computed(
     bind_parameters([model], state.shards, state.parameters, state.gradients)
     size, generator = (2, 2, config.train.seq_length), torch.Generator().manual_seed(0)
     inputs, labels = torch.randint(config.vocabulary, size, generator=generator).to(device)
-    with nullcontext() if config.model.transformer_impl == "local" else _in_fp8():
-        losses = model(inputs, None, None, labels=labels)
+    losses = model(inputs, None, None, labels=labels)
     losses.sum().backward()
     return float(losses.detach().mean()), state
-
-
-def _in_fp8() -> Any:
-    """Scales follow from each tensor as it is, so they are no state."""
-    recipe = import_module("transformer_engine.common.recipe").Float8CurrentScaling()
-    return import_module("transformer_engine.pytorch").fp8_autocast(fp8_recipe=recipe)

@@ -6,7 +6,6 @@ import os
 import time
 from dataclasses import dataclass
 from enum import StrEnum
-from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -14,8 +13,6 @@ from benchmarks.common import BenchmarkError
 from benchmarks.ranks import RankMain, run_forked
 from everstep.elastic.agent.spawn import ForkServer
 
-ON_CPU = "EVERSTEP_CHECK_ON_CPU"
-"""In the environment of all processes where CPUs take the place of two cards."""
 MOST_SECONDS = 180.0
 
 
@@ -54,20 +51,24 @@ def needs(what: str) -> Row:
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """The names of the `cards`, and versions. `has_fp8`: cards and Transformer Engine for it."""
+    """The names of the GPUs (`cards`), and the versions of the libraries.
+
+    `has_fp8` says whether the GPUs support FP8 and Transformer Engine is installed.
+    """
 
     cards: tuple[str, ...]
     torch: str
     megatron: str
     nccl: tuple[int, ...]
     has_fp8: bool
+    is_emulated: bool
 
     def __str__(self) -> str:
-        nccl = ".".join(map(str, self.nccl)) or "imitated"
-        return (
-            f"{len(self.cards)} x {self.cards[0]}, torch {self.torch}, "
-            f"megatron-core {self.megatron}, NCCL {nccl}"
-        )
+        libraries = f"torch {self.torch}, megatron-core {self.megatron}"
+        if self.is_emulated:
+            return f"No real GPU: {len(self.cards)} GPUs and NCCL are emulated on CPUs; {libraries}"
+        nccl = ".".join(map(str, self.nccl))
+        return f"{len(self.cards)} x {self.cards[0]}, {libraries}, NCCL {nccl}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +82,7 @@ class Session:
 
     @property
     def limit_seconds(self) -> float:
-        """What the next program may take: one that hangs leaves time for those behind it."""
+        """The timeout of the next program. If it hangs, time is left for the later ones."""
         left = self.deadline - time.monotonic()
         if left < 10:
             raise BenchmarkError("no time is left for it; --seconds gives more")
@@ -90,21 +91,9 @@ class Session:
     def ranks(self, name: str, main: RankMain, size: int, *arguments: Any) -> list[Any]:
         """As `benchmarks.ranks.run_ranks`, with the logs under `name`."""
         logs, limit = self.folder / name, self.limit_seconds
-        return run_forked(self.server, _rank, size, logs, *arguments, main, limit_seconds=limit)
+        return run_forked(self.server, main, size, logs, *arguments, limit_seconds=limit)
 
 
-def is_on_cpu() -> bool:
-    """Whether CPUs take the place of cards."""
-    return ON_CPU in os.environ
-
-
-def imitate_nccl() -> None:
-    """On CPUs, have this process take its way for NCCL, on groups with the rules of NCCL's."""
-    if is_on_cpu():
-        import_module("tests.gloo.strict_nccl").install()
-
-
-def _rank(*arguments: Any) -> None:
-    *its_own, main = arguments
-    imitate_nccl()
-    main(*its_own)
+def is_emulated() -> bool:
+    """Whether this process runs under ``python -m tests.emulator``."""
+    return "EMULATED_GPUS" in os.environ

@@ -14,7 +14,7 @@ from typing import Any
 from unittest.mock import patch
 
 from benchmarks.common import run_main
-from benchmarks.gpu_check.session import imitate_nccl
+from benchmarks.gpu_check.session import is_emulated
 from everstep.elastic.agent.processes import WorkerSpec
 from everstep.trainer.cli import launch
 from everstep.trainer.cli import main as commands
@@ -53,37 +53,32 @@ def _worker(connection: Connection, spec: WorkerSpec) -> None:
         else:
             take_step(loop)
 
-    imitate_nccl()
     with patch.object(StepLoop, "_step", step):
         worker_main(connection, spec)
 
 
 def _watch(loop: Any, take_step: Any) -> dict[str, float | None]:
-    """Take a step. Bytes that the device holds after it, and held at most; the share of the step in
-    which it has nothing to do, or None where the profiler may not see it."""
+    """Take a step, and return the bytes of GPU memory in use after it and at the peak.
+
+    `idle` is the share of the step in which no kernel ran, or None if the profiler saw no kernels.
+    """
     import torch
     from torch.autograd import DeviceType
 
-    from benchmarks.counting import Counted, held_bytes
-
-    on_card = loop._device.type == "cuda"
-    with torch.autograd.profiler.profile(
-        use_device="cuda" if on_card else None, use_kineto=True
-    ) as profile:
+    # The emulator has no profiler.
+    device = None if is_emulated() else "cuda"
+    with torch.autograd.profiler.profile(use_device=device, use_kineto=True) as profile:
         began = time.perf_counter()
-        if on_card:
-            take_step(loop)
-            torch.cuda.synchronize()
-        else:
-            with Counted() as counted:
-                take_step(loop)
+        take_step(loop)
+        torch.cuda.synchronize()
         microseconds = 1e6 * (time.perf_counter() - began)
-    kind = DeviceType.CUDA if on_card else DeviceType.CPU
-    spans = [each.time_range for each in profile.function_events if each.device_type == kind]
-    busy = covered((span.start, span.end) for span in spans)
-    held = torch.cuda.memory_allocated() if on_card else held_bytes()
-    peak = torch.cuda.max_memory_allocated() if on_card else held + counted.peak_bytes
-    return {"held": held, "peak": peak, "idle": 1 - busy / microseconds if spans else None}
+    kernels = [each for each in profile.function_events if each.device_type == DeviceType.CUDA]
+    busy = covered((each.time_range.start, each.time_range.end) for each in kernels)
+    return {
+        "held": torch.cuda.memory_allocated(),
+        "peak": torch.cuda.max_memory_allocated(),
+        "idle": 1 - busy / microseconds if kernels else None,
+    }
 
 
 def covered(spans: Iterable[tuple[float, float]]) -> float:
