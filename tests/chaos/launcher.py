@@ -25,6 +25,7 @@ import yaml
 
 from everstep.elastic.linux.system_calls import pidfd_open
 from tests.chaos.forked import run_everstep
+from tests.emulator.environment import GPUS
 
 IN_MODIFY, IN_MOVED_TO, IN_CREATE = 0x2, 0x80, 0x100
 TOKEN = "EVERSTEP_TEST_TOKEN"
@@ -274,7 +275,10 @@ def run_job(
     overrides: Sequence[str] = (),
     patches: Sequence[Callable[[], None]] = (),
 ) -> Run:
-    """Run the small job to its end with the faults given, or go on with that in `directory`."""
+    """Run the small job to its end with the given faults, or resume the one in `directory`."""
+    if GPUS in os.environ:
+        # On emulated GPUs, the large matmuls of the burn-in would take a minute of a CPU.
+        overrides = ["health.burn_in='off'", *overrides]
     directory.mkdir(parents=True, exist_ok=True)
     config = directory / "job.yaml"
     config.write_text(yaml.safe_dump(SMALL_JOB))

@@ -1,4 +1,4 @@
-"""Runs a top-level function on n real processes that talk over gloo.
+"""Runs a top-level function on n real processes that talk over gloo, or over emulated NCCL.
 
 One fork server per test session imports torch and megatron-core once; every rank of every test is
 forked from it, in a process group of its own, and killed when its test ends. A test hands
@@ -14,11 +14,12 @@ two apart.
 
 from __future__ import annotations
 
+import os
 import pickle
 import time
 import traceback
 from collections.abc import Callable, Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from multiprocessing.connection import Connection, wait
 from pathlib import Path
@@ -31,12 +32,14 @@ import torch.distributed as dist
 from benchmarks.layouts import places
 from benchmarks.rendezvous import serve
 from everstep.elastic.agent.spawn import Child, ForkServer
-from everstep.ntp.comm.communicator import GroupSettings
+from everstep.ntp.comm.communicator import CPU, GroupSettings
 from everstep.ntp.comm.process_groups import ProcessGroups
 from everstep.ntp.comm.stable_group import WaitObserver
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
 from everstep.ntp.layout.groups import Coordinate, groups_of
 from everstep.ntp.layout.sync_plan import plan_sync
+from tests.chaos import forked
+from tests.emulator.environment import emulated_gpus
 
 HOST = "127.0.0.1"
 TIMEOUT_SECONDS = 60.0
@@ -64,6 +67,7 @@ class Rank:
     address: str
     generation: int
     meeting: Path
+    device: torch.device = CPU
 
     def groups(
         self, settings: GroupSettings = SETTINGS, observer: WaitObserver | None = None
@@ -72,6 +76,8 @@ class Rank:
 
         If it went when its rank returns, its sockets would close while peers still connect or read.
         """
+        if self.device.type == "cuda":
+            settings = replace(settings, backend="nccl", device=self.device)
         _owners.append(ProcessGroups(settings, observer))
         return _owners[-1]
 
@@ -116,7 +122,7 @@ class Cluster:
 
     def __init__(self, logs: Path) -> None:
         self._logs = logs
-        self._server = ForkServer(("tests.gloo.preload",), logs / "fork_server.log")
+        self._server = self._fork_server()
         self._store = self._server.start(serve, logs / "store.log", HOST)
         self._runs = 0
         self._address = ""
@@ -150,7 +156,8 @@ class Cluster:
         log = self._logs / f"run-{self._runs}.log"
         meeting = self._logs / f"run-{self._runs}.store"
         ranks = [
-            Rank(rank, size, self._address, self._runs * 1000, meeting) for rank in range(size)
+            Rank(rank, size, self._address, self._runs * 1000, meeting, self._device(rank))
+            for rank in range(size)
         ]
         children: list[Child] = []
         try:
@@ -159,6 +166,51 @@ class Cluster:
             return _collect(children, log, dies)
         finally:
             _end(children)
+
+    def _fork_server(self) -> ForkServer:
+        return ForkServer(("tests.gloo.preload",), self._logs / "fork_server.log")
+
+    def _device(self, rank: int) -> torch.device:
+        return CPU
+
+
+class GpuCluster(Cluster):
+    """Each rank has an emulated GPU. `run` also raises EmulatorReported.
+
+    Its fork server is the one of all tests on emulated GPUs, so that they share their imports.
+    """
+
+    def __exit__(self, *_: object) -> None:
+        _end([self._store])
+
+    def run(
+        self,
+        function: Callable[..., Any],
+        size: int,
+        *arguments: Any,
+        dies: Collection[int] = (),
+    ) -> list[Any]:
+        with emulated_gpus(size):
+            return super().run(_on_gpu, size, dict(os.environ), function, arguments, dies=dies)
+
+    def _fork_server(self) -> ForkServer:
+        with emulated_gpus(1):
+            return forked.server()
+
+    def _device(self, rank: int) -> torch.device:
+        return torch.device("cuda", rank)
+
+
+def _on_gpu(
+    rank: Rank,
+    environment: dict[str, str],
+    function: Callable[..., Any],
+    arguments: tuple[Any, ...],
+) -> Any:
+    os.environ.clear()
+    os.environ.update(environment)
+    torch.cuda.set_device(rank.device)
+    return function(rank, *arguments)
 
 
 def _enter(

@@ -8,7 +8,6 @@ helpers, which takes longer than most tests compute.
 from __future__ import annotations
 
 import importlib
-import os
 import sys
 from pathlib import Path
 
@@ -23,9 +22,6 @@ sys.path[:0] = [str(HERE), str(HERE.parent / "unit")]
 for path in sorted(HERE.glob("*.py")):
     if path.stem not in ("conftest", Path(__file__).stem):
         importlib.import_module(path.stem)
-
-if "EVERSTEP_STRICT" in os.environ:
-    importlib.import_module("strict_nccl").install()
 
 apart._ask = reply
 

@@ -32,7 +32,6 @@ from everstep.elastic.protocol.topology import Member
 from everstep.elastic.worker.heartbeat import HeartbeatSender
 from everstep.elastic.worker.runtime import StepAborted, Worker
 from everstep.health.events import DeviceId
-from everstep.ntp.comm.communicator import CPU
 from everstep.ntp.comm.process_groups import is_connection_error
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.model.pipeline import ForwardBackward
@@ -220,7 +219,7 @@ def story_rank(
     member = members_of(chapters)[rank.rank]
     line = Line()
     heart = HeartbeatSender(member, line, interval_seconds=3600.0)  # type: ignore[arg-type]
-    groups, device, clock = rank.groups(), CPU, job_clock()
+    groups, device, clock = rank.groups(), rank.device, job_clock()
     worker = Worker(member, line, heart, groups, device, config.train.steps, clock)  # type: ignore[arg-type]
     spec = WorkerSpec(
         member, SETTINGS.host, config.health, (), clock, clock.now(), "", Path(os.devnull)

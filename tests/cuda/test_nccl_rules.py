@@ -1,17 +1,20 @@
-"""The product's way for NCCL, held to NCCL's rules on CPUs (`strict_nccl`).
+"""The product's groups follow the rules of NCCL, which `tests.emulator.nccl.backend` lists.
 
-Each test has the fault that it finds: planted again, it must fail.
+Each story runs on two emulated GPUs. It is paired with a fault, and must fail if that is planted.
 """
 
 from __future__ import annotations
 
 import os
 import re
+import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future, wait
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
@@ -19,25 +22,28 @@ from unittest.mock import patch
 import pytest
 import torch
 import torch.distributed as dist
-from harness import SETTINGS, Cluster, Mismatch, Rank, RankFailed
-from strict_nccl import install, wait_until_busy
+from harness import SETTINGS, TIMEOUT_SECONDS, GpuCluster, Mismatch, Rank, RankFailed
 
 from everstep.elastic.rendezvous.client import RendezvousStore
 from everstep.elastic.wire.client import MessageConnection
 from everstep.elastic.worker.events import Order
 from everstep.elastic.worker.runtime import Worker
-from everstep.ntp.comm import communicator, exchange, nccl
+from everstep.ntp.comm import communicator, exchange, nccl, process_groups
 from everstep.ntp.comm.communicator import GroupSevered
 from everstep.ntp.comm.exchange import Message
 from everstep.ntp.comm.marked_exchange import MarkedExchange
-from everstep.ntp.comm.process_groups import ProcessGroups
+from everstep.ntp.comm.process_groups import ProcessGroups, is_connection_error
 from everstep.ntp.comm.stable_group import StableGroup
 from everstep.ntp.layout.groups import GroupAxis, GroupSpec
+from tests.chaos.launcher import wait_until_gone
+from tests.emulator.nccl.links import Links
 
 WORLD = GroupSpec(GroupAxis.WORLD, (), (0, 1))
 TENSOR = GroupSpec(GroupAxis.TENSOR, (0,), (0, 1))
 LIMIT_SECONDS = 3.0
-"""Of an operation, and for a group to connect."""
+"""How long a story waits for something that should happen at once."""
+QUEUE_DEPTH = 1024
+"""A launch blocks while so many operations are queued on its stream."""
 
 
 class Waits:
@@ -53,19 +59,44 @@ class Waits:
         pass
 
 
-def connected(rank: Rank, *specs: GroupSpec, observer: Any = None) -> ProcessGroups:
-    """Both ranks in these groups, whose store is closed as the worker closes it."""
-    install()
-    settings = replace(
-        SETTINGS,
-        build_timeout_seconds=LIMIT_SECONDS,
-        operation_timeout_seconds=LIMIT_SECONDS,
-    )
-    groups = ProcessGroups(settings, observer)
-    store = RendezvousStore(rank.address, LIMIT_SECONDS)
+def connected(
+    rank: Rank, *specs: GroupSpec, observer: Any = None, **timeouts: float
+) -> ProcessGroups:
+    """Connect both ranks in these groups, and close the store as the worker does."""
+    groups = rank.groups(replace(SETTINGS, **timeouts), observer)
+    store = RendezvousStore(rank.address, TIMEOUT_SECONDS)
     groups.adopt(specs, ["a", "b"], rank.rank, rank.generation, store, frozenset())
     store.close()
+    torch.cuda.synchronize()
     return groups
+
+
+def in_background(function: Callable[[], Any]) -> Future[Any]:
+    """Call `function` in a thread of rank 0. The story can end even if that blocks for ever."""
+    future: Future[Any] = Future()
+
+    def run() -> None:
+        try:
+            future.set_result(function())
+        except Exception as error:
+            future.set_exception(error)
+
+    threading.Thread(target=run, daemon=True).start()
+    return future
+
+
+def ends_as_after_a_lost_peer(future: Future[Any], otherwise: str) -> None:
+    if not wait([future], 3 * LIMIT_SECONDS).done:
+        raise Mismatch(otherwise)
+    if not is_connection_error(future.exception()):
+        raise Mismatch(f"it returned {future.result()} instead of raising")
+
+
+def wait_until_busy(groups: int) -> None:
+    # Only a process with emulated GPUs can import it.
+    from tests.emulator.nccl import communicator
+
+    communicator.wait_until_busy(groups)
 
 
 def same(found: torch.Tensor, wanted: float) -> None:
@@ -75,7 +106,7 @@ def same(found: torch.Tensor, wanted: float) -> None:
 
 def collectives_need_no_store(rank: Rank) -> None:
     groups = connected(rank, WORLD)
-    both = torch.ones(3)
+    both = torch.ones(3, device="cuda")
     dist.all_reduce(both, group=groups.world)
     same(groups.world.read(both), 2)
 
@@ -96,7 +127,7 @@ def the_store_is_asked_by_one_thread_at_a_time(rank: Rank) -> None:
 
 def messages_are_one_batch(rank: Rank) -> None:
     group = connected(rank, WORLD).world
-    mine, theirs = torch.full((5,), float(rank.rank)), torch.empty(5)
+    mine, theirs = torch.full((5,), float(rank.rank), device="cuda"), torch.empty(5, device="cuda")
     peer = 1 - rank.rank
     messages = MarkedExchange(group, [Message(peer, mine)], [Message(peer, theirs)], 7)
     messages.receive()
@@ -107,7 +138,7 @@ def a_failed_batch_is_ended(rank: Rank) -> None:
     group = connected(rank, WORLD).world
     with pytest.raises(AttributeError):
         exchange.post(group, [], [Message(0, None)], 1)  # type: ignore[arg-type]
-    both = torch.ones(1)
+    both = torch.ones(1, device="cuda")
     dist.all_reduce(both, group=group)
     same(group.read(both), 2)
 
@@ -123,7 +154,7 @@ def numbers_that_were_never_reduced_are_not_read(rank: Rank) -> None:
     groups = connected(rank, WORLD)
     if rank.rank == 1:
         return
-    mine = torch.ones(1)
+    mine = torch.ones(1, device="cuda")
     severing = severed_soon(groups)
     dist.all_reduce(mine, group=groups.world)
     try:
@@ -136,12 +167,12 @@ def numbers_that_were_never_reduced_are_not_read(rank: Rank) -> None:
 
 def what_an_aborted_peer_passes_on_is_not_believed(rank: Rank) -> None:
     group = connected(rank, WORLD).world
-    vote = torch.ones(1)
+    vote = torch.ones(1, device="cuda")
     dist.all_reduce(vote, group=group)
     same(group.read_together(vote), 2)
     if rank.rank == 1:
         # As an aborted kernel may (prims_ll.h): what its buffers had of the operations before.
-        for stale in (vote, torch.tensor([2654435761])):
+        for stale in (vote, torch.tensor([2654435761], device="cuda")):
             dist.all_reduce(stale, group=group, async_op=True)
         return
     dist.all_reduce(vote.fill_(1), group=group)
@@ -150,11 +181,11 @@ def what_an_aborted_peer_passes_on_is_not_believed(rank: Rank) -> None:
 
 
 def groups_that_hang_are_severed_at_once(rank: Rank) -> None:
-    groups = connected(rank, WORLD, TENSOR)
+    groups = connected(rank, WORLD, TENSOR, operation_timeout_seconds=LIMIT_SECONDS)
     if rank.rank == 1:
         return
     works = [
-        dist.all_reduce(torch.ones(1), group=group, async_op=True)
+        dist.all_reduce(torch.ones(1, device="cuda"), group=group, async_op=True)
         for group in (groups.world, groups.tensor)
     ]
     wait_until_busy(2)
@@ -166,36 +197,70 @@ def groups_that_hang_are_severed_at_once(rank: Rank) -> None:
         raise Mismatch("one abort waited for the other group")
     for work in works:
         work.wait()
+    torch.cuda.synchronize()
 
 
 def a_rank_whose_peer_is_lost_lives_on(rank: Rank) -> None:
     groups = connected(rank, WORLD)
     if rank.rank == 1:
         return
-    work = dist.all_reduce(torch.ones(1), group=groups.world, async_op=True)
+    work = dist.all_reduce(torch.ones(1, device="cuda"), group=groups.world, async_op=True)
     groups.sever()
     work.wait()
+    torch.cuda.synchronize()
+
+
+def a_host_that_ran_ahead_of_a_hung_collective_is_freed(rank: Rank) -> None:
+    groups = connected(rank, WORLD)
+    if rank.rank == 1:
+        return
+    mine = torch.ones(1, device="cuda")
+    dist.all_reduce(mine, group=groups.world)
+    for _ in range(QUEUE_DEPTH - 1):
+        mine += 1
+    wait_until_busy(1)
+    assert not torch.cuda.current_stream().query()
+    # The queue is full, so the next launch blocks.
+    host = in_background(lambda: groups.world.read(mine + 1))
+    groups.sever()
+    ends_as_after_a_lost_peer(host, "the host still waits for the GPU")
+
+
+def a_first_message_to_a_dead_peer_is_ended(rank: Rank, *, sends: bool) -> None:
+    group = (groups := connected(rank, WORLD)).world
+    if rank.rank == 1:
+        rank.store().set("process", str(os.getpid()))
+        os.kill(os.getpid(), signal.SIGKILL)
+    assert not wait_until_gone([int(rank.store().get("process"))], TIMEOUT_SECONDS)
+    connect, is_connecting = Links.connect, threading.Event()
+
+    def announced(*arguments: Any) -> None:
+        is_connecting.set()
+        connect(*arguments)
+
+    message = [Message(1, torch.ones(1, device="cuda"))]
+    with patch.object(Links, "connect", announced):
+        host = in_background(
+            lambda: exchange.post(group, message * sends, message * (not sends), 1)
+        )
+        is_connecting.wait()
+    assert not host.done()
+    groups.sever()
+    ends_as_after_a_lost_peer(host, "the host is still connecting")
 
 
 def a_member_that_does_not_come_is_noticed(rank: Rank) -> None:
     if rank.rank == 1:
         return
-
-    def connect() -> None:
-        with pytest.raises(RuntimeError):
-            connected(rank, WORLD)
-
-    connecting = threading.Thread(target=connect, daemon=True)
-    connecting.start()
-    connecting.join(3 * LIMIT_SECONDS)
-    if connecting.is_alive():
-        raise Mismatch("the connection had no timeout")
+    timeouts = {"build_timeout_seconds": 1.0, "operation_timeout_seconds": 1.0}
+    connecting = in_background(lambda: connected(rank, WORLD, **timeouts))
+    ends_as_after_a_lost_peer(connecting, "the connection had no timeout")
 
 
 def idle_worker(groups: ProcessGroups) -> Worker:
     """A worker that is asked to stop, as far as its groups are concerned."""
     worker = object.__new__(Worker)
-    worker.groups, worker._device = groups, torch.device("cpu")
+    worker.groups, worker._device = groups, torch.device("cuda", 0)
     worker._trainable = worker.machine = SimpleNamespace(stop_requested=True)  # type: ignore[assignment]
     return worker
 
@@ -218,7 +283,7 @@ def an_aborted_backward_pass_has_not_computed(rank: Rank) -> None:
     if rank.rank == 1:
         return
     severing = severed_soon(groups)
-    dist.all_reduce(torch.ones(1), group=groups.tensor)
+    dist.all_reduce(torch.ones(1, device="cuda"), group=groups.tensor)
     severing.join()
     try:
         idle_worker(groups)._wait_for(groups.tensor)
@@ -230,7 +295,7 @@ def an_aborted_backward_pass_has_not_computed(rank: Rank) -> None:
 def reading_counts_as_a_wait(rank: Rank) -> None:
     waits = Waits()
     groups = connected(rank, WORLD, observer=waits)
-    both = torch.ones(1)
+    both = torch.ones(1, device="cuda")
     dist.all_reduce(both, group=groups.world)
     before = waits.count
     groups.world.read(both)
@@ -242,9 +307,9 @@ def a_group_that_loses_a_member_needs_its_store_no_more(rank: Rank) -> None:
     groups = connected(rank, WORLD)
     if rank.rank == 1:
         return
-    store = RendezvousStore(rank.address, LIMIT_SECONDS)
+    store = RendezvousStore(rank.address, TIMEOUT_SECONDS)
     groups.adopt([replace(WORLD, ranks=(0,))], ["a"], 0, rank.generation + 1, store, frozenset())
-    alone = torch.ones(1)
+    alone = torch.ones(1, device="cuda")
     dist.all_reduce(alone, group=groups.world)
     same(groups.world.read(alone), 1)
 
@@ -258,13 +323,13 @@ def shrinking(self: ProcessGroups, *arguments: Any, adopt: Any = ProcessGroups.a
 @contextmanager
 def without_eager_connection() -> Iterator[None]:
     def connect(settings: Any, store: Any, rank: int, members: Any) -> Any:
-        os.environ.update(nccl.ENVIRONMENT, TORCH_NCCL_NONBLOCKING_TIMEOUT="3")
+        os.environ.update(nccl.ENVIRONMENT, TORCH_NCCL_NONBLOCKING_TIMEOUT="60")
         options = dist.ProcessGroupNCCL.Options()
         options.config.blocking = 0
         group = dist.ProcessGroupNCCL(store, rank, len(members), options)
         return nccl.NcclCommunicator(group, members)
 
-    with patch.object(nccl, "connect", connect):
+    with patch.dict(process_groups.BACKENDS, nccl=connect):
         yield
 
 
@@ -321,16 +386,18 @@ def blocking_connection() -> Iterator[None]:
 
         blocking = property(lambda self: 1, lambda self, value: None)
 
-    from strict_nccl import StrictGroup
-
-    begin = StrictGroup.Options.__init__
+    begin = dist.ProcessGroupNCCL.Options.__init__
 
     def blocks(self: Any, *arguments: Any) -> None:
         begin(self, *arguments)
         self.config = Blocking()
 
-    with patch.object(StrictGroup.Options, "__init__", blocks):
+    with patch.object(dist.ProcessGroupNCCL.Options, "__init__", blocks):
         yield
+
+
+def shutdown_instead_of_abort() -> Any:
+    return patch.object(nccl.NcclCommunicator, "end", lambda self: self.group.shutdown())
 
 
 Story = Callable[[Rank], None]
@@ -405,34 +472,42 @@ FAULTS: dict[str, tuple[Story, Callable[[], Any], str]] = {
         lambda: patch.object(StableGroup, "read", unchecked_read),
         "and nobody knew",
     ),
+    "a group with a hung collective is shut down, and not aborted": (
+        a_host_that_ran_ahead_of_a_hung_collective_is_freed,
+        shutdown_instead_of_abort,
+        "the host still waits for the GPU",
+    ),
+    "a group that connects to a dead sender is shut down, and not aborted": (
+        partial(a_first_message_to_a_dead_peer_is_ended, sends=False),
+        shutdown_instead_of_abort,
+        "the host is still connecting",
+    ),
+    "a group that connects to a dead receiver is shut down, and not aborted": (
+        partial(a_first_message_to_a_dead_peer_is_ended, sends=True),
+        shutdown_instead_of_abort,
+        "the host is still connecting",
+    ),
 }
 
 
-def play(rank: Rank, fault: str, *, planted: bool) -> None:
+def play(rank: Rank, fault: str, is_planted: bool) -> None:
     story, plant, _ = FAULTS[fault]
-    if not planted:
+    with plant() if is_planted else nullcontext():
         story(rank)
-        return
-    with plant():
-        story(rank)
+
+
+def run(cluster: GpuCluster, fault: str, *, is_planted: bool) -> None:
+    cluster.run(play, 2, fault, is_planted, dies=[1] if "a dead" in fault else [])
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_the_way_for_nccl_keeps_its_rules(cluster: Cluster, fault: str) -> None:
-    cluster.run(play_sound, 2, fault)
+def test_the_product_follows_the_rules_of_nccl(cluster: GpuCluster, fault: str) -> None:
+    run(cluster, fault, is_planted=False)
 
 
 @pytest.mark.chaos
 @pytest.mark.parametrize("fault", FAULTS)
-def test_each_fault_is_found_if_it_is_planted(cluster: Cluster, fault: str) -> None:
+def test_each_fault_is_found_if_it_is_planted(cluster: GpuCluster, fault: str) -> None:
     *_, sign = FAULTS[fault]
     with pytest.raises(RankFailed, match=re.escape(sign)):
-        cluster.run(play_planted, 2, fault)
-
-
-def play_sound(rank: Rank, fault: str) -> None:
-    play(rank, fault, planted=False)
-
-
-def play_planted(rank: Rank, fault: str) -> None:
-    play(rank, fault, planted=True)
+        run(cluster, fault, is_planted=True)
