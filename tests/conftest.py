@@ -25,6 +25,8 @@ settings.register_profile(
     "untimed", settings(), deadline=None, suppress_health_check=[HealthCheck.too_slow]
 )
 settings.load_profile("untimed")
+# `make conda-test` names these folders, which need megatron-core 0.19 or newer.
+collect_ignore = ["engine", "stock"]
 
 
 def pytest_configure() -> None:

@@ -3,6 +3,8 @@
 import json
 import threading
 
+import pytest
+
 from everstep.elastic.worker.machine import WorkerMachine
 from everstep.trainer.step.loop import StepLoop
 from tests.chaos.checks import check_like_calm
@@ -26,6 +28,28 @@ def layout(**parallel):
     return f"cluster={json.dumps(cluster)}", f"parallel={json.dumps(parallel)}"
 
 
+EXPERTS = ("model.num_moe_experts=4", "model.moe_ffn_hidden_size=16")
+JOBS = {
+    "TP4 to TP3": (*layout(tensor=4, replicas=2), "model.ffn_hidden_size=160"),
+    "pipeline": layout(tensor=2, pipeline=2, replicas=2, sequence_parallel=True),
+    "experts": (*layout(replicas=4, expert=4), *EXPERTS),
+    "context parallelism": layout(replicas=4, context=2),
+    "shard_optimizer": (*layout(tensor=2, replicas=3), "train.shard_optimizer=true"),
+}
+PHASES = ("forward", "backward", "grad_sync", "vote", "optimizer")
+
+
+def each_job_and_phase(in_ci):
+    """Parameters of a test: the jobs `in_ci` with a kill in backward, and all others as chaos."""
+    return [
+        pytest.param(
+            job, phase, marks=() if job in in_ci and phase == "backward" else pytest.mark.chaos
+        )
+        for job in JOBS
+        for phase in PHASES
+    ]
+
+
 def kill(phase="backward", replica=1, slot=0, stage=0):
     """A fault that kills a worker, whose GPU returns a step later."""
     target = {"replica": replica, "stage": stage, "slot": slot}
@@ -43,6 +67,7 @@ def run_on_gpus(folder, settings, faults, *, transformer_engine=False, patches=(
 def run_on_one_cpu(folder, settings):
     """Run the same job undisturbed, with megatron-core's own layers."""
     alone = (*layout(replicas=1), *ONE_PIECE, "model.transformer_impl=local")
+    alone += ("train.shard_optimizer=false",)
     run = run_job(folder, (), (f"train.steps={STEPS}", *settings, *alone))
     assert run.exit_code == 0, run.output
     return run

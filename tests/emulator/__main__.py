@@ -46,15 +46,25 @@ def main():
 
 def run(command):
     """Wait for the command, also while it reacts to a signal. Returns what a shell would."""
+    started, early = [], []
+
+    def forward(number, _frame):
+        if started:
+            started[0].send_signal(number)
+        else:
+            early.append(number)
+
+    signal.signal(signal.SIGTERM, forward)
     try:
         process = subprocess.Popen(command)
     except OSError as error:
         print(f"Cannot run {command[0]}: {error.strerror}.", file=sys.stderr)
         return 127
+    started.append(process)
+    for number in early:
+        process.send_signal(number)
     # The terminal sends Ctrl-C to the command too.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    for number in signal.SIGTERM, signal.SIGHUP:
-        signal.signal(number, lambda number, _: process.send_signal(number))
     code = process.wait()
     return code if code >= 0 else 128 - code
 

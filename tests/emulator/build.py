@@ -60,5 +60,5 @@ def _compile(torch, library):
     command += ["-Wl,-soname,libcuda.so.1", "-o", unfinished]
     compiled = subprocess.run(command, capture_output=True, text=True)
     if compiled.returncode:
-        raise CannotEmulate(f"The GPU emulator does not compile with {torch}:\n{compiled.stderr}")
+        raise RuntimeError(f"The GPU emulator does not compile with {torch}:\n{compiled.stderr}")
     unfinished.rename(library)

@@ -1,0 +1,149 @@
+"""The emulator refuses what CUDA refuses, and reports what goes wrong in silence on a GPU."""
+
+import os
+import threading
+
+import pytest
+import torch
+
+from tests.emulator.environment import EmulatorReported
+from tests.emulator.forking import call
+
+
+def ones(*sizes):
+    return torch.ones(*sizes, device="cuda")
+
+
+REFUSED = {
+    "'other' of add is on the cpu": lambda: ones(3) + torch.ones(3),
+    "'self' of add_ is on the cpu": lambda: torch.zeros(()).add_(ones(3).sum()),
+    "'self' of index is on the cpu": lambda: torch.ones(3)[ones(3).long()],
+    "'tensors' of cat is on the cpu": lambda: torch.cat([ones(3), torch.ones(3)]),
+    "can't convert cuda:0 device type tensor": lambda: ones(3).numpy(),
+    "'cuda' device type for generator": lambda: ones(3).normal_(generator=torch.Generator()),
+    "not implemented for Long": lambda: ones(2, 2).long() @ ones(2, 2).long(),
+    "aligned to 16 bytes": lambda: torch._grouped_mm(ones(65)[1:].view(1, 8, 8), ones(1, 8, 8)),
+    "invalid device ordinal": lambda: torch.ones(1, device="cuda:1"),
+}
+
+
+def attempt(message):
+    with pytest.raises((RuntimeError, TypeError), match=message):
+        REFUSED[message]()
+
+
+@pytest.mark.parametrize("message", REFUSED)
+def test_it_refuses_what_cuda_refuses(message):
+    call(attempt, message)
+
+
+def use_cuda_after_a_fork():
+    ones(1)
+    if (child := os.fork()) == 0:
+        try:
+            ones(1)
+        except RuntimeError as error:
+            os._exit(0 if "forked subprocess" in str(error) else 1)
+        os._exit(1)
+    return os.waitpid(child, 0)[1]
+
+
+def test_a_forked_child_cannot_use_cuda():
+    assert call(use_cuda_after_a_fork) == 0
+
+
+def train_on_the_second_gpu():
+    torch.cuda.set_device(1)
+    model = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.GELU(), torch.nn.Linear(8, 1))
+    inputs, hooks = torch.randn(5, 4), []
+    (wanted,) = torch.autograd.grad(model(inputs).sum(), model[0].weight)
+    model.cuda()[0].weight.register_hook(lambda _: hooks.append(threading.current_thread()))
+    model(inputs.cuda()).sum().backward()
+    assert model[0].weight.grad.device == torch.device("cuda", 1)
+    assert torch.equal(model[0].weight.grad.cpu(), wanted)
+    assert hooks and threading.main_thread() not in hooks
+    assert torch.empty(3, device="cuda").isnan().all()
+
+
+def test_it_computes_the_cpus_bits_and_runs_backward_in_the_thread_of_the_device():
+    call(train_on_the_second_gpu, gpus=2)
+
+
+def draw():
+    torch.manual_seed(1)
+    on_host, on_gpu = torch.get_rng_state(), torch.cuda.get_rng_state()
+    first, second = (torch.dropout(ones(1000), 0.25, train=True) for _ in range(2))
+    assert torch.equal(torch.get_rng_state(), on_host)
+    assert not torch.equal(first, second) and 200 < int((first == 0).sum()) < 300
+    torch.cuda.set_rng_state(on_gpu)
+    assert torch.equal(torch.dropout(ones(1000), 0.25, train=True), first)
+
+
+def test_a_gpu_has_a_generator_of_its_own():
+    call(draw)
+
+
+def copy_to_pinned_memory():
+    host = torch.zeros(3, pin_memory=True)
+    host.copy_(ones(3), non_blocking=True)
+    before = host.tolist()
+    torch.cuda.synchronize()
+    return before, host.tolist()
+
+
+def test_an_asynchronous_copy_arrives_when_it_is_waited_for():
+    assert call(copy_to_pinned_memory) == ([0, 0, 0], [1, 1, 1])
+
+
+def read_on_another_stream(*, carefully):
+    values, side = ones(3), torch.cuda.Stream()
+    if carefully:
+        side.wait_stream(torch.cuda.current_stream())
+    with torch.cuda.stream(side):
+        values.sum()
+    torch.cuda.synchronize()
+
+
+def free_what_another_stream_reads(*, carefully):
+    values, side = ones(3), torch.cuda.Stream()
+    side.wait_stream(torch.cuda.current_stream())
+    with torch.cuda.stream(side):
+        values.sum()
+    if carefully:
+        values.record_stream(side)
+
+
+def reuse_pinned_memory(*, carefully):
+    host = torch.zeros(3, pin_memory=True)
+    host.to("cuda", non_blocking=True)
+    if carefully:
+        torch.cuda.synchronize()
+    host.fill_(1)
+    torch.cuda.synchronize()
+
+
+def allocate_in_a_new_thread(*, carefully):
+    torch.cuda.set_device(1)
+    device = ones(1).device if carefully else ones(1).device.type
+    thread = threading.Thread(target=torch.ones, args=(1,), kwargs={"device": device})
+    thread.start()
+    thread.join()
+
+
+MISTAKES = {
+    read_on_another_stream: "RACE: sum reads on stream 16 what fill_ writes on stream 0",
+    free_what_another_stream_reads: "FREED: memory of stream 0 is freed while sum may still use",
+    reuse_pinned_memory: "RACE: pinned memory changed",
+    allocate_in_a_new_thread: "CONTEXT: this process also uses GPU 0",
+}
+
+
+def act(mistake, carefully):
+    mistake(carefully=carefully)
+
+
+@pytest.mark.parametrize("mistake", MISTAKES)
+def test_it_reports_a_mistake_and_not_its_remedy(mistake):
+    call(act, mistake, True, gpus=2)
+    with pytest.raises(EmulatorReported, match=MISTAKES[mistake]):
+        call(act, mistake, False, gpus=2)
