@@ -11,6 +11,12 @@ from pathlib import Path
 VARIABLE = "EMULATED_GPU_REPORTS"
 """It names the file to which all processes append. Without it, reports go to standard error."""
 FRAMES = 10
+HARMLESS = {
+    # Megatron-LM 0.20 frees each initial weight while a side stream copies it. The stream that owns
+    # the memory allocates nothing until it has waited for that stream, so nothing reuses it.
+    ("FREED", "param_and_grad_buffer.py", "__init__"),
+}
+"""Findings in other projects that are left out: their kind, and the innermost file and function."""
 
 
 @dataclass(frozen=True)
@@ -29,6 +35,8 @@ def report(kind, text):
     """Record a finding, with the stack of this thread."""
     own = str(Path(__file__).parent)
     frames = [each for each in traceback.extract_stack() if not each.filename.startswith(own)]
+    if frames and (kind, Path(frames[-1].filename).name, frames[-1].name) in HARMLESS:
+        return
     where = f"  in process {os.getpid()}, {threading.current_thread().name}:\n"
     found = Report(kind, text, where + "".join(traceback.format_list(frames[-FRAMES:])))
     if VARIABLE not in os.environ:
