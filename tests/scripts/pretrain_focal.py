@@ -58,7 +58,15 @@ def get_batch(iterator):
         )
     positions = torch.arange(args.seq_length).expand(args.micro_batch_size, -1)
     future = torch.ones(1, 1, args.seq_length, args.seq_length).triu(1).bool()
-    return text[:, :-1], text[:, 1:], mask, positions.cuda(), future.cuda()
+    return *map(own_tokens, (text[:, :-1], text[:, 1:], mask, positions.cuda())), future.cuda()
+
+
+def own_tokens(sequences):
+    """A context-parallel rank has one early chunk of each sequence, and the matching late one."""
+    if (ranks := mpu.get_context_parallel_world_size()) == 1:
+        return sequences
+    chunks, rank = sequences.chunk(2 * ranks, dim=1), mpu.get_context_parallel_rank()
+    return torch.cat([chunks[rank], chunks[-1 - rank]], dim=1)
 
 
 def focal_loss(labels, mask, logits):

@@ -1,0 +1,108 @@
+"""Watches Megatron's training loop in this process, through three of its functions.
+
+Until training ends it launches nothing and never waits for the GPU, so it changes no bit and hides
+no race. It does not depend on who started the process.
+"""
+
+import inspect
+from functools import wraps
+
+from megatron.core.utils import unwrap_model
+from megatron.training import training
+
+from tests.emulator.trace import traced
+from tests.stock.results import Rank, Step
+
+
+class Recorder:
+    """Make one before the script runs, and ask for its `result` afterwards."""
+
+    def __init__(self):
+        self._logged, self._traces, self._weights, self._optimizer_state = {}, {}, {}, {}
+        _wrap("train", self._train)
+        _wrap("train_step", self._train_step)
+        _wrap("training_log", self._training_log)
+
+    def result(self):
+        steps = {
+            number: Step(
+                {name: float(value) for name, value in losses.items()},
+                *(None if each is None else float(each) for each in metrics),
+            )
+            for number, (losses, *metrics) in self._logged.items()
+        }
+        return Rank(steps, self._weights, self._optimizer_state, self._traces)
+
+    def _train(self, call, model, optimizer, **_):
+        """Megatron has gathered the weights of the last update when `train` returns or exits."""
+        try:
+            result = call()
+        except SystemExit:
+            self._copy_state(model, optimizer)
+            raise
+        self._copy_state(model, optimizer)
+        return result
+
+    def _train_step(self, call, iteration, **_):
+        with traced() as self._traces[iteration + 1]:
+            return call()
+
+    def _training_log(self, call, iteration, loss_dict, grad_norm, learning_rate, loss_scale, **_):
+        self._logged[iteration] = (dict(loss_dict), grad_norm, learning_rate, loss_scale)
+        return call()
+
+    def _copy_state(self, model, optimizer):
+        tensors = dict(_named_tensors(model))
+        self._weights = _on_host(tensors.items())
+        self._optimizer_state = _on_host(_optimizer_tensors(optimizer, tensors))
+
+
+def _wrap(name, watcher):
+    """Megatron's calls of `name` go to `watcher(call, **arguments)`, which must `call()`."""
+    plain = getattr(training, name)
+    signature = inspect.signature(plain)
+
+    @wraps(plain)
+    def watched(*given, **named):
+        return watcher(lambda: plain(*given, **named), **signature.bind(*given, **named).arguments)
+
+    setattr(training, name, watched)
+
+
+def _named_tensors(model):
+    """Parameters and buffers. With virtual stages, a name begins with the number of its chunk."""
+    for number, chunk in enumerate(unwrap_model(model)):
+        prefix = f"chunk{number}" if len(model) > 1 else ""
+        yield from chunk.named_parameters(prefix)
+        yield from chunk.named_buffers(prefix)
+
+
+def _optimizer_tensors(optimizer, tensors):
+    """This rank's shards of master weights and moments, as `NAME:master` and `NAME:exp_avg`."""
+    for part in getattr(optimizer, "chained_optimizers", [optimizer]):
+        if part.optimizer is None:
+            continue
+        for name, tensor in tensors.items():
+            if (master := _master_weight(part, tensor)) is not None:
+                yield f"{name}:master", master
+                for key, value in part.optimizer.state.get(master, {}).items():
+                    if hasattr(value, "detach"):
+                        yield f"{name}:{key}", value
+
+
+def _master_weight(part, parameter):
+    """What this part of the optimizer updates for `parameter`, if anything."""
+    groups = [group["params"] for group in part.optimizer.param_groups]
+    if hasattr(part, "model_param_group_index_map"):
+        place = part.model_param_group_index_map.get(parameter)
+        return groups[place[0]][place[1]] if place else None
+    candidates = parameter, getattr(parameter, "main_param", None)
+    return next((each for group in groups for each in group if _is_among(each, candidates)), None)
+
+
+def _is_among(tensor, others):
+    return any(tensor is each for each in others)
+
+
+def _on_host(named):
+    return {name: tensor.detach().to("cpu", copy=True) for name, tensor in named}

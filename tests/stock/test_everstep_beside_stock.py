@@ -1,0 +1,29 @@
+"""From the same weights, `everstep megatron` trains as Megatron-LM's own loop does."""
+
+import pytest
+
+from tests.scripts.command import run_script
+from tests.stock.jobs import SMALL
+from tests.stock.oracle import FOCAL
+
+# Dropout masks depend on the layout, and without the last flag so does the weight of a token.
+FLAGS = f"""{SMALL} --weight-decay 0.1 --clip-grad 0.5 --lr-decay-style cosine
+--hidden-dropout 0 --attention-dropout 0 --calculate-per-token-loss"""
+TP2 = "--tensor-model-parallel-size 2"
+
+
+def test_everstep_has_the_losses_of_stock_megatron_in_float32(stock, tmp_path):
+    first_step = "--exit-interval 1 --save saved --save-interval 1"
+    weights = stock(FLAGS, first_step, transformer_engine=True).folder / "saved"
+    line = (FLAGS, TP2, f"--load {weights} --finetune")
+
+    theirs = stock(*line, ranks=4, transformer_engine=True)
+    ours = run_script(tmp_path, "--nproc-per-node 4 --set model.check=false", FOCAL, *line)
+
+    assert ours.exit_code == 0, ours.output
+    assert theirs.losses[-1] < theirs.losses[0] - 0.1
+    assert [step["loss"] for step in ours.steps] == pytest.approx(theirs.losses, abs=1e-5, rel=0)
+    norms = [step.grad_norm for step in theirs.steps.values()]
+    assert [step["grad_norm"] for step in ours.steps] == pytest.approx(norms, rel=1e-4)
+    rates = [step.next_learning_rate for step in theirs.steps.values()]
+    assert [step["learning_rate"] for step in ours.steps[1:]] == pytest.approx(rates[:-1])
