@@ -11,6 +11,7 @@ import pytest
 from everstep.trainer.cli.compare import compare_runs
 from tests.chaos.checks import check_comparison
 from tests.chaos.launcher import Run, run_job
+from tests.chaos.test_kills import first_replica_is_slow
 
 STEPS = 12
 SMALL = (
@@ -125,10 +126,9 @@ def test_all_agree_on_a_step_that_some_did_not_compute_anew(tmp_path: Path) -> N
     # One replica still computes when it hears of the kill, and keeps its gradients; the other has
     # none, and gets the bad sample.
     killed = {"at_step": 5, "target": {"replica": 1, "slot": 2}, "kind": "sigkill"}
-    slow = {"at_step": 5, "target": {"replica": 0, "slot": 0}, "kind": "slow"}
     faults = [
         {**killed, "phase": "forward"},
-        {**slow, "phase": "forward", "args": {"seconds": 2.0}},
+        *first_replica_is_slow(5),
         {**BAD_DATA, "target": {"samples": [6]}},
     ]
     run = run_job(tmp_path / "job", faults, SMALL)

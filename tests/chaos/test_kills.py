@@ -34,6 +34,16 @@ def kills(places: list[tuple[tuple[int, int], str]]) -> list[dict[str, Any]]:
     ]
 
 
+def first_replica_is_slow(step: int) -> list[dict[str, Any]]:
+    """Faults that keep it in its forward pass until it hears of a kill in the other replica.
+
+    Each rank is delayed. Over NCCL a host does not wait for a slow peer, so it would launch the
+    gradient all-reduce meanwhile.
+    """
+    slow = {"at_step": step, "phase": "forward", "kind": "slow", "args": {"seconds": 2.0}}
+    return [slow | {"target": {"replica": 0, "slot": slot}} for slot in range(4)]
+
+
 def test_a_kill_in_each_phase_changes_nothing(
     tmp_path: Path, calm_run: Callable[[str], Run]
 ) -> None:
@@ -59,10 +69,7 @@ def test_a_healthy_replica_keeps_the_gradients_of_the_step_in_flight(
     tmp_path: Path, calm_run: Callable[[str], Run]
 ) -> None:
     (kill,) = kills([((1, 2), "forward")])
-    # So that the healthy replica still computes when it hears of the kill.
-    slow = {**kill, "target": {"replica": 0, "slot": 0}, "kind": "slow", "args": {"seconds": 2.0}}
-    del slow["heal_at_step"]
-    run = run_job(tmp_path / "killed", [kill, slow])
+    run = run_job(tmp_path / "killed", [kill, *first_replica_is_slow(FIRST_KILL)])
     check_like_calm(run, calm_run("float64"), tolerance=1e-9, failures=1)
     (plan,) = [each for each in run.journal if each["event"] == "plan" and each["redone"]]
     assert (plan["resume_step"], plan["kept_samples"], plan["redone_samples"]) == (3, 4, 4)
