@@ -18,11 +18,12 @@ SAVED_AT, STEPS = 3, 6
 @dataclass(frozen=True)
 class Job:
     flags: str
+    tuning: str = TUNED
     transformer_engine: bool = True
     reported: frozenset[str] = frozenset()
 
     def run(self, stock, *more):
-        flags = (SMALL, TUNED, self.flags, *more)
+        flags = (SMALL, self.tuning, self.flags, *more)
         return stock(*flags, ranks=4, transformer_engine=self.transformer_engine)
 
     def saving(self, stock):
@@ -35,7 +36,12 @@ class Job:
 
 MAIN = Job("--tensor-model-parallel-size 2 --sequence-parallel")
 OTHERS = {
-    "local layers": Job(f"--tensor-model-parallel-size 2 {LOCAL_LAYERS}", transformer_engine=False),
+    # With torch's Adam, megatron-core 0.21 cannot load a checkpoint of the distributed optimizer.
+    "local layers": Job(
+        f"--tensor-model-parallel-size 2 {LOCAL_LAYERS}",
+        tuning="--bf16 --overlap-grad-reduce",
+        transformer_engine=False,
+    ),
     "virtual stages": Job(
         "--num-layers 4 --pipeline-model-parallel-size 2 --num-layers-per-virtual-pipeline-stage 1"
     ),
@@ -61,6 +67,7 @@ def test_two_runs_have_the_same_bits_and_operators(stock, job, tmp_path):
     first, second = job.saving(stock), job.saving(partial(run_stock, tmp_path))
     assert list(first.steps) == list(range(1, STEPS + 1))
     assert first.losses[-1] < first.losses[0] - 0.1
+    assert all(rank.weights and rank.optimizer_state for rank in first.ranks)
     assert bit_differences(first, second) == []
     assert trace_differences(first, second) == []
     assert {each.kind for each in first.reports} == job.reported
