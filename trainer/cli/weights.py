@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 from enum import StrEnum
 from pathlib import Path
@@ -43,10 +44,12 @@ def sample(
     prompts: Annotated[Path | None, typer.Option(help="File with a prompt in each line.")] = None,
     tokens: Annotated[int, typer.Option(min=1, help="Most tokens to add.")] = 64,
     temperature: Annotated[float, typer.Option(min=0, help="0: the likeliest token.")] = 0.8,
-    seed: Annotated[int, typer.Option(min=0, max=2**32, help="Of the draws.")] = 0,
+    seed: Annotated[int, typer.Option(min=0, max=2**32, help="Random seed.")] = 0,
     tokenizer: Tokenizer = None,
 ) -> None:
     """Continue a text with the newest checkpoint, on the CPU."""
+    # megatron-core would put its rotary embedding on any GPU that it sees.
+    os.environ["CUDA_VISIBLE_DEVICES"] = ""
     from everstep.trainer.weights import commands
 
     try:
