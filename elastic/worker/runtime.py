@@ -257,6 +257,8 @@ class Worker:
                 self.groups.close()
             case Order.PROMOTE:
                 trainable.promote()
+                # The old state is in the cache now, and the first step makes new connections.
+                self.groups.release_cached_memory()
             case Order.DISCARD:
                 trainable.discard()
             case Order.RELEASE:

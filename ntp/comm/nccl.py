@@ -13,6 +13,8 @@ Its rules, as torch 2.13 has them (ProcessGroupNCCL.cpp):
 - Operations are queued, and a wait returns at once; an abort ends them without an error
   (`ntp.comm.communicator`).
 - An abort waits for the device, and throws when it takes longer than the group's timeout.
+- Connections are made at their first use, and their buffers are allocated outside of torch's cache.
+  So the cache is emptied when the layout changes (`ProcessGroups.release_cached_memory`).
 - `shrink` needs a clone of the store, which is closed. So a group that loses members is made anew.
 - Threads of the group watch its operations, and by default end the process where one fails: also
   after an abort, and so after a recovery. `ENVIRONMENT` says otherwise.
@@ -22,6 +24,7 @@ from __future__ import annotations
 
 import math
 import os
+import re
 import traceback
 from datetime import timedelta
 from threading import Lock
@@ -51,6 +54,9 @@ ENVIRONMENT: Final = {
     "NCCL_NVLS_ENABLE": "0",
 }
 """Set before the first group is made, whatever the user's environment says."""
+
+_ALLOCATION_FAILED: Final = re.compile(r".*(out of memory|Failed to CUDA (host )?\w*alloc).*")
+"""The line of NCCL's last error, which torch quotes. The error code is that of any CUDA failure."""
 
 
 class NcclCommunicator(Communicator):
@@ -111,6 +117,16 @@ def connect(
         communicator.end()
         raise
     return communicator
+
+
+def failed_allocation(error: BaseException | None) -> str | None:
+    """NCCL's message if it ran out of memory anywhere in the chain of `error`, else None."""
+    while error is not None:
+        found = _ALLOCATION_FAILED.search(str(error))
+        if found and isinstance(error, dist.DistBackendError):
+            return found[0]
+        error = error.__cause__ or error.__context__
+    return None
 
 
 def _set_environment(connect_seconds: float) -> None:

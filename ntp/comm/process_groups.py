@@ -15,6 +15,7 @@ from contextlib import contextmanager
 from time import monotonic
 from typing import Final
 
+import torch
 import torch.distributed as dist
 
 from everstep.ntp.comm import communicator, gloo, nccl, staged
@@ -118,6 +119,7 @@ class ProcessGroups:
         # In one order on all ranks, as NCCL's groups part together.
         for key in [key for key in self._live if key not in kept]:
             self._live.pop(key).close()
+        self.release_cached_memory()
         self.meeting, self.home, self.expert_home = self.world, None, None
         for spec in mine:
             key = (spec.axis, spec.index)
@@ -136,6 +138,17 @@ class ProcessGroups:
                     self.observer.resume(monotonic())
                 self._live[key].name = f"{spec.axis} group {place}".strip()
             self._bind(spec.axis, self._live[key])
+
+    def release_cached_memory(self) -> None:
+        """Empty torch's cache, whose memory NCCL cannot use for the connections of new groups."""
+        if self._settings.backend != "nccl":
+            return
+        # Freeing waits for the device, and so for any collective that still runs on it.
+        self.observer.wait(monotonic())
+        try:
+            torch.cuda.empty_cache()
+        finally:
+            self.observer.resume(monotonic())
 
     def close(self) -> None:
         """Close every communicator."""
@@ -176,8 +189,11 @@ def connection_error(error: BaseException | None) -> BaseException | None:
 
     torch raises plain RuntimeErrors for gloo, so only their text identifies them. Its wrapper
     around collectives itself fails while it describes an error of a group that it did not make, so
-    the error that was being handled counts too.
+    the error that was being handled counts too. NCCL running out of memory does not count, as new
+    groups would fail in the same way.
     """
+    if nccl.failed_allocation(error):
+        return None
     signs = ("gloo", "NCCL", "Connection closed", "Connection reset", "timed out", "Timed out")
     while error is not None:
         if isinstance(error, (GroupSevered, dist.DistError)):

@@ -17,6 +17,7 @@ from everstep.elastic.worker.heartbeat import HeartbeatSender
 from everstep.elastic.worker.link import AgentLink
 from everstep.elastic.worker.runtime import StepAborted, Worker
 from everstep.ntp.comm.communicator import GroupSettings
+from everstep.ntp.comm.nccl import failed_allocation
 from everstep.ntp.comm.process_groups import ProcessGroups, is_connection_error
 from everstep.ntp.layout.description import ModelRefused
 from everstep.trainer.burn_in.admission import accelerator_name, find_defect, in_training
@@ -115,6 +116,8 @@ def run_worker(connection: Connection, spec: WorkerSpec) -> None:
             steps.run()
         except Exception as error:
             steps.training.abandon()
+            if message := failed_allocation(error):
+                raise MemoryError(f"NCCL could not allocate its buffers: {message}") from error
             if not isinstance(error, StepAborted) and not is_connection_error(error):
                 raise
             worker.interrupted(error)
