@@ -6,12 +6,18 @@ with the replicated ones. Two things follow. The optimizer and the weights' dige
 operations on long vectors instead of hundreds on short ones; and the home atoms of a slot that
 adopted nothing are one contiguous slice, so its gradient all-reduce needs no packing.
 
+Every parameter starts at a multiple of 16 bytes, because grouped and FP8 GEMMs refuse other
+addresses and cuBLAS falls back to slower kernels. So a parameter whose size is not a multiple of
+`ALIGNMENT`, as uneven shards of biases often are, is followed by padding. The padding is always
+zero, and stays zero under Adam, so it adds nothing to norms and digests. It is never sent or saved:
+messages and checkpoints are made of views, and a message that spans padding is packed.
+
 ``view`` is the only place that knows where atoms lie. It hands out a strided view of any atoms that
 the slot owns in a tensor; resharding and gradient sync are written on it.
 
 A map may be of a part of the state (`ntp.layout.parts`): it has only the atoms of that, besides the
-replicated tensors, one behind the other. Any range of atoms that the slot owns is still one view,
-which has what the part has of it.
+replicated tensors, and no padding, as no GEMM reads it. Any range of atoms that the slot owns is
+still one view, which has what the part has of it.
 """
 
 from __future__ import annotations
@@ -32,6 +38,9 @@ AtomRange = tuple[Axis | None, Range | None]
 
 REPLICATED: AtomRange = (None, None)
 
+ALIGNMENT = 8
+"""Parameters start at multiples of this many elements, which are 16 bytes in half precision."""
+
 
 @dataclass(frozen=True, slots=True)
 class Placement:
@@ -41,14 +50,19 @@ class Placement:
     offset: int
     shape: tuple[int, ...]
 
+    @property
+    def stop(self) -> int:
+        """The index after its last element."""
+        return self.offset + prod(self.shape)
+
 
 class LocalShards:
     """The map from atoms to places in one slot's flat buffers.
 
-    Attributes: ``total`` elements in a buffer; ``sharded`` elements at its beginning that are
-    tensor parallel, the rest being replicated; of these, the ones whose gradients are
-    partial sums come first, and those that count tokens last, from element ``trained`` on. `part`
-    is that of the state which the map is of; None: all of it.
+    A buffer has ``total`` elements, padding included. Its first ``sharded`` elements hold the
+    tensor-parallel tensors, and the rest the replicated ones. Among those, tensors whose gradients
+    are partial sums come first, and token counters last, from element ``trained`` on. `part` is the
+    optimizer shard that the map describes, or None for the whole state.
     """
 
     def __init__(
@@ -69,11 +83,20 @@ class LocalShards:
             key=lambda spec: (spec.axis is None, not spec.partial_gradient, spec.counts_tokens),
         ):
             shape = spec.local_shape(sum(map(len, self.atoms(spec))))
+            # The blocks of one parameter must stay adjacent.
+            continues = self.placements and self.placements[-1].spec.parameter == spec.parameter
+            if part is None and not continues:
+                offset += -offset % ALIGNMENT
             self.placements.append(Placement(spec, offset, shape))
             offset += prod(shape)
         self.total = offset
         self.trained = next((p.offset for p in self.placements if p.spec.counts_tokens), offset)
-        self.sharded = sum(prod(p.shape) for p in self.placements if p.spec.axis is not None)
+        self.sharded = max((p.stop for p in self.placements if p.spec.axis is not None), default=0)
+
+    def new_buffer(self, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
+        """A flat buffer whose padding is zero, and whose tensors are yet to be written."""
+        is_dense = self.total == sum(prod(p.shape) for p in self.placements)
+        return (torch.empty if is_dense else torch.zeros)(self.total, dtype=dtype, device=device)
 
     def atoms(self, spec: TensorSpec) -> tuple[Range, ...]:
         """The atoms of a tensor that are here, in local order; () for a replicated one."""
@@ -91,8 +114,7 @@ class LocalShards:
 
     def tensor(self, flat: torch.Tensor, placement: Placement) -> torch.Tensor:
         """View of one tensor in `flat`, in its split local shape."""
-        size = prod(placement.shape)
-        return flat[placement.offset : placement.offset + size].view(placement.shape)
+        return flat[placement.offset : placement.stop].view(placement.shape)
 
     def view(self, flat: torch.Tensor, placement: Placement, atoms: Range | None) -> torch.Tensor:
         """View of `atoms` in one tensor; of all of a replicated one, for None.

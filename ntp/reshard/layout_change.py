@@ -48,6 +48,10 @@ class GainedAtoms:
             self._starts[atoms] = self.total
             self.total += shards.elements([atoms])
 
+    def new_buffer(self, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
+        """An uninitialized flat buffer."""
+        return torch.empty(self.total, dtype=dtype, device=device)
+
     def views(self, flat: torch.Tensor, atoms: AtomRange) -> list[torch.Tensor]:
         """One view per tensor of `atoms`, one of the ranges; as `LocalShards.views`."""
         axis, atom_range = atoms
@@ -90,7 +94,7 @@ class LayoutChange:
             return received
         completed = []
         for old, new in zip(buffers, received, strict=True):
-            whole = new.new_empty(self.shards.total)
+            whole = self.shards.new_buffer(new.dtype, new.device)
             target = self.shards, [whole]
             copy_ranges((shards, [old]), target, self.kept)
             copy_ranges((parts, [new]), target, self.gained)
@@ -111,7 +115,7 @@ def change_in_place(
     """The change of a slot that keeps its process, which holds the buffers `present` for it."""
     gained = tuple((move.axis, move.atoms) for move in plan.moves if move.target == slot)
     places = GainedAtoms(shards, gained)
-    buffers = [buffer.new_empty(places.total) for buffer in present]
+    buffers = [places.new_buffer(buffer.dtype, buffer.device) for buffer in present]
     kept = (*kept_ranges(source, target, slot), REPLICATED)
     return LayoutChange(shards, (places, buffers), gained, kept)
 

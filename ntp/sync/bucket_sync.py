@@ -14,9 +14,9 @@ their buckets in the same order, so that messages and collectives match; they ta
 when all ranks are sure to take the first one of every bucket (see `ntp.sync.grad_sync`).
 
 Nothing is copied that is contiguous: see `ntp.sync.bundles`. A home part of a slot that adopted
-nothing is one run of the gradients. Where a reduced replica's slot is a member
-(`ntp.layout.sync_plan` makes few), its home part is packed, because a collective takes a single
-tensor, and the other members' tensor is all of their bucket.
+nothing is one run of the gradients, unless it spans padding (`ntp.model.local_shards`). Where a
+reduced replica's slot is a member (`ntp.layout.sync_plan` makes few), its home part is packed,
+because a collective takes a single tensor, and the other members' tensor is all of their bucket.
 """
 
 from __future__ import annotations

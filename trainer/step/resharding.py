@@ -82,10 +82,7 @@ class Resharding:
             )
             self._exchange(plan, place, shards.part, state.flat, change.received)
             return change
-        buffers = [
-            torch.empty(shards.total, dtype=self.dtype, device=self.device)
-            for _ in range(PERSISTENT)
-        ]
+        buffers = [shards.new_buffer(self.dtype, self.device) for _ in range(PERSISTENT)]
         target = shards, buffers
         if held is None:
             self._exchange(plan, place, shards.part, None, target)

@@ -31,6 +31,7 @@ from everstep.ntp.reshard.layout_change import GainedAtoms, LayoutChange
 from everstep.ntp.reshard.plan import Move, ReshardPlan
 from everstep.ntp.reshard.run import FlatState, reshard
 from everstep.ntp.sync.bucket_sync import SyncGroups
+from everstep.ntp.sync.bundles import Bundle
 from everstep.ntp.sync.grad_sync import GradientSync
 from everstep.trainer.step.held_parts import HeldPart
 from everstep.trainer.step.optim import AdamSettings
@@ -72,12 +73,11 @@ class TeamExperts:
             contributes_replicated=False,
             bucket_bytes=bucket_bytes,
         )
-        mirrors = (ranks[ref] for ref, each in experts.held.items() if self.team_slot in each[1:])
-        self._sends = [Message(rank, self.own.gradients) for rank in mirrors]
-        self._receives = [
-            Message(owners[owner], each.state.gradients)
-            for owner, each in zip(mirrored, held[1:], strict=True)
+        self._mirrors = [
+            ranks[ref] for ref, each in experts.held.items() if self.team_slot in each[1:]
         ]
+        self._owners = [owners[owner] for owner in mirrored]
+        self._gradients = [_gradients_of(each.state) for each in held if self.own.shards.total]
         self._stage = groups.stage
         self._given: MarkedExchange | None = None
 
@@ -92,13 +92,28 @@ class TeamExperts:
             self._given.send()
         self._sync.begin(self.own.gradients, passes=0)
         self._sync.finish()
-        self._given = MarkedExchange(self._stage, self._sends, self._receives, MIRROR_TAG)
+        own, *mirrored = self._gradients
+        sends = []
+        if self._mirrors:
+            packed = own.packed()
+            sends = [Message(rank, packed) for rank in self._mirrors]
+        receives = [
+            Message(rank, each.packed()) for rank, each in zip(self._owners, mirrored, strict=True)
+        ]
+        self._given = MarkedExchange(self._stage, sends, receives, MIRROR_TAG)
         self._given.receive()
+        for each, message in zip(mirrored, receives, strict=True):
+            each.store(message.tensor)
 
     def abandon(self) -> None:
         """Forget what is under way."""
         self._sync.abandon()
         self._given = None
+
+
+def _gradients_of(state: ShardState) -> Bundle:
+    """The gradients as one message without padding. Where there is none, nothing is copied."""
+    return Bundle([state.shards.tensor(state.gradients, p) for p in state.shards.placements])
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,10 +168,8 @@ class ExpertSwitch:
             kept = tuple((experts.axis, run) for run in common(atoms, experts.atoms(team_slot)))
             gained = tuple((m.axis, m.atoms) for m in moves if m.target == (rank, copy))
             places = GainedAtoms(shards, gained) if kept else shards
-            buffers = [
-                torch.empty(places.total, dtype=state_dtype(self.dtype), device=self.device)
-                for _ in range(PERSISTENT)
-            ]
+            dtype = state_dtype(self.dtype)
+            buffers = [places.new_buffer(dtype, self.device) for _ in range(PERSISTENT)]
             copies.append(LayoutChange(shards, (places, buffers), gained, kept))
         targets = [e.received if isinstance(e, LayoutChange) else e.flat for e in copies]
         self._exchange(moves, [each.flat for each in before], targets)

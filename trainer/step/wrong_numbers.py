@@ -64,6 +64,9 @@ class WrongNumbers:
         bits = flat.view(torch.int32)
         word = 1 if flat.dtype is torch.float64 else 0
         # In the middle, where a tensor is cut over the slots.
-        place = state.shards.sharded // 2 * (word + 1) + word
+        middle = state.shards.sharded // 2
+        # The middle itself may be padding.
+        element = next(max(middle, p.offset) for p in state.shards.placements if middle < p.stop)
+        place = element * (word + 1) + word
         bits[place] ^= 1 << int(20 if bit is None else bit)
         state.publish()

@@ -1,5 +1,7 @@
 """LocalShards against numbered elements: which ones its views show."""
 
+from itertools import pairwise
+
 import pytest
 import torch
 from builders import owned_atoms, replica_layout
@@ -7,9 +9,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from benchmarks.shapes import ModelShape, tensor_specs
-from everstep.ntp.layout.atoms import VOCAB_ROW, Axis
+from everstep.ntp.layout.atoms import VOCAB_ROW, Axis, TensorSpec
 from everstep.ntp.layout.ranges import Range
-from everstep.ntp.model.local_shards import REPLICATED, AtomRange, LocalShards
+from everstep.ntp.model.local_shards import ALIGNMENT, REPLICATED, AtomRange, LocalShards
 
 PROPERTY = settings(derandomize=True, deadline=None, max_examples=25)
 
@@ -52,6 +54,10 @@ def shards_and_ranges(draw: st.DrawFn) -> tuple[LocalShards, list[AtomRange]]:
 
 def numbered(local: LocalShards) -> torch.Tensor:
     return torch.arange(local.total, dtype=torch.float64)
+
+
+def without_padding(local, stop):
+    return [n for each in local.placements for n in range(each.offset, each.stop) if n < stop]
 
 
 def expected(local: LocalShards, ranges: list[AtomRange]) -> list[float]:
@@ -123,22 +129,37 @@ def test_runs_are_contiguous(case: tuple[LocalShards, list[AtomRange]]) -> None:
 
 @PROPERTY
 @given(shards())
-def test_a_slot_that_adopted_nothing_has_its_home_in_one_run(local: LocalShards) -> None:
+def test_a_slot_that_adopted_nothing_has_its_home_in_buffer_order(local: LocalShards) -> None:
     if local.home() == owned_atoms(local):
         flat = numbered(local)
         homes = dict(local.home())
         tensors = [p for p in local.placements if p.spec.axis is not None]
         views = [local.view(flat, p, homes[p.spec.axis]) for p in tensors]
         run = [number for view in views for number in view.reshape(-1).tolist()]
-        assert run == list(range(local.sharded))
+        assert run == without_padding(local, local.sharded)
 
 
 @PROPERTY
 @given(shards())
 def test_everything_owned_and_replicated_is_the_whole_buffer(local: LocalShards) -> None:
     everything = seen(local, [*owned_atoms(local), REPLICATED])
-    assert sorted(everything) == numbered(local).tolist()
-    assert local.elements(owned_atoms(local)) == local.sharded
+    assert sorted(everything) == without_padding(local, local.total)
+    assert local.elements(owned_atoms(local)) == len(without_padding(local, local.sharded))
+
+
+@PROPERTY
+@given(shards())
+def test_every_parameter_is_aligned_with_the_least_padding(local):
+    for before, each in pairwise(local.placements):
+        assert each.offset * torch.bfloat16.itemsize % 16 == 0
+        assert 0 <= each.offset - before.stop < ALIGNMENT
+
+
+def test_the_blocks_of_one_parameter_stay_adjacent():
+    shape = ModelShape(1, 4, 2, 2, 2, 5, 7, gated=True, bias=False, tied=True)
+    specs = [TensorSpec(name, VOCAB_ROW, (7,), 0) for name in ("a#0", "a#1", "b")]
+    local = LocalShards(specs, replica_layout(shape).shards, 0)
+    assert [each.offset for each in local.placements] == [0, 7, 16]
 
 
 def test_atoms_of_another_slot_are_refused() -> None:

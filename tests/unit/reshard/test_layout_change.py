@@ -17,7 +17,7 @@ from benchmarks.layouts import plan_reshard
 from benchmarks.shapes import atom_counts, tensor_specs
 from everstep.ntp.layout.atoms import atom_elements_by_axis
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout, with_active
-from everstep.ntp.model.local_shards import LocalShards
+from everstep.ntp.model.local_shards import ALIGNMENT, LocalShards
 from everstep.ntp.reshard.layout_change import LayoutChange, change_in_place
 from everstep.trainer.step.shard_state import ShardState
 
@@ -68,7 +68,7 @@ def changed(layout: ParallelLayout, active: tuple[int, ...]) -> ParallelLayout:
 
 def values(shards: LocalShards, where: ParallelLayout, slot: SlotRef, kind: int) -> Tensor:
     """What the slot holds of tensors of numbered elements, atom by atom."""
-    flat = torch.empty(shards.total, dtype=torch.float64)
+    flat = torch.zeros(shards.total, dtype=torch.float64)
     for number, placement in enumerate(shards.placements):
         spec = placement.spec
         whole = torch.arange(prod(spec.shape), dtype=torch.float64).view(spec.shape)
@@ -149,4 +149,6 @@ def test_a_change_takes_no_more_memory_than_the_larger_layout(
         persistent = change.complete(state.flat)
         state = ShardState(SPECS, target.replicas[1], slot.slot, dtype, CPU, persistent=persistent)
     del change, persistent
-    assert meter.peak == max(present, meter.held())
+    # The two layouts differ in their padding.
+    padding = ALIGNMENT * len(SPECS) * state.master.itemsize
+    assert 0 <= meter.peak - max(present, meter.held()) <= padding

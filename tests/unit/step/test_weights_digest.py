@@ -31,6 +31,12 @@ def state_of(layout: ReplicaLayout, slot: int, dtype: torch.dtype = torch.float3
     return state
 
 
+def elements_before(state, stop):
+    """The indexes in a flat buffer that are not padding."""
+    placements = [each for each in state.shards.placements if each.stop <= stop]
+    return [index for each in placements for index in range(each.offset, each.stop)]
+
+
 def digest(layout: ReplicaLayout, dtype: torch.dtype) -> tuple[int, int]:
     parts = [WeightsDigest(state_of(layout, slot, dtype)).parts() for slot in layout.active]
     assert all(0 <= part < 2**64 for pair in parts for part in pair)
@@ -64,7 +70,7 @@ def test_windows_add_up_and_leave_the_weights(
 def test_one_flipped_bit_shows(data: st.DataObject) -> None:
     state = state_of(replica((1, 3)), 3)
     before = WeightsDigest(state).parts()
-    element = data.draw(st.integers(0, state.shards.total - 1))
+    element = data.draw(st.sampled_from(elements_before(state, state.shards.total)))
     bit = data.draw(st.integers(0, 31))
     bits = state.master.view(torch.int32)
     bits[element] ^= torch.tensor(1 << bit if bit < 31 else -(2**31), dtype=torch.int32)
@@ -78,7 +84,7 @@ def test_one_flipped_bit_shows(data: st.DataObject) -> None:
 @given(st.data())
 def test_two_swapped_elements_show(data: st.DataObject) -> None:
     state = state_of(replica((0, 2)), 0)
-    elements = st.integers(0, state.shards.sharded - 1)
+    elements = st.sampled_from(elements_before(state, state.shards.sharded))
     first, second = data.draw(elements), data.draw(elements)
     before = WeightsDigest(state).parts()
     swapped = state.master[[second, first]]
@@ -92,7 +98,7 @@ def test_equal_elements_are_not_alike(value: float) -> None:
     state = state_of(replica((0, 2)), 0)
     state.master.fill_(value)
     digests = set()
-    for element in range(50):
+    for element in elements_before(state, state.shards.total)[:50]:
         state.master[element] = 2.0
         digests.add(WeightsDigest(state).parts())
         state.master[element] = value
@@ -104,7 +110,7 @@ def test_equal_elements_are_not_alike(value: float) -> None:
 def test_two_changed_signs_show(data: st.DataObject, dtype: torch.dtype) -> None:
     state = state_of(replica((0, 2)), 0, dtype)
     state.master.fill_(1.0)
-    elements = st.integers(0, state.shards.sharded - 1)
+    elements = st.sampled_from(elements_before(state, state.shards.sharded))
     flipped = data.draw(st.sets(elements, min_size=2, max_size=4))
     before = WeightsDigest(state).parts()
     state.master[list(flipped)] = -1.0
