@@ -92,8 +92,9 @@ class _ObservedWork:
 class StableGroup(dist.ProcessGroup):
     """Proxy that outlives the communicators that serve it.
 
-    ``torch.distributed.all_reduce(x, group=proxy)`` works; ``dist.get_rank(proxy)`` does not, use
-    ``proxy.rank()``. Raises GroupSevered while no communicator is bound.
+    ``torch.distributed.all_reduce(x, group=proxy)`` works; ``dist.get_rank(proxy)`` works once the
+    proxy is registered (`ntp.model.global_state`). Raises GroupSevered while no communicator is
+    bound.
 
     `sums` sees what this rank gives to collectives, if it is set.
     """

@@ -1,37 +1,104 @@
-"""The process-wide state of megatron-core and Transformer Engine that concerns process groups.
+"""Tells torch, megatron-core and Transformer Engine about the tensor-parallel group.
 
-Both libraries assume that groups are created once, by `initialize_model_parallel`. Ours are passed
-in, and change their size (`ntp.comm.stable_group`). Neither library has a public way to say so, and
-this module is the only one that uses their private names for it.
+All three keep process-wide state about groups, and assume that a group is created once, by
+`new_group`. Ours are created directly, and change their size (`ntp.comm.stable_group`). None of
+them has a public interface for that, so the private names that it takes are collected here.
 """
 
 from __future__ import annotations
 
 import sys
-from typing import Any
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from functools import cache
+from typing import Any, Final
 
 import torch.distributed as dist
 
+_TENSOR_GROUPS: Final = (
+    "_TENSOR_MODEL_PARALLEL_GROUP",
+    # FP8 reduces amax values over one of these. The reduction must stay within the replica, since
+    # replicas run different numbers of microbatches and fail independently.
+    "_TENSOR_AND_CONTEXT_PARALLEL_GROUP",
+    "_TENSOR_AND_DATA_PARALLEL_GROUP_WITH_CP",
+)
+"""The groups in `parallel_state` that some layers use instead of those that they were given."""
+
 
 def use_tensor_group(group: dist.ProcessGroup) -> Any:
-    """Make `group` the tensor-parallel group of the layers that are built next, at its current
-    size, and return their ProcessGroupCollection."""
-    from megatron.core import parallel_state
+    """Make `group` the tensor-parallel group of the layers that are built next, and return their
+    ProcessGroupCollection. The layers see no other kind of parallelism."""
     from megatron.core.process_groups_config import ProcessGroupCollection
 
-    _clear_transformer_engine_caches()
-    # The layers see no other kind of parallelism.
-    alone = dist.ProcessGroup(0, 1)  # type: ignore[call-arg]
-    # Some modules use the global groups instead of those that they were given.
-    parallel_state._TENSOR_MODEL_PARALLEL_GROUP = group
-    parallel_state._DATA_PARALLEL_GROUP = parallel_state._PIPELINE_MODEL_PARALLEL_GROUP = alone
+    alone = _group_of_one()
+    register(group)
+    register(alone)
+    forget_group_sizes()
+    _set_groups(group, alone)
     return ProcessGroupCollection(
         tp=group, pp=alone, cp=alone, tp_cp=group, embd=None, pos_embd=None, ep=alone, dp_cp=alone
     )
 
 
-def _clear_transformer_engine_caches() -> None:
-    """Transformer Engine caches the size and the rank of each group object."""
+@contextmanager
+def using_groups(tensor: dist.ProcessGroup, alone: dist.ProcessGroup) -> Iterator[None]:
+    """Within it, `parallel_state` has this `tensor` group. Its data-parallel and pipeline groups
+    become `alone`, and stay so."""
+    from megatron.core import parallel_state
+
+    before = {name: getattr(parallel_state, name) for name in _TENSOR_GROUPS}
+    _set_groups(tensor, alone)
+    try:
+        yield
+    finally:
+        vars(parallel_state).update(before)
+
+
+def register(group: dist.ProcessGroup) -> None:
+    """Make `dist.get_rank`, `get_process_group_ranks`, `get_global_rank` and `get_group_rank` work
+    for `group`, whatever size it has later."""
+    ranks: Any = _GroupRanks(group)
+    dist.distributed_c10d._world.pg_group_ranks[group] = ranks
+
+
+def forget_group_sizes() -> None:
+    """Clear Transformer Engine's caches of the size and rank of each group object. Call it before
+    a model is built or run with a group that may have changed."""
     if (engine := sys.modules.get("transformer_engine.pytorch.distributed")) is not None:
         engine.get_distributed_world_size.cache_clear()
         engine.get_distributed_rank.cache_clear()
+
+
+class _GroupRanks(Mapping[int, int]):
+    """Maps global ranks to the current ranks of a group, in the order of the latter.
+
+    The default group is a world of one (`ntp.model.megatron_cpu`), so every process has global rank
+    0. The other members are numbered from this process on, which means that these global ranks are
+    valid only in this process.
+    """
+
+    def __init__(self, group: dist.ProcessGroup) -> None:
+        self._group = group
+
+    def __len__(self) -> int:
+        return self._group.size()
+
+    def __iter__(self) -> Iterator[int]:
+        return ((rank - self._group.rank()) % len(self) for rank in range(len(self)))
+
+    def __getitem__(self, global_rank: int) -> int:
+        if global_rank not in range(len(self)):
+            raise KeyError(global_rank)
+        return (self._group.rank() + global_rank) % len(self)
+
+
+def _set_groups(tensor: dist.ProcessGroup, alone: dist.ProcessGroup) -> None:
+    from megatron.core import parallel_state
+
+    vars(parallel_state).update(dict.fromkeys(_TENSOR_GROUPS, tensor))
+    parallel_state._DATA_PARALLEL_GROUP = parallel_state._PIPELINE_MODEL_PARALLEL_GROUP = alone
+
+
+@cache
+def _group_of_one() -> dist.ProcessGroup:
+    return dist.ProcessGroup(0, 1)  # type: ignore[call-arg]

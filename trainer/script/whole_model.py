@@ -8,8 +8,8 @@ slot's group. So the same code is right at any degree, and in any stage.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
 from functools import cache
 from typing import Any
 
@@ -18,6 +18,7 @@ import torch.nn.functional as functional
 from torch import Tensor, nn
 
 from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.model.global_state import register, using_groups
 from everstep.ntp.model.measure import Pretended
 from everstep.ntp.model.pipeline import ForwardBackward, MicroBatch
 
@@ -27,7 +28,7 @@ class _Lone(Pretended):
 
     def __init__(self) -> None:
         super().__init__()
-        torch.distributed.distributed_c10d._world.pg_group_ranks[self] = {0: 0}
+        register(self)
 
     def broadcast(self, *_: Any) -> Any:
         return self
@@ -50,19 +51,10 @@ def lone_groups() -> Any:
     return ProcessGroupCollection(**dict.fromkeys(axes, lone))
 
 
-@contextmanager
-def alone(group: Any = None) -> Iterator[None]:
+def alone(group: Any = None) -> AbstractContextManager[None]:
     """Within it `parallel_state` knows no other rank, or those of this tensor-parallel `group`."""
-    from megatron.core import parallel_state
-
     lone = lone_groups().tp
-    before = parallel_state._TENSOR_MODEL_PARALLEL_GROUP
-    parallel_state._TENSOR_MODEL_PARALLEL_GROUP = lone if group is None else group
-    parallel_state._DATA_PARALLEL_GROUP = parallel_state._PIPELINE_MODEL_PARALLEL_GROUP = lone
-    try:
-        yield
-    finally:
-        parallel_state._TENSOR_MODEL_PARALLEL_GROUP = before
+    return using_groups(lone if group is None else group, lone)
 
 
 class _Hidden(BaseException):

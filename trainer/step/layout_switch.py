@@ -37,6 +37,7 @@ from everstep.ntp.layout.stages import (
 from everstep.ntp.layout.sync_plan import plan_sync
 from everstep.ntp.model.binding import bind_counters, bind_parameters
 from everstep.ntp.model.definition import ModelNumerics
+from everstep.ntp.model.global_state import forget_group_sizes
 from everstep.ntp.model.layers import build_chunk
 from everstep.ntp.model.local_shards import LocalShards
 from everstep.ntp.model.pipeline import ForwardBackward
@@ -265,6 +266,8 @@ class LayoutSwitch:
         following, self._next = self._next, None
         assert following is not None, "a plan is promoted once its state is received"
         plan, place = following.plan, following.place
+        # A model that is kept may have outlived an abandoned plan with another TP degree.
+        forget_group_sizes()
         self.loss_scale = following.loss_scale
         present = self._current
         # Messages that refer to gradients, and the buffers of the optimizer, go first.
