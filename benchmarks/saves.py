@@ -85,7 +85,8 @@ def save_thrice(
         torch.device("cpu"),
     )
     for flat in state.persistent:
-        flat.normal_()
+        for placement in state.shards.placements:
+            state.shards.tensor(flat, placement).normal_()
     held = SlotState(state.shards, state.persistent)
     share = share_of(config, layout, slot, held)
     if writer is not None:

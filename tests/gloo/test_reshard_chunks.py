@@ -8,6 +8,7 @@ import signal
 import weakref
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Any
 
 import pytest
@@ -157,8 +158,12 @@ def cases_rank(rank: Rank, cases: list[Case]) -> list[Outcome | None]:
         _, wanted = filled(case.target, slot)
         dtypes = [buffer.dtype for buffer in wanted]
         change = change_of(case.plan, case.source, case.target, slot, source, dtypes)
-        for buffer in change.received[1]:
+        places, buffers = change.received
+        for buffer in buffers:
             buffer.fill_(7.0)
+            # A transfer never writes the padding.
+            for first, second in pairwise(getattr(places, "placements", ())):
+                buffer[first.stop : second.offset] = 0
         group: Any = CountingGroup(groups.world)
         with AllocationMeter() as meter:
             received = reshard(
