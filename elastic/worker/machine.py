@@ -25,6 +25,10 @@ barrier of an adoption, behind which mates may compute already and wait for it. 
 waits for everybody, nobody knows in which group a message was lost, and none is kept. Where
 replicas work in teams, all of this holds for a team and its groups.
 
+Over gloo, the other ranks of the replica notice that one has severed their groups. Over NCCL they
+do not, and would wait for it until they are killed as hung. So a rank keeps its groups only for as
+long as it can need to reach the boundary (`seconds_to_stop`), and then severs them too.
+
 *Which gradients are kept.* At the boundary such a rank holds its replica's gradients. If a stop was
 announced before other replicas' gradients came into them, it keeps them, and the plan may let the
 replica go on from there (`elastic.planning.salvage`). Any other plan drops them.
@@ -69,6 +73,9 @@ from everstep.elastic.worker import events
 from everstep.elastic.worker.events import Effect, EffectAtOnce, Event, Order, Progress
 from everstep.health.heartbeat import Activity
 from everstep.ntp.layout.groups import Coordinate, GroupAxis, GroupKey
+
+LEAST_SECONDS_TO_STOP = 3.0
+"""Short steps vary by more than their own length."""
 
 
 class WorkerProtocolError(RuntimeError):
@@ -156,6 +163,11 @@ class WorkerMachine:
             and announcement.urgent
             and announcement.generation > self.generation
         )
+
+    def seconds_to_stop(self, limit: float) -> float:
+        """How long this worker can need to reach the boundary if its whole replica does, up to
+        `limit`. Nothing is known of the first step of a generation."""
+        return limit if self.cold else min(limit, LEAST_SECONDS_TO_STOP + 2 * self._compute_seconds)
 
     def wants_save(self, tier: Tier) -> bool:
         """Whether the controller asked for a checkpoint of `tier` that was not saved yet."""

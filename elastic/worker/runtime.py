@@ -14,6 +14,7 @@ import hashlib
 import time
 from collections.abc import Callable, Mapping
 from functools import partial
+from threading import Timer
 
 import torch
 import torch.distributed as dist
@@ -215,6 +216,8 @@ class Worker:
             match effect:
                 case events.SeverGroups():
                     self._sever(effect)
+                    if effect.keep and self.groups.tensor.queues:
+                        self._sever_all_if_late()
                 case events.WriteManifest(plan, seal):
                     self._trainable.seal(plan, seal)
 
@@ -223,6 +226,18 @@ class Worker:
         if rendezvous is not None:
             rendezvous.sever()
         self.groups.sever(keep=effect.keep)
+
+    def _sever_all_if_late(self) -> None:
+        """Sever the kept groups too, unless this worker stops in time. The machine says why."""
+        machine, generation = self.machine, self.machine.generation
+
+        def check() -> None:
+            if machine.generation == generation and not machine.awaits_plan:
+                self.groups.sever()
+
+        timer = Timer(machine.seconds_to_stop(self.groups.operation_timeout_seconds), check)
+        timer.daemon = True
+        timer.start()
 
     def _decide(self, event: Event) -> list[Effect]:
         decided = self.machine

@@ -63,6 +63,11 @@ class ProcessGroups:
         return self._settings.build_timeout_seconds
 
     @property
+    def operation_timeout_seconds(self) -> float:
+        """Seconds that a collective may take."""
+        return self._settings.operation_timeout_seconds
+
+    @property
     def communicators(self) -> list[Communicator]:
         """Those that serve now. Any thread may ask."""
         return list(self._live.values())

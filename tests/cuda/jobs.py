@@ -7,7 +7,7 @@ import pytest
 
 from everstep.elastic.worker.machine import WorkerMachine
 from everstep.trainer.step.loop import StepLoop
-from tests.chaos.checks import check_like_calm
+from tests.chaos.checks import check_survived
 from tests.chaos.launcher import ONE_PIECE, SHORT_QUARANTINE, run_job
 from tests.emulator.environment import emulated_gpus
 
@@ -40,11 +40,9 @@ PHASES = ("forward", "backward", "grad_sync", "vote", "optimizer")
 
 
 def each_job_and_phase(in_ci):
-    """Parameters of a test: the jobs `in_ci` with a kill in backward, and all others as chaos."""
+    """Parameters of a test: `in_ci` has a phase for some jobs, and all other pairs are chaos."""
     return [
-        pytest.param(
-            job, phase, marks=() if job in in_ci and phase == "backward" else pytest.mark.chaos
-        )
+        pytest.param(job, phase, marks=() if in_ci.get(job) == phase else pytest.mark.chaos)
         for job in JOBS
         for phase in PHASES
     ]
@@ -76,13 +74,19 @@ def run_on_one_cpu(folder, settings):
 def check_survives(folder, settings, fault, *, tolerance=1e-9, transformer_engine=False):
     """Assert that the job survives `fault` with the losses of a CPU, and return its run."""
     run = run_on_gpus(folder / "gpus", settings, [fault], transformer_engine=transformer_engine)
-    check_like_calm(run, run_on_one_cpu(folder / "cpu", settings), tolerance, failures=1)
-    check_lost_and_returned(run)
+    check_like_on_cpu(run, run_on_one_cpu(folder / "cpu", settings), tolerance)
     return run
 
 
+def check_like_on_cpu(run, on_cpu, tolerance):
+    """Assert that the job lost one worker and no step, and has the losses of `on_cpu`."""
+    check_survived(run, on_cpu, tolerance, failures=1)
+    assert run.summary["replicas_bitwise_equal"] is True and run.steps[-1]["weights_digest"]
+    check_lost_and_returned(run)
+
+
 def check_lost_and_returned(run):
-    """Assert that the job trained on GPUs, for some steps with fewer, and at last with all."""
+    """Assert that the job trained with fewer GPUs for some steps, and at last with all."""
     degrees = [step["degrees"] for step in run.steps]
     assert degrees[0] == degrees[-1] != degrees[BACK_AFTER - 1], run.output
 

@@ -1,6 +1,6 @@
 """On emulated GPUs, a job loses a worker, gets it back, and has the losses of one CPU.
 
-`make test` kills each kind of job in the backward pass. `make chaos` kills it in every phase.
+`make test` kills each kind of job in one phase. `make chaos` kills it in every phase.
 """
 
 import pytest
@@ -17,8 +17,12 @@ from tests.cuda.jobs import (
     run_on_one_cpu,
 )
 
+# A kill in the optimizer interrupts the next parameter gather for some ranks of a healthy replica.
+# The others are in the forward pass by then, where NCCL would let them wait for ever.
+IN_CI = dict.fromkeys(JOBS, "backward") | {"shard_optimizer": "optimizer"}
 
-@pytest.mark.parametrize(("job", "phase"), each_job_and_phase(in_ci=JOBS))
+
+@pytest.mark.parametrize(("job", "phase"), each_job_and_phase(IN_CI))
 def test_a_job_survives_a_killed_worker(tmp_path, job, phase):
     check_survives(tmp_path, JOBS[job], kill(phase))
 

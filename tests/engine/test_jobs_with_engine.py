@@ -5,13 +5,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.chaos.checks import check_like_calm
 from tests.cuda.jobs import (
     JOBS,
     ON_GPUS,
     PHASES,
     STEPS,
-    check_lost_and_returned,
+    check_like_on_cpu,
     check_survives,
     each_job_and_phase,
     kill,
@@ -29,7 +28,7 @@ FLAGS = f"""--num-layers 2 --hidden-size 32 --num-attention-heads 4 --seq-length
 --eval-interval 4 --eval-iters 1"""
 
 
-@pytest.mark.parametrize(("job", "phase"), each_job_and_phase(in_ci=["TP4 to TP3"]))
+@pytest.mark.parametrize(("job", "phase"), each_job_and_phase({"TP4 to TP3": "backward"}))
 def test_a_job_survives_a_killed_worker(tmp_path, job, phase):
     settings = (*JOBS[job], "model.transformer_impl=transformer_engine", "train.dtype=float32")
     check_survives(tmp_path, settings, kill(phase), tolerance=ROUNDING, transformer_engine=True)
@@ -49,6 +48,5 @@ def test_a_script_of_megatron_lm_survives_a_killed_worker(tmp_path, phase):
     with emulated_gpus(4, transformer_engine=True):
         patches = (wait_for_lost_workers,)
         run = run_script(tmp_path / "gpus", *line, faults=[kill(phase)], patches=patches)
-    check_like_calm(run, calm, ROUNDING, failures=1)
-    check_lost_and_returned(run)
+    check_like_on_cpu(run, calm, ROUNDING)
     assert "transformer_impl: transformer_engine" in (run.directory / "config.yaml").read_text()
