@@ -14,6 +14,7 @@ import signal
 import socket
 import sys
 import tempfile
+import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache
 from multiprocessing.connection import Connection
@@ -119,6 +120,8 @@ def start(arguments: list[str], log: Path) -> int:
         app(arguments)
     except SystemExit as exit:
         status = exit.code if isinstance(exit.code, int) else 1
+    except BaseException:
+        traceback.print_exc()
     finally:
         # A run that finds its job complete has no use for it, and does not end it.
         with contextlib.suppress(ProcessLookupError, ChildProcessError):

@@ -13,6 +13,9 @@ from multiprocessing.connection import Connection
 from everstep.elastic.agent.processes import PRINT_STACKS, WorkerSpec
 
 NO_MEMORY = re.compile(r"MemoryError|can't allocate memory")
+UNKNOWN_GROUP = "is not initialized in the world group map"
+"""When a collective raises, torch tries to log its group. For groups that `new_group` did not
+create, that fails with this message, which would hide the real error."""
 
 
 def worker_main(connection: Connection, spec: WorkerSpec) -> None:
@@ -32,6 +35,8 @@ def worker_main(connection: Connection, spec: WorkerSpec) -> None:
     faulthandler.register(PRINT_STACKS)
 
     def record(error: BaseException) -> None:
+        if UNKNOWN_GROUP in str(error):
+            error = error.__context__ or error
         if NO_MEMORY.search(repr(error)):
             error = MemoryError(f"out of memory; the largest tensors: {_largest()}. {error}")
         with contextlib.suppress(OSError):
