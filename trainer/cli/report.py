@@ -20,6 +20,7 @@ from everstep.elastic.run_files.ledger import RECOVERING, Entry, Recovery, State
 from everstep.elastic.run_files.status import JobStatus
 from everstep.elastic.run_files.summary import summarize_failures
 from everstep.health.words import duration
+from everstep.ntp.layout.description import ModelRefused
 from everstep.trainer.cli.charts import Losses, loss_chart, slot_chart
 from everstep.trainer.cli.plan_svg import draw
 from everstep.trainer.cli.progress_words import delays_of, figures_of
@@ -272,9 +273,10 @@ def _drawings(run_dir: Path, plans: Sequence[Entry]) -> str:
     configuration, so those that come out otherwise are left out."""
     try:
         config = load(run_dir / "config.yaml", ())
-    except ConfigError:
+        shape, devices, element = job_shape(config), cluster_devices(config), element_bytes(config)
+    except (ConfigError, ModelRefused):
+        # The run's script or model provider may be gone, or on another machine.
         return ""
-    shape, devices, element = job_shape(config), cluster_devices(config), element_bytes(config)
     vacant: set[str] = set()
     generations: dict[frozenset[str], list[int]] = defaultdict(list)
     for plan in plans:
