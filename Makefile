@@ -26,11 +26,11 @@ CPU_INDEX := https://download.pytorch.org/whl/cpu
 STAMP := $(VENV)/.everstep-$(TORCH)-$(firstword $(shell cat pyproject.toml constraints.txt | cksum))
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo conda-install conda-demo conda-test gpu-check gpu-wheels test planted kube-setup kube-test slurm-tools slurm-test s3-test observe-tools image check bench chaos clean
+.PHONY: help setup demo compiler conda-install conda-demo engine-install conda-test gpu-check gpu-wheels test planted kube-setup kube-test slurm-tools slurm-test s3-test observe-tools image check bench chaos clean
 
 help: ## Show this help
 	@grep -E '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sort \
-		| awk -F ':.*## ' '{printf "  make %-13s %s\n", $$1, $$2}'
+		| awk -F ':.*## ' '{printf "  make %-14s %s\n", $$1, $$2}'
 
 setup: $(STAMP) ## Make .venv with everything that the other targets need
 	@echo "everstep is ready: $(BIN)/everstep"
@@ -60,6 +60,7 @@ CONDA_TORCH := 2.14.1
 CONDA_MEGATRON := 0.21.0
 CONDA_STAMP := $(CONDA)/.torch-$(CONDA_TORCH)-megatron-$(CONDA_MEGATRON)
 $(CONDA_STAMP):
+	@command -v micromamba || { echo "The conda environment needs micromamba on PATH."; exit 2; }
 	micromamba create --yes --quiet --prefix $(abspath $(CONDA)) --channel conda-forge \
 		python=3.13 pytorch-cpu=$(CONDA_TORCH) pip
 	$(CONDA)/bin/python -m pip install megatron-core==$(CONDA_MEGATRON)
@@ -74,11 +75,25 @@ conda-demo: conda-install ## Install the last commit with conda-forge's Python, 
 		&& echo 'raise SystemExit("this is the trainer of a user")' > trainer.py \
 		&& $(abspath $(CONDA))/bin/python -m everstep demo && rm -r $$folder
 
-conda-test: conda-install ## Run scripts of Megatron-LM, and models, on the newest megatron-core
+# Transformer Engine's Python, without its kernels, for the GPU emulator. It is kept out of the
+# environments, since megatron-core uses it wherever it finds it.
+ENGINE := .venv-engine
+ENGINE_VERSION := 2.21.0
+$(ENGINE)/.version-$(ENGINE_VERSION): | $(CONDA_STAMP)
+	rm -rf $(ENGINE)
+	$(CONDA)/bin/python -m pip install --no-deps --target $(ENGINE) \
+		transformer_engine==$(ENGINE_VERSION) einops==0.8.2
+	touch $@
+
+engine-install: $(ENGINE)/.version-$(ENGINE_VERSION) ## Install Transformer Engine for the GPU emulator
+
+CONDA_PYTEST := PYTHONPATH=$(CURDIR)/src $(CONDA)/bin/python -m pytest -q
+conda-test: conda-install engine-install ## Test Megatron-LM's scripts, Transformer Engine and models on the newest megatron-core
 	$(CONDA)/bin/python -m pip install $$(grep -E '^(hypothesis|pytest)==' constraints.txt)
-	PYTHONPATH=$(CURDIR)/src $(CONDA)/bin/python -m pytest -q -m 'chaos or not chaos' \
-		tests/scripts/test_megatron_lm.py tests/gloo/test_models.py \
+	$(CONDA_PYTEST) -m 'chaos or not chaos' tests/scripts/test_megatron_lm.py \
+		tests/released/test_released_megatron_lm.py tests/gloo/test_models.py \
 		tests/gloo/test_models_beside_megatron.py -k 'megatron_lm or beside or regains or uneven_shards or fast_paths'
+	$(CONDA_PYTEST) tests/engine tests/stock
 
 # What a machine with Python 3.12 and torch may lack, for one without a package index.
 WHEELS := build/wheels
@@ -96,8 +111,8 @@ $(WHEELS)/unpacked:
 
 # With those wheels and no environment, it runs on the machine's own Python.
 BARE := $(if $(wildcard $(STAMP)),,$(wildcard $(WHEELS)))
-gpu-check: $(if $(CPU)$(DRIVER),$(if $(BARE),$(WHEELS)/unpacked,$(STAMP))) ## Try the promises on this machine's GPUs (8 minutes); CPU=1: without
-	$(if $(CPU)$(DRIVER),,$(error no NVIDIA GPU here; make gpu-check CPU=1 runs the same checks on CPUs))
+gpu-check: $(if $(CPU)$(DRIVER),$(if $(BARE),$(WHEELS)/unpacked,$(STAMP))) ## Check the guarantees on this machine's GPUs (8 minutes), or with CPU=1 on emulated ones
+	$(if $(CPU)$(DRIVER),,$(error no NVIDIA GPU here; make gpu-check CPU=1 runs the same checks on emulated GPUs))
 	@$(if $(BARE),PYTHONPATH=$(CURDIR)/src:$(CURDIR)/$(WHEELS)/unpacked$${PYTHONPATH:+:$$PYTHONPATH} $(PYTHON),$(BIN)/python) \
 		-m benchmarks.gpu_check $(if $(CPU),--cpu --seconds 1500)
 
@@ -115,8 +130,9 @@ kube-setup: $(KUBE)
 test: $(STAMP) $(KUBE) ## Run the tests, with a sample of killed workers
 	$(BIN)/python -m pytest -q -n auto --dist worksteal \
 		tests/store tests/shells tests/chart tests/images tests/sim tests/unit
-	$(BIN)/python -m pytest -q -n 2 --dist loadfile \
-		tests/allocation tests/gloo tests/scripts tests/weights tests/observe tests/released tests/chaos
+	$(BIN)/python -m pytest -q -rfEs -n 2 --dist loadfile \
+		tests/allocation tests/gloo tests/scripts tests/weights tests/observe tests/released \
+		tests/cuda tests/chaos
 
 kube-test: $(STAMP) $(KUBE) ## Run the tests on a real control plane, which EVERSTEP_KUBE names
 	PATH="$(abspath $(BIN)):$$PATH" $(BIN)/python -m pytest -q tests/kube
@@ -126,6 +142,10 @@ observe-tools: ## Install Prometheus, Alertmanager and Chromium (Debian), which 
 	$(SUDO) apt-get update -q
 	$(SUDO) env RUNLEVEL=1 DEBIAN_FRONTEND=noninteractive apt-get install -yq \
 		--no-install-recommends prometheus prometheus-alertmanager chromium
+
+compiler: ## Install g++ (Debian), which compiles the GPU emulator
+	command -v g++ || { $(SUDO) apt-get update -q \
+		&& $(SUDO) env DEBIAN_FRONTEND=noninteractive apt-get install -yq --no-install-recommends g++; }
 
 slurm-tools: ## Install Slurm (Debian)
 	$(SUDO) apt-get update -q
@@ -152,17 +172,19 @@ s3-test: $(S3)/.installed ## Save a job to SeaweedFS, kill it and go on (needs m
 	EVERSTEP_WEED=$(S3)/bin/weed PYTHONPATH=$(S3)/client \
 		$(BIN)/python -m pytest -q -m chaos tests/chaos/test_s3.py
 
-# What is run again by the rules of NCCL.
-STRICT := anomalies corruption kills recoveries restores saves sequences spares team_jobs
+# These files of tests/chaos run a second time, on emulated GPUs.
+ON_GPUS := anomalies corruption kills recoveries restores saves sequences spares team_jobs
 
-chaos: $(STAMP) planted s3-test ## Kill workers in every phase, cut nodes off, mix twenty faults in a job (over an hour)
+chaos: $(STAMP) planted s3-test conda-test ## Kill workers in every phase, cut nodes off, mix twenty faults in a job (over an hour)
 	EVERSTEP_SIM_SEEDS=2000 $(BIN)/python -m pytest -q -n auto tests/sim
 	$(BIN)/python -m pytest -q -m chaos tests/shells
 	$(BIN)/python -m pytest -q -n 2 --dist loadfile -m chaos \
 		tests/unit/burn_in tests/store tests/gloo tests/scripts tests/weights tests/observe tests/released \
-		tests/allocation tests/slurm tests/chaos
-	EVERSTEP_STRICT=1 $(BIN)/python -m pytest -q -n 2 --dist loadfile -m 'chaos or not chaos' \
-		$(addprefix tests/chaos/test_,$(addsuffix .py,$(STRICT))) tests/gloo/test_sharded_optimizer.py
+		tests/allocation tests/slurm tests/cuda tests/chaos
+	$(CONDA_PYTEST) -m chaos tests/engine tests/stock
+	$(BIN)/python -m tests.emulator --gpus 16 -- \
+		$(BIN)/python -m pytest -q -n 2 --dist loadfile -m 'chaos or not chaos' \
+		$(addprefix tests/chaos/test_,$(addsuffix .py,$(ON_GPUS))) tests/gloo/test_sharded_optimizer.py
 
 image: $(STAMP) ## Build the image without a registry, and run the demo in it (Debian, as root)
 	$(SUDO) env DEBIAN_FRONTEND=noninteractive apt-get install -yq --no-install-recommends \
