@@ -13,7 +13,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCUMENTS = [
-    *(ROOT / name for name in ("README.md", "CHANGELOG.md")),
+    *(ROOT / name for name in ("README.md", "CHANGELOG.md", "tests/emulator/README.md")),
     *sorted((ROOT / "docs").glob("*.md")),
 ]
 REWRITE = os.environ.get("EVERSTEP_REWRITE") == "1"
