@@ -24,6 +24,9 @@ from everstep.trainer.rerun.culprit import FirstWrong, find_culprit
 from everstep.trainer.rerun.machine import Finding, Next, RerunMachine, Ruling
 from everstep.trainer.rerun.results import ShareResult, StepResult
 
+CLEARLY = 4
+"""A difference names a GPU only if it is so many times the tolerance."""
+
 
 class Reruns:
     """The reruns of one generation, in the process at `place`.
@@ -106,7 +109,7 @@ class Reruns:
             if doubt is not None and doubt.step == self._step:
                 # The runs before were in an earlier generation, and their sums are gone.
                 return doubt.suspects if len(doubt.suspects) == 1 else ()
-            return self._culprit(self._own.first_difference(self._before, self._trace_tolerance))
+            return self._culprit(*self._first_difference(self._before))
         if finding.diagnosis is Diagnosis.PERSISTENT and finding.replica is None:
             return doubt.suspects if doubt is not None else ()
         if finding.diagnosis is Diagnosis.UNDECIDED and finding.remedy is Remedy.REDO:
@@ -117,19 +120,30 @@ class Reruns:
         if finding.replica is None:
             return ()
         teams = list(self._plan.by_team)
-        wrong, first = teams[finding.replica], self._own.first_not_finite()
+        wrong, first, is_clear = teams[finding.replica], self._own.first_not_finite(), True
         if self.are_alike:
             right = self._trace_of(teams[(finding.replica + 1) % len(teams)])
             is_here = self._plan.team_of(self._place.replica) == wrong
-            first = self._own.first_difference(right, self._trace_tolerance) if is_here else None
-        return self._culprit(first) or tuple(member for _, member in self._plan.team_row(wrong))
+            first, is_clear = self._first_difference(right) if is_here else (None, True)
+        whole_team = tuple(member for _, member in self._plan.team_row(wrong))
+        return self._culprit(first, is_clear) or whole_team
 
-    def _culprit(self, first: int | None) -> tuple[Member, ...]:
-        """The worker that was wrong first, if it can be told; `first` is where this rank was."""
+    def _first_difference(self, other: Trace) -> tuple[int | None, bool]:
+        """Where this rank first differs from another run, and whether it does so by far.
+
+        An error within the tolerance spreads to all ranks and grows. Any of them may then be the
+        first to exceed the tolerance, and will do so narrowly.
+        """
+        first = self._own.first_difference(other, self._trace_tolerance)
+        return first, first == self._own.first_difference(other, CLEARLY * self._trace_tolerance)
+
+    def _culprit(self, first: int | None, is_clear: bool = True) -> tuple[Member, ...]:
+        """The worker that was wrong first, if it can be told; `first` is where this rank was. A
+        difference that is not clear counts like one that came from another stage."""
         table = torch.zeros(len(self._plan.placement), 2, dtype=torch.float64, device=self._device)
         places = [place for place, _ in self._plan.placement]
         if first is not None:
-            sign = [first + 1.0, float(self._own.is_foreign[first])]
+            sign = [first + 1.0, float(self._own.is_foreign[first] or not is_clear)]
             table[places.index(self._place)] = torch.tensor(sign)
         dist.all_reduce(table, group=self._groups.world)
         signs = {

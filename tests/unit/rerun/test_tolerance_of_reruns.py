@@ -119,3 +119,17 @@ def test_a_persistent_error_is_not_blamed_on_the_rank_that_rounds(findings):
         return rank.reruns.compare((WRONG, RIGHT))
 
     assert findings(scenario) == (Diagnosis.PERSISTENT, (MEMBERS[FAULTY],))
+
+
+def test_the_rank_in_which_a_small_error_first_exceeds_the_tolerance_is_not_blamed(findings):
+    def scenario(rank):
+        rank.run()
+        if rank.number == NOISY:
+            rank.sums.gave(torch.ones(4, dtype=rank.dtype) * (1 + 2 * rank.reruns._trace_tolerance))
+        rank.judge(SPIKE)
+        rank.run()
+        if rank.number == NOISY:
+            rank.sums.gave(torch.ones(4, dtype=rank.dtype))
+        return rank.judge(FINE)
+
+    assert findings(scenario) == (Diagnosis.TRANSIENT, ())
