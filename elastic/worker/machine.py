@@ -166,8 +166,12 @@ class WorkerMachine:
 
     def seconds_to_stop(self, limit: float) -> float:
         """How long this worker can need to reach the boundary if its whole replica does, up to
-        `limit`. Nothing is known of the first step of a generation."""
-        return limit if self.cold else min(limit, LEAST_SECONDS_TO_STOP + 2 * self._compute_seconds)
+        `limit`. Nothing is known in the first step of a generation, and little in the second: the
+        first may have kept most of its gradients."""
+        plan = self.plan
+        if self.cold or plan is None or plan.is_continued(self.session.step - 1):
+            return limit
+        return min(limit, LEAST_SECONDS_TO_STOP + 2 * self._compute_seconds)
 
     def wants_save(self, tier: Tier) -> bool:
         """Whether the controller asked for a checkpoint of `tier` that was not saved yet."""

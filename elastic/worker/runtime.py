@@ -14,7 +14,7 @@ import hashlib
 import time
 from collections.abc import Callable, Mapping
 from functools import partial
-from threading import Timer
+from threading import TIMEOUT_MAX, Timer
 
 import torch
 import torch.distributed as dist
@@ -51,6 +51,7 @@ class Worker:
     """One worker process in the cluster, which runs `steps` steps of what is attached to it.
 
     `save_every`: see `elastic.worker.machine.WorkerMachine`. `token` is that of the job.
+    `most_seconds_to_stop` must leave time to answer before the controller kills a late worker.
     """
 
     def __init__(
@@ -64,6 +65,7 @@ class Worker:
         clock: JobClock,
         save_every: Mapping[Tier, int] | None = None,
         token: str = "",
+        most_seconds_to_stop: float = TIMEOUT_MAX,
     ) -> None:
         self.member = member
         self.groups = groups
@@ -73,6 +75,7 @@ class Worker:
         self._device = device
         self._clock = clock
         self._token = token
+        self._most_seconds_to_stop = most_seconds_to_stop
         self.add_fault: Callable[[Fault], None] = lambda _: None
         """Takes the faults that are injected while the job runs, in the link's thread."""
         self._rendezvous: RendezvousStore | None = None
@@ -216,7 +219,7 @@ class Worker:
             match effect:
                 case events.SeverGroups():
                     self._sever(effect)
-                    if effect.keep and self.groups.tensor.queues:
+                    if effect.keep and self.groups.replica_queues:
                         self._sever_all_if_late()
                 case events.WriteManifest(plan, seal):
                     self._trainable.seal(plan, seal)
@@ -235,7 +238,7 @@ class Worker:
             if machine.generation == generation and not machine.awaits_plan:
                 self.groups.sever()
 
-        timer = Timer(machine.seconds_to_stop(self.groups.operation_timeout_seconds), check)
+        timer = Timer(machine.seconds_to_stop(self._most_seconds_to_stop), check)
         timer.daemon = True
         timer.start()
 

@@ -63,9 +63,12 @@ class ProcessGroups:
         return self._settings.build_timeout_seconds
 
     @property
-    def operation_timeout_seconds(self) -> float:
-        """Seconds that a collective may take."""
-        return self._settings.operation_timeout_seconds
+    def replica_queues(self) -> bool:
+        """Whether forward and backward queue collectives with other ranks. Any thread may ask."""
+        tensor = self.tensor.communicator
+        if tensor is None or not tensor.queues:
+            return False
+        return len(tensor.members) > 1 or self.pipeline is not None or self.team is not None
 
     @property
     def communicators(self) -> list[Communicator]:
@@ -85,7 +88,7 @@ class ProcessGroups:
         So all of a replica would seem to hang. This way all wait, their groups are severed, and the
         one that does not answer then is the one that hangs.
         """
-        if not self.tensor.queues or not (self.tensor.size() > 1 or self.pipeline or self.team):
+        if not self.replica_queues:
             yield
             return
         groups = list(filter(None, (self.tensor, self.pipeline, self.team, self.stage, self.home)))

@@ -51,9 +51,10 @@ def run_worker(connection: Connection, spec: WorkerSpec) -> None:
     agent = AgentLink(connection)
     heartbeats = HeartbeatSender(spec.member, agent, spec.health.heartbeat_seconds)
     operation_seconds = spec.health.collective_timeout_seconds
+    most_seconds_to_stop = spec.health.quiesce_timeout_seconds / 1.5
     if backend == "nccl":
         # It may connect for so long, in which nothing can stop it.
-        operation_seconds = min(operation_seconds, spec.health.quiesce_timeout_seconds / 1.5)
+        operation_seconds = min(operation_seconds, most_seconds_to_stop)
     settings = GroupSettings(
         backend,
         spec.host,
@@ -72,6 +73,7 @@ def run_worker(connection: Connection, spec: WorkerSpec) -> None:
         spec.clock,
         config.checkpoint.steps_between_saves,
         spec.token,
+        most_seconds_to_stop,
     )
     faults = FaultHook(
         in_training(spec.faults),
