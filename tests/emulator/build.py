@@ -27,7 +27,7 @@ def built_library():
     if build.get("cuda") or build.get("hip"):
         raise CannotEmulate(
             f"The GPU emulator needs a CPU build of torch, and {torch} is built for GPUs. "
-            "Install one with `make setup TORCH=cpu`."
+            "Remove .venv, and run `make setup TORCH=cpu` with access to download.pytorch.org."
         )
     digest = hashlib.sha256(build["git_version"].encode())
     for source in sorted(SOURCES.iterdir()):
