@@ -262,6 +262,13 @@ class Run:
         return _lines(self.directory / "journal.jsonl")
 
 
+def shape(nodes=1, **parallel):
+    """The settings of a job with these `parallel` degrees, and just enough devices."""
+    devices = parallel["replicas"] * parallel.get("tensor", 1) * parallel.get("pipeline", 1)
+    cluster = {"nodes": nodes, "devices_per_node": devices // nodes}
+    return f"cluster={json.dumps(cluster)}", f"parallel={json.dumps(parallel)}"
+
+
 def pause(step: int, seconds: float) -> dict[str, Any]:
     """A fault that holds the job up at a step, so that it is not over before something happens."""
     arguments = {"seconds": seconds}

@@ -8,19 +8,13 @@ from families import FAMILIES
 from everstep.elastic.checkpoint.folder import list_checkpoints
 from everstep.elastic.checkpoint.manifest import PLAIN_FORMAT
 from tests.chaos.checks import check_comparison, check_like_calm
-from tests.chaos.launcher import ONE_PIECE, SHORT_QUARANTINE, run_job
+from tests.chaos.launcher import ONE_PIECE, SHORT_QUARANTINE, run_job, shape
 
 MODEL = {"num_layers": 2, "hidden_size": 16, "num_attention_heads": 4, "num_query_groups": 2}
 MODEL |= {"num_moe_experts": 6, "moe_ffn_hidden_size": 8}
 TRAIN = ("train.seq_length=13", "train.learning_rate=0.01", "train.decay_steps=40")
 JOB = (f"model={json.dumps(MODEL)}", *TRAIN, "train.steps=40", *SHORT_QUARANTINE)
 PHASES = ("dispatch", "keys", "forward", "backward", "grad_sync", "vote", "optimizer")
-
-
-def shape(nodes=1, **parallel):
-    devices = parallel["replicas"] * parallel.get("tensor", 1) * parallel.get("pipeline", 1)
-    cluster = {"nodes": nodes, "devices_per_node": devices // nodes}
-    return f"cluster={json.dumps(cluster)}", f"parallel={json.dumps(parallel)}"
 
 
 def fault(step, phase, replica, slot=0, stage=0, kind="sigkill", **more):

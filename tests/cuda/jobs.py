@@ -1,6 +1,5 @@
 """A job that loses a worker on emulated GPUs and gets it back, beside the same job on one CPU."""
 
-import json
 import threading
 
 import pytest
@@ -8,7 +7,8 @@ import pytest
 from everstep.elastic.worker.machine import WorkerMachine
 from everstep.trainer.step.loop import StepLoop
 from tests.chaos.checks import check_survived
-from tests.chaos.launcher import ONE_PIECE, SHORT_QUARANTINE, run_job
+from tests.chaos.launcher import ONE_PIECE, SHORT_QUARANTINE, run_job, shape
+from tests.chaos.test_kills import PHASES
 from tests.emulator.environment import emulated_gpus
 
 KILLED_IN, BACK_AFTER, STEPS = 2, 5, 8
@@ -21,22 +21,14 @@ ON_GPUS = (
 )
 
 
-def layout(**parallel):
-    """The settings of a job on one node, with these `parallel` degrees."""
-    devices = parallel["replicas"] * parallel.get("tensor", 1) * parallel.get("pipeline", 1)
-    cluster = {"nodes": 1, "devices_per_node": devices}
-    return f"cluster={json.dumps(cluster)}", f"parallel={json.dumps(parallel)}"
-
-
 EXPERTS = ("model.num_moe_experts=4", "model.moe_ffn_hidden_size=16")
 JOBS = {
-    "TP4 to TP3": (*layout(tensor=4, replicas=2), "model.ffn_hidden_size=160"),
-    "pipeline": layout(tensor=2, pipeline=2, replicas=2, sequence_parallel=True),
-    "experts": (*layout(replicas=4, expert=4), *EXPERTS),
-    "context parallelism": layout(replicas=4, context=2),
-    "shard_optimizer": (*layout(tensor=2, replicas=3), "train.shard_optimizer=true"),
+    "TP4 to TP3": (*shape(tensor=4, replicas=2), "model.ffn_hidden_size=160"),
+    "pipeline": shape(tensor=2, pipeline=2, replicas=2, sequence_parallel=True),
+    "experts": (*shape(replicas=4, expert=4), *EXPERTS),
+    "context parallelism": shape(replicas=4, context=2),
+    "shard_optimizer": (*shape(tensor=2, replicas=3), "train.shard_optimizer=true"),
 }
-PHASES = ("forward", "backward", "grad_sync", "vote", "optimizer")
 
 
 def each_job_and_phase(in_ci):
@@ -64,7 +56,7 @@ def run_on_gpus(folder, settings, faults, *, transformer_engine=False, patches=(
 
 def run_on_one_cpu(folder, settings):
     """Run the same job undisturbed, with megatron-core's own layers."""
-    alone = (*layout(replicas=1), *ONE_PIECE, "model.transformer_impl=local")
+    alone = (*shape(replicas=1), *ONE_PIECE, "model.transformer_impl=local")
     alone += ("train.shard_optimizer=false",)
     run = run_job(folder, (), (f"train.steps={STEPS}", *settings, *alone))
     assert run.exit_code == 0, run.output
@@ -81,7 +73,9 @@ def check_survives(folder, settings, fault, *, tolerance=1e-9, transformer_engin
 def check_like_on_cpu(run, on_cpu, tolerance):
     """Assert that the job lost one worker and no step, and has the losses of `on_cpu`."""
     check_survived(run, on_cpu, tolerance, failures=1)
-    assert run.summary["replicas_bitwise_equal"] is True and run.steps[-1]["weights_digest"]
+    assert run.summary["replicas_bitwise_equal"] is True
+    # A rank that dies after its commit takes the digest of its optimizer shard along.
+    assert all(step["weights_digest"] for step in run.steps if step["step"] != KILLED_IN)
     check_lost_and_returned(run)
 
 

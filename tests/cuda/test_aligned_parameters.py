@@ -3,7 +3,8 @@
 from everstep.ntp.model import local_shards
 from everstep.trainer.step import worker_life
 from tests.chaos.checks import check_like_calm
-from tests.cuda.jobs import check_lost_and_returned, kill, layout, run_on_gpus, run_on_one_cpu
+from tests.chaos.launcher import shape
+from tests.cuda.jobs import check_lost_and_returned, kill, run_on_gpus, run_on_one_cpu
 from tests.cuda.one_rank import described_job, first_rank, losses_of
 from tests.emulator.forking import call
 
@@ -21,7 +22,7 @@ GROUPED_EXPERTS = {
 }
 # Biases of attention and of experts have odd sizes, so every kind of buffer has padding.
 PADDED_JOB = (
-    *layout(tensor=2, replicas=2, expert=4),
+    *shape(tensor=2, replicas=2, expert=4),
     "model.num_layers=1",
     "model.hidden_size=12",
     "model.num_attention_heads=2",

@@ -3,12 +3,12 @@
 import pytest
 
 from tests.chaos.checks import check_like_calm
-from tests.chaos.launcher import pause, run_job
+from tests.chaos.launcher import pause, run_job, shape
 from tests.chaos.test_kills import PHASES
-from tests.cuda.jobs import ON_GPUS, kill, layout, run_on_one_cpu
+from tests.cuda.jobs import ON_GPUS, kill, run_on_one_cpu
 from tests.emulator.environment import emulated_gpus
 
-JOB = (*ON_GPUS, *layout(tensor=4, replicas=2), "train.seq_length=16")
+JOB = (*ON_GPUS, *shape(tensor=4, replicas=2), "train.seq_length=16")
 
 
 def test_a_kill_in_each_phase_changes_nothing(tmp_path):

@@ -6,13 +6,13 @@
 import pytest
 
 from tests.chaos.checks import check_comparison
+from tests.chaos.launcher import shape
 from tests.cuda.jobs import (
     JOBS,
     STEPS,
     check_survives,
     each_job_and_phase,
     kill,
-    layout,
     run_on_gpus,
     run_on_one_cpu,
 )
@@ -28,7 +28,7 @@ def test_a_job_survives_a_killed_worker(tmp_path, job, phase):
 
 
 def test_a_job_that_lost_all_copies_of_a_shard_rolls_back_to_a_checkpoint(tmp_path):
-    settings = (*layout(tensor=2, replicas=2), "checkpoint.every_steps=1")
+    settings = (*shape(tensor=2, replicas=2), "checkpoint.every_steps=1")
     first = run_on_gpus(tmp_path / "gpus", (*settings, "train.steps=2", "train.decay_steps=8"), [])
     assert first.exit_code == 0, first.output
     faults = [kill(replica=replica) for replica in (0, 1)]

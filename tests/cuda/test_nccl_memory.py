@@ -3,7 +3,8 @@
 import torch
 
 from everstep.trainer.step.training import Training
-from tests.cuda.jobs import KILLED_IN, check_lost_and_returned, kill, layout, run_on_gpus
+from tests.chaos.launcher import shape
+from tests.cuda.jobs import KILLED_IN, check_lost_and_returned, kill, run_on_gpus
 
 SMALL = "model.num_layers=1"
 
@@ -19,7 +20,7 @@ def leave_no_memory():
 
 
 def test_nccl_running_out_of_memory_is_reported_as_that(tmp_path):
-    run = run_on_gpus(tmp_path, (*layout(replicas=1), SMALL), [], patches=(leave_no_memory,))
+    run = run_on_gpus(tmp_path, (*shape(replicas=1), SMALL), [], patches=(leave_no_memory,))
     assert run.exit_code != 0
     assert "MemoryError: out of memory; the largest tensors" in run.output
     assert "NCCL could not allocate its buffers: Cuda failure 2 'out of memory'" in run.output
@@ -44,7 +45,7 @@ def fill_the_cache():
 
 
 def test_a_recovery_makes_room_for_new_connections(tmp_path):
-    settings = (*layout(tensor=2, replicas=2), SMALL)
+    settings = (*shape(tensor=2, replicas=2), SMALL)
     run = run_on_gpus(tmp_path, settings, [kill()], patches=(fill_the_cache,))
     assert run.exit_code == 0, run.output
     assert len(run.summary["failures"]) == 1, run.output

@@ -7,12 +7,13 @@ import torch
 
 from everstep.elastic.worker.runtime import Worker
 from everstep.ntp.sync import grad_sync
-from tests.cuda.jobs import layout, run_on_gpus
+from tests.chaos.launcher import shape
+from tests.cuda.jobs import run_on_gpus
 from tests.emulator.environment import EmulatorReported
 
 
 def run_with(folder, *patches):
-    settings = (*layout(replicas=2), "train.steps=2")
+    settings = (*shape(replicas=2), "train.steps=2")
     return run_on_gpus(folder, settings, [], patches=patches)
 
 

@@ -10,7 +10,8 @@ import pytest
 from everstep.elastic.worker.events import Order
 from everstep.elastic.worker.runtime import Worker
 from tests.chaos.checks import check_like_calm
-from tests.cuda.jobs import kill, layout, run_on_gpus, run_on_one_cpu
+from tests.chaos.launcher import shape
+from tests.cuda.jobs import kill, run_on_gpus, run_on_one_cpu
 from tests.cuda.one_rank import described_job, first_rank, losses_of
 from tests.emulator.forking import call
 
@@ -48,7 +49,7 @@ def lose_the_replacement():
 
 def test_a_job_with_fused_cross_entropy_survives_a_reduction_and_an_abandoned_regrowth(tmp_path):
     settings = (
-        *layout(tensor=3, replicas=2, sequence_parallel=True),
+        *shape(tensor=3, replicas=2, sequence_parallel=True),
         *(f"model.{name}={value}" for name, value in MODEL.items()),
         "model.check=false",
         "train.dtype=float32",

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.chaos.test_kills import PHASES
 from tests.cuda.jobs import (
     JOBS,
     ON_GPUS,
-    PHASES,
     STEPS,
     check_like_on_cpu,
     check_survives,
