@@ -1,26 +1,30 @@
-"""The curves of a run for TensorBoard or Weights & Biases, in a folder of its directory.
+"""Logs the scalars of a run to TensorBoard or Weights & Biases, in a folder of its directory.
 
 A thread reads the run's files, as the pages for Prometheus do (`elastic.metrics.page`), so neither
-the leader nor a worker ever waits for it. Only the process that leads writes, what it reads while
-it leads; it begins a file whenever it takes the lead, as TensorBoard may follow only the newest
-one. Both packages are optional, and imported here alone.
+the leader nor a worker ever waits for it. Only the process that leads writes. It begins a new file
+whenever it takes the lead, as TensorBoard may follow only the newest one.
+
+When a write fails, the thread stops reading and retries with backoff. The run's files are the
+queue, so an outage of any length loses no step, and only one batch of lines waits in memory.
 """
 
 from __future__ import annotations
 
 import logging
 import threading
+import time
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Any, Final
 
+from everstep.elastic.metrics.curve_writers import WRITERS, CurveWriter, Point
 from everstep.elastic.run_files.run_reader import RunReader
 
+TOOLS: Final = tuple(WRITERS)
 READ_SECONDS: Final = 2.0
+LONGEST_RETRY_SECONDS: Final = 120.0
 END_SECONDS: Final = 30.0
-Write = Callable[[int, float, Mapping[str, float]], None]
-"""Takes a step, its time and its values; no values: the steps from it on are taken again."""
 
 _log = logging.getLogger(__name__)
 
@@ -45,43 +49,109 @@ class CurveLog(threading.Thread):
         self._flops_per_token, self._peak_flops = flops_per_token, peak_flops
         self._reader = RunReader(run_dir)
         self._is_over = threading.Event()
-        # What an earlier process wrote is in its file.
-        for _ in self._reader.batches():
-            pass
+        self._job = "job"
+        self._writer: CurveWriter | None = None
+        self._unwritten: deque[Point] = deque()
+        # Both are 0 while logging works.
+        self._backoff_seconds = self._retry_at = 0.0
+        # An earlier process has logged what is in the files already.
+        self._skip_to_end()
 
     def run(self) -> None:
         """Write what is new, every few seconds."""
-        write, is_last = None, False
-        try:
-            with ExitStack() as term:
-                while not is_last:
-                    is_last = self._is_over.wait(READ_SECONDS)
-                    if not self._leads():
-                        term.close()
-                        write = None
-                    elif write is None:
-                        write = term.enter_context(TOOLS[self.name](self._run_dir))
-                    for event, fields in self._reader.read():
-                        values = dict(self._values(event, fields))
-                        if write is not None and (values or event == "taken_back"):
-                            write(fields["step"], fields["at"], values)
-        except Exception:
-            _log.exception("no more curves are written for train.%s", self.name)
+        while not self._is_over.wait(READ_SECONDS):
+            self.poll(time.monotonic())
+        # The last attempt does not wait for its backoff.
+        self.poll(max(time.monotonic(), self._retry_at))
+        if self._unwritten:
+            _log.warning(
+                "train.%s: the steps from %d on were not logged; steps.jsonl has them",
+                self.name,
+                self._unwritten[0].step,
+            )
+        self._close_writer()
 
     def finish(self) -> None:
         """Write the rest, and end."""
         self._is_over.set()
         self.join(END_SECONDS)
 
-    def _values(self, event: str, fields: Mapping[str, Any]) -> Iterator[tuple[str, float]]:
+    def poll(self, now: float) -> None:
+        """Write what is new, unless a failure is too recent. It raises nothing."""
+        try:
+            if not self._leads():
+                self._close_writer()
+                self._unwritten.clear()
+                self._backoff_seconds = self._retry_at = 0.0
+                self._skip_to_end()
+            elif now >= self._retry_at:
+                self._write_new_points()
+        except Exception as error:  # the tools raise errors of their own
+            self._back_off(now, error)
+
+    def _write_new_points(self) -> None:
+        while self._unwritten or self._read_batch():
+            if self._unwritten:
+                self._writer = self._writer or WRITERS[self.name](self._run_dir, self._job)
+                self._writer.write(self._unwritten)
+        if self._backoff_seconds:
+            _log.warning("train.%s: logging works again, and has caught up", self.name)
+            self._backoff_seconds = self._retry_at = 0.0
+
+    def _back_off(self, now: float, error: Exception) -> None:
+        if not self._backoff_seconds:
+            _log.warning(
+                "train.%s: logging failed (%s); training continues, and logging is retried",
+                self.name,
+                _one_line(error),
+            )
+        self._backoff_seconds = min(
+            2 * self._backoff_seconds or READ_SECONDS, LONGEST_RETRY_SECONDS
+        )
+        self._retry_at = now + self._backoff_seconds
+
+    def _close_writer(self) -> None:
+        writer, self._writer = self._writer, None
+        try:
+            if writer is not None:
+                writer.close()
+        except Exception as error:
+            _log.warning("train.%s: closing the log failed (%s)", self.name, _one_line(error))
+
+    def _skip_to_end(self) -> None:
+        while self._next_batch() is not None:
+            pass
+
+    def _next_batch(self) -> tuple[str, list[Any]] | None:
+        # A new iterator looks at the journal again, which may have got a rollback meanwhile.
+        batch = next(self._reader.batches(), None)
+        if batch is not None and batch[0] == "start":
+            self._job = batch[1][0].get("job", self._job)
+        return batch
+
+    def _read_batch(self) -> bool:
+        """Add the points of the next lines to the unwritten ones; False at the end of the files."""
+        if (batch := self._next_batch()) is None:
+            return False
+        event, lines = batch
+        for fields in lines:
+            # Some are null. Any other that is no number would fail in every retry.
+            values = {
+                name: value
+                for name, value in self._values(event, fields)
+                if isinstance(value, int | float)
+            }
+            if values or event == "taken_back":
+                self._unwritten.append(Point(event, fields["step"], fields["at"], values))
+        return True
+
+    def _values(self, event: str, fields: Mapping[str, Any]) -> Iterator[tuple[str, object]]:
         match event:
             case "step":
                 for name in ("loss", "grad_norm", "valid_loss", "loss_scale", "learning_rate"):
-                    if (value := fields.get(name)) is not None:
-                        yield f"training/{name}", value
+                    yield f"training/{name}", fields.get(name)
                 for name, value in (fields.get("metrics") or {}).items():
-                    if value is not None:
-                        yield f"script/{name}", value
+                    yield f"script/{name}", value
                 yield "speed/seconds_waiting_for_data", fields["data_seconds"]
                 if seconds := fields["seconds"]:
                     yield "speed/tokens_per_second", fields["tokens"] / seconds
@@ -93,40 +163,5 @@ class CurveLog(threading.Thread):
                 yield f"saves/{fields['tier']}_seconds_standing_still", fields["stall_seconds"]
 
 
-@contextmanager
-def _tensorboard(run_dir: Path) -> Iterator[Write]:
-    from tensorboard.compat.proto.event_pb2 import Event, SessionLog
-    from tensorboard.compat.proto.summary_pb2 import Summary
-    from tensorboard.summary.writer.event_file_writer import EventFileWriter
-
-    def write(step: int, at: float, values: Mapping[str, float]) -> None:
-        if scalars := [Summary.Value(tag=tag, simple_value=each) for tag, each in values.items()]:
-            file.add_event(Event(step=step, wall_time=at, summary=Summary(value=scalars)))
-        else:
-            # TensorBoard leaves out what it has from this step on.
-            file.add_event(Event(step=step, session_log=SessionLog(status=SessionLog.START)))
-
-    with closing(EventFileWriter(str(run_dir / "tensorboard"), flush_secs=READ_SECONDS)) as file:
-        yield write
-
-
-@contextmanager
-def _wandb(run_dir: Path) -> Iterator[Write]:
-    import wandb
-
-    # Output and machine of the leader say nothing of training.
-    settings = wandb.Settings(
-        console="off",
-        silent=True,
-        x_disable_stats=True,
-        x_disable_meta=True,
-        x_disable_machine_info=True,
-    )
-    with wandb.init(dir=run_dir, group=run_dir.resolve().name, settings=settings) as run:
-        # Its own steps cannot go back, as those of a job may.
-        run.define_metric("*", step_metric="step")
-        yield lambda step, _, values: run.log({"step": step, **values})
-    wandb.teardown()
-
-
-TOOLS: Final = {"tensorboard": _tensorboard, "wandb": _wandb}
+def _one_line(error: Exception) -> str:
+    return " ".join(f"{type(error).__name__}: {error}".split())
