@@ -24,6 +24,7 @@ from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.controller.controller import Controller
 from everstep.elastic.controller.takeover import JobSnapshot
 from everstep.elastic.faults.schema import Fault
+from everstep.elastic.launch.code import Code
 from everstep.elastic.launch.restart import Restart
 from everstep.elastic.leader.candidate import Candidate
 from everstep.elastic.leader.checkpoint_location import FolderLocation
@@ -46,7 +47,8 @@ class RunSpec:
     mathematics; a job may go on from an earlier run with equal ones (`restart`). `curves` are
     written for these tools. `flops_per_token` are the operations that training needs for one, and
     `peak_flops` those that all devices could do in a second, if that is known. `is_launched`: a
-    launcher has started this process. `may_be_cut`: partitions may be injected later.
+    launcher has started this process. `may_be_cut`: partitions may be injected later. `code` is
+    the user's script or model provider with its modules, if the job has one.
     """
 
     job: str
@@ -70,6 +72,7 @@ class RunSpec:
     peak_flops: float | None = None
     is_launched: bool = False
     may_be_cut: bool = False
+    code: Code | None = None
 
     @property
     def devices(self) -> tuple[DeviceId, ...]:
@@ -137,6 +140,8 @@ def make_candidate(
         about = {"workers": len(run.devices), "booted_at": clock.booted_at}
         if recorder.is_new:
             started = {"job": run.job, "format": FORMAT, **about, "settings": run.settings}
+            if run.code is not None:
+                started["code"] = run.code.digests
             recorder.add_entry(clock.now(), "start", started)
         elif recorder.has_plan and not controller.plans:
             # The store knows nothing of the run in these files: the job is started again.

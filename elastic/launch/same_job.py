@@ -1,6 +1,6 @@
-"""All processes of a job on many hosts must have the same settings, and see the same folders.
+"""All processes of a job on many hosts must have the same settings, code and folders.
 
-Both are compared through the store: the first process writes what it has, and one that has
+These are compared through the store: the first process writes what it has, and one that has
 something else does not take part. For a folder that is the name of a file which it has put there
 (`elastic.checkpoint.owner`).
 """
@@ -17,8 +17,10 @@ from uuid import uuid4
 
 from everstep.elastic.checkpoint.owner import Owner
 from everstep.elastic.config.differences import differing
+from everstep.elastic.launch.code import CODE_FILE, code_key
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.launch.stored_job import Notify, OtherJob
+from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.keys import folder_key, key_of, settings_key
 from everstep.elastic.protocol.messages import Stop
 from everstep.elastic.store.port import AlreadyExists, Store
@@ -43,6 +45,30 @@ async def check_settings(store: Store, run: RunSpec) -> None:
             "start all of them with the same file and the same data, or give this job another "
             f"name. {IF_WRONG}.\n" + "\n".join(lines)
         )
+
+
+async def check_code(store: Store, run: RunSpec, *, with_files: bool) -> None:
+    """Raises OtherJob, with the files of the user's code that differ from the job's.
+
+    The first process saves the job's code for those that join later, and so does one that has the
+    run's files (`with_files`), because the first one may have a directory of its own.
+    """
+    if run.code is None:
+        return
+    key, mine = code_key(run.job), run.code.digests
+    is_first = await store.get(key) is None
+    theirs = json.loads(await _first(store, key, json.dumps(mine)))
+    # A module that only one side has was generated there, or the file that imports it differs too.
+    if names := [name for name in mine if theirs.get(name, mine[name]) != mine[name]]:
+        raise OtherJob(
+            f"job {run.job} runs other code than {socket.gethostname()} has, in "
+            f"{', '.join(few(names))}. Restore what the job started with, or give this process the "
+            f"controllers' --run-dir, whose {CODE_FILE} has it. To train with the new code, end "
+            "the job with everstep stop --save and start it again"
+        )
+    if (is_first or with_files) and not run.is_launched:
+        with suppress(OSError):  # Without it, a process that joins later needs unchanged files.
+            await asyncio.to_thread(run.code.save, run.run_dir)
 
 
 async def check_folders(store: Store, run: RunSpec, *, with_files: bool) -> list[Owner]:

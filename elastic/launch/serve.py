@@ -37,7 +37,7 @@ from everstep.elastic.launch.kube_nodes import KubeNodes
 from everstep.elastic.launch.metrics import ProcessMetrics
 from everstep.elastic.launch.notices import NoticeSender
 from everstep.elastic.launch.run_spec import RunSpec, make_candidate, node_spec
-from everstep.elastic.launch.same_job import check_folders, check_settings, owned
+from everstep.elastic.launch.same_job import check_code, check_folders, check_settings, owned
 from everstep.elastic.launch.signals import TOGETHER_SECONDS, StopSignals, stop_signals
 from everstep.elastic.launch.stored_job import Notify, tell_if_over
 from everstep.elastic.launch.upgrade import await_own_protocol
@@ -78,6 +78,7 @@ async def serve_controller(
     collect_garbage_rarely()
     async with init_duties(), reached(config, run.logs / "etcd.log", notify) as store:
         await await_own_protocol(store, run.job, run.lease_seconds, notify)
+        await check_code(store, run, with_files=True)
         await check_settings(store, run)
         owners = await check_folders(store, run, with_files=True)
         await tell_if_over(store, run.job, notify)
@@ -159,6 +160,7 @@ async def joined_agent(
     if interface := interface_of(host):
         os.environ.setdefault("NCCL_SOCKET_IFNAME", f"={interface}")
     await await_own_protocol(store, run.job, run.lease_seconds, notify)
+    await check_code(store, run, with_files=False)
     await check_settings(store, run)
     await check_folders(store, run, with_files=False)
     if await store.get(agent_key(run.job, node)) is not None:

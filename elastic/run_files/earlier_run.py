@@ -30,7 +30,8 @@ class EarlierRun:
     it had no step left. `struck` are the injected faults that struck, and `lives` the newest life
     of each node's agent: what an earlier life was known by is never used again. `on_disks` are the
     checkpoints that were complete on the disks of the nodes, and may still be. `left_out` are the
-    data steps that no step takes any more.
+    data steps that no step takes any more. `code` has the digests of the user's files that it ran
+    last, by name; it is empty if the journal does not say.
     """
 
     job: str | None = None
@@ -42,6 +43,7 @@ class EarlierRun:
     lives: Mapping[int, int] = field(default_factory=dict)
     on_disks: frozenset[CheckpointId] = frozenset()
     left_out: tuple[Range, ...] = ()
+    code: Mapping[str, str] = field(default_factory=dict)
 
 
 class _Line(msgspec.Struct):
@@ -53,6 +55,7 @@ def read_earlier(run_dir: Path) -> EarlierRun | None:
     if not (run_dir / JOURNAL).exists():
         return None
     begun: Mapping[str, Any] = {}
+    code: Mapping[str, str] = {}
     struck: set[int] = set()
     lives: dict[int, int] = {}
     on_disks: set[CheckpointId] = set()
@@ -60,7 +63,9 @@ def read_earlier(run_dir: Path) -> EarlierRun | None:
     for _, entry in read_lines(run_dir / JOURNAL, dict[str, Any], on_damage=lambda _: None):
         match entry:
             case {"event": "start"}:
-                begun = entry
+                begun, code = entry, entry.get("code", {})
+            case {"event": "restart"}:
+                code = entry.get("code", {})
             case {"event": "fault_injected", "fault": int(fault)}:
                 struck.add(fault)
             case {"event": "checkpoint", "tier": Tier.LOCAL}:
@@ -84,6 +89,7 @@ def read_earlier(run_dir: Path) -> EarlierRun | None:
         lives=lives,
         on_disks=frozenset(on_disks),
         left_out=merged(left_out),
+        code=code,
     )
 
 

@@ -13,6 +13,7 @@ import socket
 import sys
 from collections.abc import Mapping, Sequence
 from enum import Enum, auto
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -27,11 +28,13 @@ from everstep.elastic.config.metrics import MetricsConfig
 from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.faults.network import Network, NetworkRefused
 from everstep.elastic.faults.schema import Fault, dump_faults
+from everstep.elastic.launch.code import CODE_FILE
 from everstep.elastic.launch.local import RunResult, run_local
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.launch.signals import outlive_terminal
 from everstep.elastic.launch.stored_job import OtherJob
 from everstep.elastic.metrics.curves import TOOLS
+from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.memory import adoption_problem, full_team_problem
 from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.lines import read_summary
@@ -49,6 +52,7 @@ from everstep.elastic.store.port import StoreRefused, StoreUnavailable
 from everstep.elastic.store.private_etcd import EtcdMissing
 from everstep.trainer.cli.console import console
 from everstep.trainer.cli.exit_codes import ExitCode
+from everstep.trainer.cli.job_code import final_code, join_allocation, keep_code
 from everstep.trainer.cli.needs import Start, missing, whole_job
 from everstep.trainer.cli.resume import (
     DRAW,
@@ -65,9 +69,10 @@ from everstep.trainer.config.payload import Payload
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.data.samples import check_vocabulary, copies_of, open_samples, open_validation
 from everstep.trainer.model.apart import apart
-from everstep.trainer.model.described import described, model_digest
+from everstep.trainer.model.described import described, model_digest, provider_files
 from everstep.trainer.model.job_shape import flops_per_token, job_shape
 from everstep.trainer.model.mathematics import mathematics
+from everstep.trainer.script import snapshot
 from everstep.trainer.step.worker_entry import worker_main
 
 PASSWORD = "EVERSTEP_STORE_PASSWORD"
@@ -104,6 +109,7 @@ def run_job(
     """
     outlive_terminal()
     with contextlib.ExitStack() as holding:
+        holding.callback(snapshot.release)
         try:
             # A directory that is not there yet is made once all else is in order.
             is_there = run_dir.exists()
@@ -157,6 +163,8 @@ def _run(run: RunSpec, config: RunConfig, found: Resumable, title: str) -> RunRe
         reopen(run_dir) if found.earlier else claim(run_dir)
         try:
             write_missing(run_dir, run.inputs)
+            if run.code is not None:
+                run.code.save(run_dir)
         except OSError:
             # The run itself does without them, and writes them once it can.
             if config.store.kind != "memory":
@@ -185,7 +193,13 @@ def going_on(run: RunSpec, config: RunConfig, found: Resumable) -> RunSpec:
         run = dataclasses.replace(run, checkpoint=ignore.under(run.run_dir))
     settings = all_settings(config)
     inputs = _inputs(settings, run.faults) | {"model.json": msgspec.json.encode(described(config))}
-    restart = found.restart(settings)
+    restart = found.restart(settings, run.code)
+    if changed := found.changed_code(run.code):
+        print(
+            f"WARNING: the code changed since this run last started: {', '.join(few(changed))}. "
+            "It resumes with the new code.",
+            file=sys.stderr,
+        )
     return dataclasses.replace(run, shape=found.shaped(run.shape), inputs=inputs, restart=restart)
 
 
@@ -197,6 +211,8 @@ def checked_run(start: Start, problems: Sequence[str], found: Resumable = NOTHIN
     """
     problems = list(problems)
     try:
+        if not start.whole and (start.config.script.path or start.config.model.provider):
+            join_allocation(start.run_dir)
         run = _run_spec(start.config, start.faults, start.run_dir)
         problems += hindrances(found, start.config, run.settings, start.run_dir)
         if problem := full_team_problem(run.shape):
@@ -223,15 +239,18 @@ def _check_initial(config: RunConfig, run: RunSpec, found: Resumable) -> None:
 
 def _run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path) -> RunSpec:
     """What every process of the run gets. Raises ValueError or OSError for missing data."""
+    keep_code(config)
     config = as_trained(config, run_dir)
     checked = config.model.check and not config.model.is_plain
     preload, metrics = (
         ["everstep.trainer.step.preload", "everstep.trainer.cli.main"],
         tuple[str, ...](),
     )
+    imported, search_path = tuple[str, ...](), tuple(sys.path)
     if config.script.path:
         found = tried(config, checked)
         corpus, metrics = found.data, found.metrics
+        imported, search_path = found.files, found.search_path
         copies = {"data.valid": found.valid} if found.valid else {}
         preload.append("everstep.trainer.step.script_preload")
     else:
@@ -239,6 +258,8 @@ def _run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path) -> Ru
         corpus, copies = samples.fingerprint, copies_of(samples, open_validation(config))
         check_vocabulary(config.data, config.model.vocab_size)
     model = described(config, checked=checked)
+    code = final_code([*imported, *provider_files(config, checked)], search_path)
+    main = partial(snapshot.run_installed, code.archive, worker_main) if code else worker_main
     # Workers do not use the store, and how to reach it may differ between hosts.
     checkpoint = config.checkpoint.under(run_dir)
     sent = config.model_copy(
@@ -257,7 +278,7 @@ def _run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path) -> Ru
         health=config.health,
         faults=faults,
         run_dir=run_dir,
-        worker_main=worker_main,
+        worker_main=main,
         preload=tuple(preload),
         payload=Payload(
             config=sent, corpus=corpus, copies=copies, model=model_digest(model), metrics=metrics
@@ -271,6 +292,7 @@ def _run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path) -> Ru
         curves=tuple(tool for tool in TOOLS if getattr(config.train, tool)),
         flops_per_token=flops_per_token(config),
         peak_flops=peak * config.parallel.devices if peak is not None else None,
+        code=code,
     )
 
 
@@ -300,6 +322,9 @@ def _run_on_etcd(run: RunSpec, config: RunConfig, listener: Listener) -> RunResu
 
     password = config.store.password
     environment = {PASSWORD: password.get_secret_value()} if password is not None else {}
+    if run.code is not None:
+        # In a private network they are in another user namespace, and cannot read our memory.
+        environment[snapshot.ARCHIVE] = str(run.run_dir.absolute() / CODE_FILE)
     shared = [str(run.run_dir / "config.yaml"), "--run-dir", str(run.run_dir)]
     if password is not None:
         shared += ["--set", f"store.password_env={PASSWORD}"]

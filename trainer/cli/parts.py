@@ -14,12 +14,14 @@ from everstep.elastic.agent.events import Departure
 from everstep.elastic.agent.fork_server import leave_signals_to_parent
 from everstep.elastic.controller.events import Finish
 from everstep.elastic.faults.schema import Fault
+from everstep.elastic.launch.code import CODE_FILE
 from everstep.elastic.launch.signals import outlive_terminal
 from everstep.elastic.launch.stored_job import end_job, request_drain
 from everstep.elastic.linux.system_calls import end_with
 from everstep.elastic.run_files.run_dir import (
     read_inputs,
 )
+from everstep.trainer.cli.job_code import join_stored_job
 from everstep.trainer.cli.launch import checked_run, going_on
 from everstep.trainer.cli.needs import Start, missing
 from everstep.trainer.cli.resume import (
@@ -51,6 +53,7 @@ def run_controller(
     is_launched = _end_with_parent()
     outlive_terminal()
     _check_endpoints(config, "controller")
+    join_stored_job(config, run_dir)
     start = Start(config, faults, run_dir, nodes=range(0))
     if is_launched:
         leave_signals_to_parent()
@@ -58,10 +61,11 @@ def run_controller(
         # writes the curves too.
         run = checked_run(start, missing(start))
         found = look_at_newest(config, run_dir)
+        code = {CODE_FILE: Path(run.code.archive).read_bytes()} if run.code else {}
         run = dataclasses.replace(
             run,
             shape=found.shaped(run.shape),
-            inputs=read_inputs(run_dir),
+            inputs=read_inputs(run_dir) | code,
             curves=(),
             is_launched=True,
         )
@@ -96,6 +100,7 @@ def run_agent(
     outlive_terminal()
     _check_endpoints(config, "agent")
     _check_node(config, node)
+    join_stored_job(config, run_dir)
     if config.model.make_vocab_size_divisible_by and not is_launched:
         found = look_beside_job(config, run_dir)
         config = padded_as_before(config, Resumable(None, found.checkpoints))

@@ -25,6 +25,7 @@ from everstep.elastic.checkpoint.manifest import (
 from everstep.elastic.checkpoint.node_directory import list_parts
 from everstep.elastic.checkpoint.parts import whole_checkpoints
 from everstep.elastic.config.differences import differing
+from everstep.elastic.launch.code import Code, changed_files
 from everstep.elastic.launch.restart import Restart
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.protocol.data_order import merged
@@ -100,16 +101,23 @@ class Resumable:
         earlier = None if self.is_chosen else self.earlier
         return bool(earlier and earlier.completed and earlier.committed_steps >= config.train.steps)
 
-    def restart(self, now: Mapping[str, Any]) -> Restart | None:
+    def restart(self, now: Mapping[str, Any], code: Code | None = None) -> Restart | None:
         """How the run goes on; None: there is none. `now` is its configuration, by section."""
         if self.earlier is None:
             return None
-        fields = {
+        fields: dict[str, Any] = {
             "committed_steps": self.earlier.committed_steps,
             "checkpoint": self.newest.folder if self.newest else None,
             "changed": dict(differing(self.earlier.config, now)),
         }
+        if code is not None:
+            fields |= {"code": code.digests, "changed_code": self.changed_code(code)}
         return Restart(self.earlier, fields)
+
+    def changed_code(self, code: Code | None) -> list[str]:
+        """The user's files that differ from those that the run last trained with."""
+        before = self.earlier.code if self.earlier is not None else {}
+        return changed_files(before, code.digests) if before and code else []
 
     def describe(self, run_dir: Path) -> str | None:
         """What was found, and with which step the job goes on; None: nothing was."""

@@ -13,10 +13,12 @@ from typing import Any
 import msgspec
 
 from everstep.ntp.layout.description import ModelRefused
+from everstep.trainer.cli.job_code import keep_script
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import SCRIPT_MODEL, Script
 from everstep.trainer.model.apart import apart
 from everstep.trainer.model.described import described, examine
+from everstep.trainer.script import snapshot
 
 READING = "everstep.trainer.examination.script"
 
@@ -29,17 +31,21 @@ class Read(msgspec.Struct, frozen=True):
 
 
 class Tried(msgspec.Struct, frozen=True):
-    """Fingerprints of the data, names of the metrics, and settings of the model."""
+    """Fingerprints of the data, names of the metrics, and settings of the model. `files` are those
+    of the modules that the script imported, and `search_path` is `sys.path` as it left it."""
 
     data: str
     valid: str | None
     metrics: tuple[str, ...]
     model: dict[str, str]
+    files: tuple[str, ...]
+    search_path: tuple[str, ...]
 
 
 def job_of(script: Script, nodes: int) -> Read:
     """The job that a script amounts to. Raises ModelRefused."""
-    if not Path(script.path).is_file():
+    keep_script(script.path)
+    if not snapshot.exists(script.path):
         raise ModelRefused(f"{script.path} is no file; give the path of a Python script")
     use_checkout(script.path)
     found = apart(f"{READING}:read", msgspec.json.encode(script), Read, f"reading {script.path}")
@@ -68,12 +74,13 @@ def use_checkout(script: str) -> None:
 
     Raises ModelRefused if that is another version than the installed one.
     """
-    folder = Path(script).resolve().parent
+    folder = snapshot.script_folder(script)
     info = folder / "megatron/core/package_info.py"
     chosen = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
-    if not info.is_file() or folder in (Path(each).resolve() for each in chosen):
+    if not snapshot.exists(info) or folder in (Path(each).resolve() for each in chosen):
         return
-    theirs = ".".join(re.findall(r"^(?:MAJOR|MINOR|PATCH) = (\d+)", info.read_text(), re.M))
+    text = snapshot.source(info).decode()
+    theirs = ".".join(re.findall(r"^(?:MAJOR|MINOR|PATCH) = (\d+)", text, re.M))
     with suppress(ImportError):
         if not (installed := version("megatron-core")).startswith(theirs):
             raise ModelRefused(

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import sys
 from dataclasses import replace
-from pathlib import Path
 from pkgutil import resolve_name
 
 import msgspec
@@ -19,6 +18,7 @@ from everstep.trainer.model.described import Answer, file_digest
 from everstep.trainer.model.megatron_import import import_megatron
 from everstep.trainer.model.provider import definition_of, settings_of
 from everstep.trainer.model.request import Request
+from everstep.trainer.script import snapshot
 
 
 def main(function: str) -> None:
@@ -30,6 +30,7 @@ def main(function: str) -> None:
 
 def reply(function: str, question: bytes, _doing: str = "") -> bytes:
     """A refusal and a result, one of which is null."""
+    snapshot.install()
     import_megatron()
     try:
         return msgspec.json.encode(
@@ -67,7 +68,7 @@ def _measured(request: Request) -> Answer:
     files = {
         path: file_digest(path)
         for name, module in list(sys.modules.items())
-        if Path(path := getattr(module, "__dict__", {}).get("__file__") or "").is_file()
+        if snapshot.exists(path := getattr(module, "__dict__", {}).get("__file__") or "")
         and (
             name.partition(".")[0] == package
             or (name not in before and not path.startswith((sys.prefix, sys.base_prefix)))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from fnmatch import fnmatchcase
 from functools import partial
 from types import SimpleNamespace
@@ -57,6 +58,7 @@ def trial(question: bytes) -> Tried:
     """Open the data of a job's script, and compute its loss of one sample."""
     config = RunConfig.model_validate_json(question)
     assert config.script.called is not None
+    before = set(sys.modules)
     recipe, _ = recipe_of(config.script.called)
     model = definition_of(request_of(config))
     samples, valid = open_script_data(recipe, config.train)
@@ -72,11 +74,17 @@ def trial(question: bytes) -> Tried:
     (mask,) = passes.model.calls
     if mask is not None and (mask.bool() != torch.ones_like(mask).bool().triu(1)).any():
         raise ModelRefused("the model is called with a mask that is not causal; give it None")
+    # Asking a lazy module for an attribute may import it.
+    new = (
+        getattr(each, "__dict__", {}) for name, each in [*sys.modules.items()] if name not in before
+    )
     return Tried(
         samples.fingerprint,
         valid.fingerprint if valid else None,
         passes.reported,
         settings_of(model),
+        tuple(path for each in new if isinstance(path := each.get("__file__"), str)),
+        tuple(map(str, sys.path)),
     )
 
 

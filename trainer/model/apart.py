@@ -10,6 +10,7 @@ from typing import TypeVar
 import msgspec
 
 from everstep.ntp.layout.description import ModelRefused
+from everstep.trainer.script import snapshot
 
 Result = TypeVar("Result")
 
@@ -31,8 +32,9 @@ def _ask(function: str, question: bytes, doing: str) -> bytes:
         f"from everstep.trainer.examination.model import main; main({function!r})"
     )
     alone = {"CUDA_VISIBLE_DEVICES": "", "OMP_NUM_THREADS": "1", "TORCHDYNAMO_DISABLE": "1"}
+    environment = os.environ | alone | snapshot.environment()
     ended = subprocess.run(
-        [sys.executable, "-c", command], input=question, capture_output=True, env=os.environ | alone
+        [sys.executable, "-c", command], input=question, capture_output=True, env=environment
     )
     if ended.returncode:
         said = ended.stderr.decode(errors="replace")[-2000:]

@@ -23,6 +23,7 @@ from everstep.ntp.layout.description import NOT_IN_FLOAT64, Description, ModelRe
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.apart import apart
 from everstep.trainer.model.request import Request, request_of
+from everstep.trainer.script import snapshot
 
 EXAMINATION = "everstep.trainer.examination.model"
 USUAL_BLOCKS = 4
@@ -69,7 +70,14 @@ def expert_blocks(config: RunConfig) -> int:
 
 def description_of(request: Request, checked: bool = False) -> Description:
     """The same for any model."""
-    return _described(_encoded(request), checked)
+    description = _described(_encoded(request), checked).description
+    assert description is not None
+    return description
+
+
+def provider_files(config: RunConfig, checked: bool) -> list[str]:
+    """The files that the provider of a job's model imported when the model was measured."""
+    return list(_described(_encoded(request_of(config)), checked).files)
 
 
 def examine(config: RunConfig, check: bool = True) -> Answer:
@@ -85,8 +93,8 @@ def model_digest(model: Description) -> str:
 
 
 def file_digest(path: str | Path) -> str:
-    """That of a file's bytes. Raises OSError."""
-    return xxh3_64_hexdigest(Path(path).read_bytes())
+    """That of a file's bytes, as the job's snapshot has them if there is one. Raises OSError."""
+    return xxh3_64_hexdigest(snapshot.source(path))
 
 
 def _encoded(request: Request) -> bytes:
@@ -96,18 +104,18 @@ def _encoded(request: Request) -> bytes:
 
 
 @cache
-def _described(request: bytes, check: bool) -> Description:
+def _described(request: bytes, check: bool) -> Answer:
     for entry in _entries(request):
         with suppress(OSError, ValueError):
             known = msgspec.json.decode(entry.read_bytes(), type=Answer)
             holds = all(file_digest(path) == digest for path, digest in known.files.items())
             is_ours = entry.stat().st_uid == os.getuid()
             if holds and is_ours and known.description and (known.checked or not check):
-                return known.description
+                return known
     answer = _measured(request, check)
     if answer.description is None or answer.refusal:
         raise ModelRefused(answer.refusal)
-    return answer.description
+    return answer
 
 
 def _measured(request: bytes, check: bool) -> Answer:

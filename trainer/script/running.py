@@ -1,19 +1,17 @@
 """Runs a user's script up to its call of `everstep.train`, or of a `pretrain` that stands for that.
 
-Nothing behind the call ever runs: it would do so in every worker, before anything is trained.
+Nothing after the call ever runs: it would do so in every worker, before anything is trained.
 """
 
 from __future__ import annotations
 
 import ast
 import os
-import runpy
 import sys
 from contextlib import suppress
 from functools import cache
 from importlib.metadata import version
 from importlib.util import find_spec
-from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import patch
 
@@ -22,7 +20,7 @@ import torch
 from everstep.ntp.layout.description import ModelRefused
 from everstep.ntp.model.megatron_cpu import prepare
 from everstep.trainer.config.script import Script
-from everstep.trainer.script import bridge, megatron_lm
+from everstep.trainer.script import bridge, megatron_lm, snapshot
 from everstep.trainer.script.recipe import RUNNING, Called, Recipe
 from everstep.trainer.script.tracebacks import users_frames, users_traceback
 from everstep.trainer.script.whole_model import alone
@@ -38,7 +36,7 @@ def recipe_of(script: Script) -> tuple[Recipe, list[str]]:
         megatron_lm.intercept(notes)
     bridge.intercept(notes)
     sys.argv = [script.path, *script.arguments]
-    sys.path.insert(0, str(Path(script.path).resolve().parent))
+    sys.path.insert(0, str(snapshot.script_folder(script.path)))
     # Megatron checks its arguments against these.
     first = {RUNNING: "1", "RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": str(script.world_size)}
     before = {name: os.environ.get(name) for name in first}
@@ -49,7 +47,7 @@ def recipe_of(script: Script) -> tuple[Recipe, list[str]]:
             patch("torch.distributed.get_world_size", lambda *_: int(os.environ["WORLD_SIZE"])),
             patch("argparse.ArgumentParser.error", lambda _, message: sys.exit(message)),
         ):
-            runpy.run_path(script.path, run_name="__main__")
+            snapshot.run_script(script.path)
         problem = "ended without a call of pretrain or everstep.train; it needs one"
     except Called as called:
         if (again := _second_call(called)) is None:
@@ -89,7 +87,7 @@ def _second_call(called: Called) -> str | None:
     """Where the text of the script makes one of the calls again that led to `called`."""
     for frame in users_frames(called):
         with suppress(OSError, SyntaxError):
-            if line := _repeated(ast.parse(Path(frame.filename).read_bytes()), frame.lineno or 0):
+            if line := _repeated(ast.parse(snapshot.source(frame.filename)), frame.lineno or 0):
                 return f"line {line} of {frame.filename}"
     return None
 

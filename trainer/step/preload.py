@@ -7,7 +7,10 @@ import numpy.random
 
 import everstep.trainer.step.worker_life
 from everstep.trainer.model.megatron_import import import_megatron, may_precede_fork
+from everstep.trainer.script import snapshot
 
+# Megatron may be the user's checkout, and a fork server may be replaced long after the job's start.
+snapshot.install()
 if may_precede_fork(import_megatron):
     import_megatron()
 else:

@@ -1,0 +1,109 @@
+"""Which snapshot of the user's code a launcher, controller or agent works with.
+
+A process that starts a job takes a snapshot of the files. One that joins a running job, such as a
+pod that was started again, uses the job's snapshot from the run directory. If it cannot, it takes
+its own, and `elastic.launch.same_job` refuses it unless the imported files are the same.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from everstep.elastic.allocation.roll import Roll
+from everstep.elastic.allocation.roll_call import current_start
+from everstep.elastic.launch.code import CODE_FILE, Code, stored_digests
+from everstep.elastic.planning.explain import few
+from everstep.elastic.store.open import open_store
+from everstep.elastic.store.port import StoreRefused, StoreUnavailable
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.script import snapshot, user_files
+
+STORE_SECONDS = 10.0
+"""How long a process waits for the store to learn whether its job is running already."""
+
+
+def keep_script(script: str) -> None:
+    """Take a snapshot of a script before it first runs, unless this process has one of it."""
+    if not _has(snapshot.absolute(script)):
+        snapshot.release()
+        # Whoever runs a script that cannot be read says so.
+        with suppress(OSError):
+            snapshot.hold(user_files.of_script(script))
+
+
+def keep_code(config: RunConfig) -> None:
+    """The same for the script or the model provider of a job."""
+    if config.script.path:
+        keep_script(config.script.path)
+    elif not (provider := config.model.provider):
+        snapshot.release()
+    elif not _has(entry := f"{provider} in {Path.cwd()}"):
+        snapshot.hold(user_files.of_module(entry, provider.partition(":")[0]))
+
+
+def final_code(files: Iterable[str], search_path: Sequence[str]) -> Code | None:
+    """The code that the job runs, given the `files` that it imported when it was tried, and its
+    `sys.path` then. None: it has no code of the user's."""
+    if (kept := snapshot.current()) is None:
+        return None
+    if not kept.is_complete:
+        kept = user_files.completed(kept, files, search_path)
+    path = snapshot.hold(kept)
+    return Code(kept.digests(), path)
+
+
+def join_allocation(run_dir: Path) -> None:
+    """Use the code of the job that is running in an allocation in `run_dir`, if there is one."""
+    with suppress(OSError):
+        if not _is_settled() and current_start(run_dir).read(Roll) is not None:
+            _use(snapshot.read_archive(run_dir / CODE_FILE), run_dir)
+
+
+def join_stored_job(config: RunConfig, run_dir: Path) -> None:
+    """Use the code of the job, if the store has the job and `run_dir` has its snapshot."""
+
+    async def ask() -> Mapping[str, str] | None:
+        async with asyncio.timeout(STORE_SECONDS), open_store(config.store, Path(os.devnull)) as at:
+            return await stored_digests(at, config.job)
+
+    # The process meets a problem with the store again when it joins, and reports it then.
+    with suppress(OSError, ValueError, StoreUnavailable, StoreRefused):
+        if (config.script.path or config.model.provider) and not _is_settled():
+            saved = snapshot.read_archive(run_dir / CODE_FILE)
+            if saved.digests() == asyncio.run(ask()):
+                _use(saved, run_dir)
+
+
+def _has(entry: str) -> bool:
+    kept = snapshot.current()
+    return kept is not None and kept.entry == entry
+
+
+def _is_settled() -> bool:
+    """Whether this process has its job's snapshot, as it has if another process of it is its
+    parent."""
+    kept = snapshot.current()
+    return kept is not None and kept.is_complete
+
+
+def _use(saved: snapshot.Snapshot, run_dir: Path) -> None:
+    snapshot.hold(saved)
+    if edited := [
+        name for name, path in saved.imported.items() if _read(path) != saved.files[path]
+    ]:
+        print(
+            f"{', '.join(few(edited))} changed after the job started; this process runs the job's "
+            f"own code, from {run_dir / CODE_FILE}",
+            file=sys.stderr,
+        )
+
+
+def _read(path: str) -> bytes | None:
+    with suppress(OSError):
+        return Path(path).read_bytes()
+    return None

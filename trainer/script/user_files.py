@@ -1,0 +1,171 @@
+"""Finds the user's Python files that a job may import, and reads them into a snapshot.
+
+An import inside a function may first run after days, so the text of each file is searched for
+imports, wherever they stand. A module whose name is computed is nearly always next to one that is
+found this way, so the snapshot also takes the other modules and packages of these folders.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import re
+import sys
+import sysconfig
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from importlib.machinery import ModuleSpec, PathFinder
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from everstep.trainer.script.snapshot import Snapshot, absolute
+
+# Parsing a Megatron checkout would take seconds, and a match in a comment does no harm.
+_IMPORT: Final = re.compile(
+    r"import(?:\b[ \t]*(\((?:#.*|[^)#])*|(?:\\\n|[^\n;#])*)|(?:_module|__)\(\s*[\"']([\w.]+)[\"'])"
+)
+_FROM: Final = re.compile(r"from[ \t]+([\w.]+)[\s\\]+\Z")
+_LONGEST_FROM: Final = 300
+_NAME: Final = re.compile(r"#.*|\bas\s+\w+|([\w.]+)")
+_NEVER_THE_USERS: Final = (Path(sysconfig.get_path("stdlib")), Path(__file__).parents[2])
+_ALWAYS_IMPORTED: Final = "megatron.core"
+
+
+def of_script(script: str) -> Snapshot:
+    """A snapshot of a script and of what its text imports. Raises OSError."""
+    path, home = absolute(script), str(Path(script).resolve().parent)
+    start = Snapshot(path, home, {path: Path(path).read_bytes()})
+    return _Search(start, [home, *sys.path]).extended([path], [_ALWAYS_IMPORTED])
+
+
+def of_module(entry: str, module: str) -> Snapshot:
+    """The same for a module, which may be in the working directory."""
+    start = Snapshot(entry, str(Path.cwd()))
+    return _Search(start, [*sys.path, start.home]).extended([], [module, _ALWAYS_IMPORTED])
+
+
+def completed(snapshot: Snapshot, files: Iterable[str], search_path: Sequence[str]) -> Snapshot:
+    """A snapshot with the `files` that a trial of the job imported, and with what is found on the
+    `sys.path` that the trial ended with. Files that it has already are not read again."""
+    search = _Search(snapshot, [*search_path, snapshot.home])
+    known = list(snapshot.imported.values())
+    traced = sorted(filter(search.is_users, map(absolute, files)))
+    return replace(search.extended([*known, *traced], []), is_complete=True)
+
+
+class _Search:
+    """Follows imports along a search path, without importing anything."""
+
+    def __init__(self, start: Snapshot, search_path: Sequence[str]) -> None:
+        PathFinder.invalidate_caches()
+        self._start = start
+        self._roots = list(dict.fromkeys(map(absolute, search_path)))
+        self._files, self._folders = dict(start.files), set(start.folders)
+        self._specs: dict[tuple[str, tuple[str, ...]], ModuleSpec | None] = {}
+        # `pip install --target` fills folders of any name.
+        others = (Path(root) for root in self._roots if root != start.home)
+        self._installed = {root for root in others if any(root.glob("*.dist-info"))}
+
+    def extended(self, paths: Sequence[str], modules: Sequence[str]) -> Snapshot:
+        """The snapshot with these files and modules, and all that they import."""
+        imported = dict(self._start.imported)
+        named, seen = set(imported.values()), set[str]()
+        waiting = deque([*paths, *(path for name in modules for path in self._resolve(name))])
+        while waiting:
+            if (path := waiting.popleft()) in seen or not self._read(path):
+                continue
+            seen.add(path)
+            if path not in named:
+                name = self._name(path)
+                imported[path if name in imported else name] = path
+            # A script may be a link, and Python then imports from the folder of its target.
+            folder = Path(self._start.home) if path == self._start.entry else Path(path).parent
+            if self.is_users(str(folder / "__init__.py")):
+                self._read_folder(folder)
+            waiting += self._imports(path)
+        folders = frozenset(self._folders)
+        return replace(self._start, files=self._files, folders=folders, imported=imported)
+
+    def is_users(self, path: str) -> bool:
+        """Whether a file is Python source that is not part of an installed package."""
+        file = Path(path)
+        return (
+            file.suffix == ".py"
+            and not {"site-packages", "dist-packages"} & set(file.parts)
+            and not any(file.is_relative_to(folder) for folder in _NEVER_THE_USERS)
+            and self._root(file) not in self._installed
+        )
+
+    def _root(self, file: Path) -> Path | None:
+        return next((each for each in file.parents if str(each) in self._roots), None)
+
+    def _name(self, path: str) -> str:
+        if path == self._start.entry:
+            return Path(path).name
+        root = self._root(Path(path))
+        return str(Path(path).relative_to(root)) if root else path
+
+    def _read(self, path: str) -> bool:
+        """Take a file; returns whether the snapshot has it."""
+        if path not in self._files and Path(path).is_file():
+            with suppress(OSError):
+                self._files[path] = Path(path).read_bytes()
+        return path in self._files
+
+    def _read_folder(self, folder: Path, above: tuple[Path, ...] = ()) -> None:
+        """Take its modules and packages. Other folders may have millions of files of data."""
+        if str(folder) in self._folders or (real := folder.resolve()) in above:
+            return
+        with suppress(OSError):
+            entries = list(os.scandir(folder))
+            self._folders.add(str(folder))
+            for entry in entries:
+                with suppress(OSError):
+                    first = f"{entry.path}/__init__.py"
+                    if entry.name.endswith(".py"):
+                        self._read(entry.path)
+                    elif entry.is_dir() and self.is_users(first) and self._read(first):
+                        self._read_folder(Path(entry.path), (*above, real))
+
+    def _imports(self, path: str) -> Iterator[str]:
+        """The user's files that the text of a file imports."""
+        text = self._files[path].decode(errors="replace")
+        for match in _IMPORT.finditer(text):
+            (names, quoted), at = match.groups(""), match.start()
+            listed = [name for name in _NAME.findall(names) if name]
+            if before := _FROM.search(text, at - _LONGEST_FROM, at):
+                package = before[1]
+                listed = [package, *(f"{package.removesuffix('.')}.{name}" for name in listed)]
+            for module in [quoted] if quoted else listed:
+                name = module.lstrip(".")
+                if not (level := len(module) - len(name)):
+                    yield from self._resolve(name)
+                elif level <= len(Path(path).parents):
+                    yield from self._resolve(name, (str(Path(path).parents[level - 1]),))
+
+    def _resolve(self, module: str, within: tuple[str, ...] = ()) -> Iterator[str]:
+        """The user's files that importing a module runs: those of its packages, and its own."""
+        for part in module.split("."):
+            if (part, within) not in self._specs:
+                self._specs[part, within] = self._find(part, within)
+            if (spec := self._specs[part, within]) is None:
+                return
+            if spec.origin:
+                yield absolute(spec.origin)
+            if not (within := tuple(spec.submodule_search_locations or ())):
+                return
+
+    def _find(self, name: str, within: tuple[str, ...]) -> ModuleSpec | None:
+        """A module of the user's, or a namespace package, which may have some."""
+        if not name.isidentifier():
+            return None
+        spec = PathFinder.find_spec(name, within or self._roots)
+        if spec is None and not within and name not in sys.stdlib_module_names:
+            # An editable install may have a finder of its own.
+            with suppress(ImportError, ValueError):
+                spec = importlib.util.find_spec(name)
+        is_installed = spec is not None and spec.origin and not self.is_users(absolute(spec.origin))
+        return None if is_installed else spec
