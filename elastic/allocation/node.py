@@ -165,9 +165,10 @@ class _Node:
         name = f"controller{work.allocation.node}"
         spec = ProcessSpec(name, (*work.controller, "--name", name))
         self._controller = self._start(ProcessKeeper(spec, work.run.logs, os.environ).run())
-        if work.allocation.is_slurm and (seconds := work.slurm.sinfo_seconds):
+        if work.allocation.is_slurm:
             names = {card.node: card.name for card in work.roll.cards}
-            self._start(follow_drains(store, self._job, name, names, seconds))
+            workers = work.run.shape.workers
+            self._start(follow_drains(store, self._job, name, names, workers, work.slurm))
 
     # Signals.
 

@@ -10,7 +10,7 @@ import logging
 import re
 import socket
 import subprocess
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, MutableMapping
 from contextlib import suppress
 
 import psutil
@@ -18,6 +18,9 @@ import psutil
 from everstep.elastic.agent.agent import Agent
 from everstep.elastic.agent.machine import DeviceState
 from everstep.elastic.allocation.allocation import Allocation
+from everstep.elastic.allocation.drains import SlurmNode, Spares
+from everstep.elastic.config.slurm import SlurmConfig
+from everstep.elastic.controller.takeover import read_snapshot
 from everstep.elastic.launch.kube_nodes import drain_requests
 from everstep.elastic.protocol.keys import decode, encode, job_prefix, key_of, leader_key
 from everstep.elastic.protocol.messages import DrainRequested
@@ -26,6 +29,13 @@ from everstep.health.node_signals import NodeState
 
 SRUN_OPTIONS = ("--no-kill", "--kill-on-bad-exit=0", "--wait=0")
 """With these, the other tasks go on when one ends or its node is lost."""
+SRUN_VARIABLES = {"SLURM_PTY_PORT": "0", "SLURM_OOM_KILL_STEP": "0"}
+"""srun kills the whole step when its connection to one node is reset, in spite of --no-kill, unless
+SLURM_PTY_PORT is set (step_launch.c, Slurm 22.05 to 26.05). Without --pty the port is not used.
+The second overrules TaskPluginParam=OOMKillStep; unlike --oom-kill-step=0, Slurm before 24.11
+accepts it."""
+OURS = "Slurm: "
+"""Begins the reason of the drain requests that are made and taken back here."""
 REPORTED = "everstep: "
 """Begins the reason of a node that a job had drained. The job keeps its other devices."""
 COMMAND_SECONDS = 20.0
@@ -54,6 +64,13 @@ def slurm_allocation(environment: Mapping[str, str]) -> Allocation | None:
     )
 
 
+def forget_pty_port(environment: MutableMapping[str, str]) -> None:
+    """Keep the SLURM_PTY_PORT that was set for srun from workers and from the user's code: programs
+    take it for the sign of an interactive job, and an srun of theirs would ignore I/O errors."""
+    if environment.get("SLURM_PTY_PORT") == SRUN_VARIABLES["SLURM_PTY_PORT"]:
+        del environment["SLURM_PTY_PORT"]
+
+
 def step_nodes(environment: Mapping[str, str]) -> list[NodeState]:
     """The nodes of this step by their numbers; none if Slurm does not say."""
     names = (
@@ -63,15 +80,15 @@ def step_nodes(environment: Mapping[str, str]) -> list[NodeState]:
     return [states.get(name, NodeState(name)) for name in names]
 
 
-def node_states() -> dict[str, NodeState] | None:
+def node_states() -> dict[str, SlurmNode] | None:
     """Those of all nodes by name; None if Slurm does not say."""
     if (listed := _ask("sinfo", "--all", "--Node", "--noheader", "--format=%N|%T|%E")) is None:
         return None
     states = {}
     for name, state, why in re.findall(r"^([^|\n]+)\|([^|\n]+)\|(.*)", listed, re.M):
-        leaves = state.startswith(("drain", "fail")) and not why.startswith(REPORTED)
+        is_drained = state.startswith(("drain", "fail")) and not why.startswith(REPORTED)
         is_lost = state.startswith("down") or state.endswith("*")
-        states[name] = NodeState(name, why if leaves else "", is_lost)
+        states[name] = SlurmNode(name, why if is_drained else "", is_lost, state.startswith("fail"))
     return states
 
 
@@ -90,13 +107,19 @@ def missing_options(environment: Mapping[str, str]) -> Iterator[str]:
         ):
             if not re.search(rf"^#SBATCH.*\s{pattern}", script, re.M):
                 yield f"the batch script lacks #SBATCH {option}: unless sbatch got it, {loss}"
+    if environment.get("SLURM_OOM_KILL_STEP") == "1":
+        yield "one worker that runs out of host memory ends the job: give srun --oom-kill-step=0"
     step = _ask("scontrol", "show", "step", f"{job}.{environment['SLURM_STEP_ID']}") or ""
     for pid in re.findall(r"SrunHost:Pid=\S+:(\d+)", step):
         with suppress(psutil.Error):
             srun = psutil.Process(int(pid))
-            has_it = {"--no-kill", "-k"} & {*srun.cmdline()} or "SLURM_NO_KILL" in environment
-            if srun.name() == "srun" and not has_it:
+            if srun.name() != "srun":
+                continue
+            words = {*srun.cmdline()}
+            if not ({"--no-kill", "-k"} & words or "SLURM_NO_KILL" in environment):
                 yield f"a lost node ends the job: give srun {' '.join(SRUN_OPTIONS)}"
+            if "--pty" not in words and "SLURM_PTY_PORT" not in srun.environ():
+                yield "one reset connection of srun ends the job: put SLURM_PTY_PORT=0 before srun"
 
 
 def end_if_script_is_lost(environment: Mapping[str, str], *, again: bool) -> None:
@@ -114,12 +137,18 @@ def end_if_script_is_lost(environment: Mapping[str, str], *, again: bool) -> Non
 
 
 async def follow_drains(
-    store: Store, job: str, controller: str, names: Mapping[int, str], seconds: float
+    store: Store,
+    job: str,
+    controller: str,
+    names: Mapping[int, str],
+    workers: int,
+    settings: SlurmConfig,
 ) -> None:
-    """While `controller` leads, have the job leave the nodes that Slurm drains, and use them again
-    once they are resumed."""
-    while True:
-        await asyncio.sleep(seconds)
+    """While `controller` leads a job of so many `workers`, have it leave the draining nodes that
+    are faulty or that spares can replace. It uses a node again once that no longer holds."""
+    spares = Spares(workers)
+    while settings.sinfo_seconds:
+        await asyncio.sleep(settings.sinfo_seconds)
         if await store.get(leader_key(job)) != controller.encode():
             continue
         if (states := await asyncio.to_thread(node_states)) is None:
@@ -127,8 +156,41 @@ async def follow_drains(
         found = await store.get_prefix(f"{job_prefix(job)}requests/drain/")
         requests = (decode(job, key, value) for key, value in found.values.items())
         asked = {each.node: each.reason for each in requests if isinstance(each, DrainRequested)}
-        for request in drain_requests(names, states, asked, ours="Slurm: "):
+        known = {node: states[name] for node, name in names.items() if name in states}
+        draining = {node for node, state in known.items() if state.reason}
+        leaving = {node for node in draining if known[node].is_faulty(settings.fault_words)}
+        leaving |= {node for node, why in asked.items() if why and not why.startswith(OURS)}
+        if draining - leaving:
+            leaving |= await _replaceable(store, job, spares, draining - leaving, leaving, asked)
+        to_leave = {names[node]: known[node] for node in draining & leaving}
+        for request in drain_requests(names, to_leave, asked, ours=OURS):
             await store.put(key_of(job, request), encode(request))
+
+
+async def _replaceable(
+    store: Store,
+    job: str,
+    spares: Spares,
+    draining: set[int],
+    leaving: set[int],
+    asked: Mapping[int, str],
+) -> set[int]:
+    """The `draining` nodes that spares can replace, if the nodes `leaving` are not used either."""
+    found = (await store.get_prefix(job_prefix(job))).values
+    messages = (decode(job, key, value) for key, value in found.items())
+    now = read_snapshot([message for message in messages if message is not None])
+    if not now.plans or now.announced is not None:
+        # Until there is a new plan, nobody knows which workers are spares.
+        return {node for node in draining if asked.get(node)}
+    usable = {
+        worker
+        for agent in now.nodes
+        if agent.node not in leaving and not agent.draining
+        for worker in agent.ready
+        if worker.device not in agent.degraded
+    }
+    working = [each.member for each in now.plans[max(now.plans)].placement]
+    return spares.can_replace(draining, usable, working)
 
 
 async def report_broken(agent: Agent, name: str, seconds: float) -> None:

@@ -76,6 +76,28 @@ class Slurm:
                     found.append(process)
         return found
 
+    def srun(self):
+        """The srun of the one job. Its child of the same name only cleans up after it."""
+        sruns = [each for each in self.tasks(0, 1, 2) if each.name() == "srun"]
+        (first,) = (each for each in sruns if each.parent() not in sruns)
+        return first
+
+    def reset_connection(self, node):
+        """Reset the TCP connection that carries the output of a node's task to srun."""
+        daemons = {p for t in self.tasks(node) for p in t.parents() if p.name() == "slurmstepd"}
+        of_srun = {(each.raddr, each.laddr) for each in self.srun().net_connections("tcp")}
+
+        def connections():
+            found = (each for daemon in daemons for each in daemon.net_connections("tcp"))
+            return {(each.laddr, each.raddr) for each in found} & of_srun
+
+        ((source, target),) = connections()
+        self(
+            "ss", "--kill", "--tcp", "src", "{}:{}".format(*source), "dst", "{}:{}".format(*target)
+        )
+        with suppress(psutil.NoSuchProcess):
+            assert not connections(), "ss --kill needs a kernel with CONFIG_INET_DIAG_DESTROY"
+
     def lose(self, node):
         """As a loss of power does: nothing there has a last word."""
         daemon, tasks = self.daemons.pop(f"n{node}"), self.tasks(node)

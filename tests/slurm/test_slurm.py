@@ -21,12 +21,12 @@ from tests.chaos.launcher import EVERSTEP
 from tests.chaos.paced import PACED
 
 
-def submit(slurm, job, *options):
+def submit(slurm, job, *options, without=""):
     script = slurm(EVERSTEP, "slurm", *job.words, "-o", f"{job.folder}/%j.out", *options)
     slurm("bash", "-n", input=script)
     slurm("sbatch", "--test-only", input=script)
     paced = script.replace(f"{sys.executable} -m everstep", shlex.join(PACED))
-    return slurm("sbatch", "--parsable", input=paced)
+    return slurm("sbatch", "--parsable", input=paced.replace(without, ""))
 
 
 def ends(slurm, job, number):
@@ -40,6 +40,10 @@ def start_again(slurm, number):
     """Slurm would wait two minutes. In the second in which it ended, nodes refuse the job."""
     slurm("scontrol", "update", f"JobId={number}", "TimeLimit=60", "StartTime=now+5")
     until(lambda: slurm.job(number)["JobState"] != "PENDING", lambda: slurm.job(number))
+
+
+def drain_requests(job):
+    return [(each["node"], each["reason"]) for each in job.entries("drain_requested")]
 
 
 def leader(job, start):
@@ -65,11 +69,20 @@ def test_a_job_through_drain_lost_nodes_requeue_and_time_limit(slurm, tmp_path):
     number = submit(slurm, job, "-N", "2-3", "--time=60")
     job.trains_on(0, 1)
 
+    slurm.reset_connection(1)
+    job.trains_on(0, 1)
+    workers = [each for each in slurm.tasks(1) if each.parent().name() != "slurmstepd"]
+    assert workers and not any("SLURM_PTY_PORT" in each.environ() for each in workers)
+
+    # The spare replaces n1. None is left for n0, which the job leaves only for a fault.
     slurm("scontrol", "update", "NodeName=n1", "State=DRAIN", "Reason=new fans")
     job.trains_on(0, 2)
-    slurm("scontrol", "update", "NodeName=n1", "State=RESUME")
-    asked = ["Slurm: new fans on n1", ""]
-    until(lambda: [each["reason"] for each in job.entries("drain_requested")] == asked, job.logs)
+    slurm("scontrol", "update", "NodeName=n0", "State=DRAIN", "Reason=kernel update")
+    slurm("scontrol", "update", "NodeName=n2", "State=DRAIN", "Reason=NHC: Xid 79")
+    job.trains_on(0, 1)
+    slurm("scontrol", "update", "NodeName=n[0-2]", "State=RESUME")
+    asked = [(1, "Slurm: new fans on n1"), (1, ""), (2, "Slurm: NHC: Xid 79 on n2"), (2, "")]
+    until(lambda: drain_requests(job) == asked, lambda: drain_requests(job))
     assert not job.entries("failure")
 
     # Between one and two minutes are left: less than the notice. Without accounting, Slurm changes
@@ -99,6 +112,33 @@ def test_a_job_through_drain_lost_nodes_requeue_and_time_limit(slurm, tmp_path):
     assert finishes == [("saved", "SIGUSR1"), ("saved", "SIGTERM"), ("completed", "committed")]
     assert "WARNING" not in (tmp_path / f"{number}.out").read_text()
     job.check_like_calm()
+
+
+def test_without_the_variable_a_reset_connection_kills_the_step_and_the_job_is_requeued(
+    slurm, tmp_path
+):
+    job = Job(tmp_path).write(checkpoint={"every_steps": 2})
+    number = submit(slurm, job, "-N2", without="SLURM_PTY_PORT=0")
+    saved = until(lambda: job.entries("checkpoint"), job.logs)[-1]["step"]
+    slurm.reset_connection(1)
+    assert ends(slurm, job, number)[::2] == ("PENDING", "1"), job.logs()
+    said = (tmp_path / f"{number}.out").read_text()
+    assert "aborting, io error with slurmstepd on node 1" in said
+    assert "srun ended with code 137" in said and "put SLURM_PTY_PORT=0 before srun" in said
+    noted = (job.run_dir / f"allocations/srun-died-{number}").read_text()
+    assert int(noted.removeprefix("checkpoint ")) >= saved
+
+
+def test_a_job_that_is_cancelled_before_it_trains_is_not_requeued(slurm, tmp_path):
+    job = Job(tmp_path).write()
+    script = slurm(EVERSTEP, "slurm", *job.words, "-N2", f"-o{tmp_path}/1.out")
+    # The tasks die of the signal, as agents do while they import.
+    script = script.replace(f"{sys.executable} -m everstep", "sh -c 'touch $0; exec sleep 1d' up")
+    number = slurm("sbatch", "--parsable", input=script)
+    until((slurm.folder / "up").exists)
+    slurm("scancel", number)
+    assert ends(slurm, job, number)[::2] == ("CANCELLED", "0"), job.logs()
+    assert "srun ended with code 143" in (tmp_path / "1.out").read_text()
 
 
 def test_a_refused_job_says_so_once_and_is_not_queued_again(slurm, tmp_path):

@@ -79,6 +79,10 @@ class _Job:
     found: Resumable
 
 
+class _NodeLeft(End, frozen=True):
+    """The end of one node's part in a job that continues without it."""
+
+
 def run_node(allocation: Allocation, read_job: ReadJob, run_dir: Path) -> int:
     """Serve this node until the job ends there; returns the exit code."""
     outlive_terminal()
@@ -95,7 +99,7 @@ def run_node(allocation: Allocation, read_job: ReadJob, run_dir: Path) -> int:
             end, tells = End(ExitCode.REFUSED, says), not allocation.node
         if tells or allocation.node:
             print(end.says, file=output if tells else sys.stderr)
-    if tells and (path := os.environ.get(END_FILE)):
+    if tells and not isinstance(end, _NodeLeft) and (path := os.environ.get(END_FILE)):
         with suppress(OSError):
             Path(path).write_text(f"{end.exit_code:d} {'again' if end.again else ''}\n")
     return end.exit_code
@@ -131,7 +135,7 @@ def _take_part(allocation: Allocation, read_job: ReadJob, run_dir: Path) -> tupl
         _say(f"WARNING: the job begins without {', '.join(few(absent))}")
     own = None if was_called else next((c for c in roll.cards if c.node == card.node), None)
     if job is None:
-        return End(ExitCode.UNDRAINED, f"{card.name} takes no part: {card.problem}"), True
+        return _NodeLeft(ExitCode.UNDRAINED, f"{card.name} takes no part: {card.problem}"), True
     host = (own or reachable([card, *roll.cards])[0]).host
     return _serve(_work(allocation, job, folder, roll, host, is_late=own is None), job)
 
@@ -145,7 +149,7 @@ def _serve(work: NodeWork, job: _Job) -> tuple[End, bool]:
     except (ValueError, OSError, ProcessRefused, StoreRefused, StoreUnavailable) as error:
         if work.is_late or _steps_bytes(job) != before:
             # The job runs, and goes on without this node.
-            return End(ExitCode.UNDRAINED, f"{name} has left the job: {error}"), True
+            return _NodeLeft(ExitCode.UNDRAINED, f"{name} has left the job: {error}"), True
         result = End(ExitCode.REFUSED, f"refused: on {name}: {error}")
     if (end := work.folder.read(End)) is not None:
         return end, False

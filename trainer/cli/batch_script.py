@@ -9,10 +9,13 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from everstep.elastic.allocation.allocation import Allocation
-from everstep.elastic.allocation.slurm import SRUN_OPTIONS
+from everstep.elastic.allocation.slurm import SRUN_OPTIONS, SRUN_VARIABLES
+from everstep.trainer.cli.exit_codes import ExitCode
 from everstep.trainer.config.file import load
 from everstep.trainer.config.run import RunConfig
 
+RETRIES = 3
+"""Requeues after srun has died, as long as the job saves no new checkpoint."""
 SCRIPT = """\
 #!/bin/bash
 #SBATCH --job-name={job}
@@ -35,12 +38,25 @@ export EVERSTEP_END_FILE=$run_dir/allocations/end-$SLURM_JOB_ID-${{SLURM_RESTART
 
 # After scancel or a preemption this shell has to stay until the job is saved.
 trap : TERM USR1 USR2
-srun {srun} --ntasks-per-node=1 --cpu-bind=none --label \\
+# With these variables, a reset connection to one node or a worker that runs out of host memory
+# does not make Slurm kill the tasks on all nodes.
+{variables} \\
+  srun {srun} --ntasks-per-node=1 --cpu-bind=none --label \\
   {command} --run-dir "$run_dir"
 code=$? again=
-[ -s "$EVERSTEP_END_FILE" ] && read -r code again < "$EVERSTEP_END_FILE"
+if [ -s "$EVERSTEP_END_FILE" ]; then
+  read -r code again < "$EVERSTEP_END_FILE"
+elif [ "$code" != 0 ] && [ "$code" != {refused} ]; then
+  # srun died, or all tasks were killed. Requeue at most {retries} times from the same checkpoint.
+  saved=$(grep -so '"event":"checkpoint","step":[0-9]*' "$run_dir/journal.jsonl" | tail -n 1)
+  saved="checkpoint ${{saved##*:}}" deaths=$run_dir/allocations/srun-died-$SLURM_JOB_ID
+  mkdir -p "$run_dir/allocations" && echo "$saved" >> "$deaths" &&
+    [ "$(grep -cx "$saved" "$deaths")" -le {retries} ] && again=yes
+  echo "srun ended with code $code before the job did." >&2
+  [ "$again" ] || echo "Not requeued: no new checkpoint after {retries} requeues." >&2
+fi
 
-# Not what was cancelled, or what Slurm queues again by itself.
+# A job that was cancelled, or that Slurm requeues by itself, is not RUNNING any more.
 if [ "$again" ] && [ "$(squeue --noheader --format=%T --jobs "$SLURM_JOB_ID")" = RUNNING ]; then
   scontrol requeue "$SLURM_JOB_ID"
 fi
@@ -70,6 +86,9 @@ def batch_script(
         raise ValueError(
             f"{shlex.join(options)}: these are no options of sbatch, such as -t 4:00:00"
         )
+    variables = dict(SRUN_VARIABLES)
+    if any(word.startswith("--oom-kill-step") for word in options):
+        del variables["SLURM_OOM_KILL_STEP"]
     lines = (("\n#SBATCH " if word[:1] == "-" else " ") + shlex.quote(word) for word in options)
     return SCRIPT.format(
         job=config.job,
@@ -79,6 +98,9 @@ def batch_script(
         options=f"# Your own options, such as --gpus-per-node and --time:{''.join(lines)}\n",
         folder=shlex.quote(str(Path.cwd())),
         run_dir=shlex.quote(str(run_dir.absolute())),
+        variables=" ".join(f"{name}={value}" for name, value in variables.items()),
+        refused=int(ExitCode.REFUSED),
+        retries=RETRIES,
         srun=" ".join(SRUN_OPTIONS),
         command=shlex.join(command),
     )

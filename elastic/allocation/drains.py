@@ -1,0 +1,65 @@
+"""Which of the nodes that Slurm drains the job leaves. Pure.
+
+Slurm lets a running job finish on a draining node, and the node stays allocated to the job either
+way. So the job leaves it only if spares can take over all of its work, or if the node is faulty.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence, Set
+
+from everstep.elastic.protocol.topology import Member
+from everstep.health.node_signals import NodeState
+
+OF_OTHER_JOBS = ("kill task failed", "batch job complete failure", "prolog error", "epilog error")
+"""Slurm's own drain reasons after it failed to start or to clean up a job."""
+
+
+class SlurmNode(NodeState, frozen=True):
+    """A node as sinfo shows it. `is_failing`: its state is FAIL or FAILING, not DRAIN."""
+
+    is_failing: bool = False
+
+    def is_faulty(self, fault_words: Sequence[str]) -> bool:
+        """Whether its state, or one of these whole words in its drain reason, tells of a fault."""
+        reason = self.reason.lower()
+        if self.is_failing or reason.startswith(OF_OTHER_JOBS):
+            return self.is_failing
+        return any(
+            re.search(rf"(?<![a-z]){re.escape(word.lower())}(?![a-z])", reason)
+            for word in fault_words
+        )
+
+
+class Spares:
+    """Decides which draining nodes the spares can replace, in a job of `needed` workers."""
+
+    def __init__(self, needed: int) -> None:
+        self._needed = needed
+        self._insufficient: Set[Member] | None = None
+
+    def can_replace(
+        self, draining: Collection[int], usable: Set[Member], working: Collection[Member]
+    ) -> set[int]:
+        """The `draining` nodes without which the job keeps its full size. `usable` are the ready
+        workers that it may use, and `working` those of its newest plan."""
+        if len(working) < self._needed:
+            # The planner may reject spares, such as quarantined or slow ones. To count on the same
+            # workers again would move the work away and back without end.
+            self._insufficient = usable
+        if usable == self._insufficient:
+            return set()
+        on_node, at_work = _by_node(usable), _by_node(working)
+        surplus, replaced = len(usable) - self._needed, set()
+        # Idle nodes come first, so that no work moves from one draining node to another.
+        for node in sorted(draining, key=lambda node: (at_work[node], node)):
+            if on_node[node] <= surplus:
+                surplus -= on_node[node]
+                replaced.add(node)
+        return replaced
+
+
+def _by_node(workers: Iterable[Member]) -> Counter[int]:
+    return Counter(worker.device.node for worker in workers)
