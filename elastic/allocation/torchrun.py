@@ -3,12 +3,18 @@ variables PET_*."""
 
 from __future__ import annotations
 
+import json
 import os
+import re
 import socket
-from argparse import ArgumentParser
+import subprocess
+import sys
 from collections.abc import Mapping, Sequence
-from itertools import takewhile
+from contextlib import suppress
+from itertools import dropwhile
+from pathlib import Path
 
+import msgspec
 import psutil
 
 from everstep.elastic.allocation.allocation import Allocation
@@ -19,6 +25,40 @@ REFUSED = {
     "numa-binding": "put numactl before torchrun",
 }
 """Options that would give all workers of a node what is meant for the first."""
+TORCHRUN = re.compile(r"(.*/)?(torchrun|torch[./]distributed[./](run|launch)(\.py)?)")
+"""The word of a command line that starts torchrun."""
+
+
+class CommandLine(msgspec.Struct, frozen=True):
+    """What torchrun's parser makes of a command line.
+
+    `options` are those that are given, by their names in that parser. `own` are the words of
+    everstep's options, `unknown` those that nobody knows, and `script` the script with its
+    arguments.
+    """
+
+    options: dict[str, str] = {}
+    own: list[str] = []
+    unknown: list[str] = []
+    script: list[str] = []
+    error: str = ""
+
+
+def parse_command_line(words: Sequence[str], own: Mapping[str, bool]) -> CommandLine:
+    """Parse `words` as torchrun does, in a process that may import torch. `own` are everstep's
+    options, and whether each takes a value. Raises ValueError."""
+    parser = Path(__file__).with_name("torchrun_parser.py")
+    ended = subprocess.run(
+        [sys.executable, "-P", parser], input=json.dumps([words, own]).encode(), capture_output=True
+    )
+    if ended.returncode:
+        said = ended.stderr.decode(errors="replace")[-2000:]
+        raise ValueError(f"torchrun's parser ended with code {ended.returncode}:\n{said}")
+    # Unlike msgspec, json keeps the bytes of words that are not UTF-8.
+    line = CommandLine(**json.loads(ended.stdout.splitlines()[-1]))
+    if line.error:
+        raise ValueError(f"torchrun's options: {line.error}")
+    return line
 
 
 def torchrun_allocation(gpus: int | None) -> Allocation | None:
@@ -34,17 +74,37 @@ def torchrun_allocation(gpus: int | None) -> Allocation | None:
         return of_variables(environment, gpus)
     if environment["LOCAL_RANK"] != "0":
         return None
-    return of_torchrun(environment, psutil.Process(os.getppid()).cmdline())
+    words = torchrun_words(_commands_above())
+    # The last word stands for the script, should another launcher have none.
+    given = parse_command_line([*words, "script"], {}).options if words else {}
+    return of_torchrun(environment, given)
 
 
-def of_torchrun(environment: Mapping[str, str], command: Sequence[str]) -> Allocation:
-    """That of a process which torchrun has started. Some options are only in its `command`."""
-    parser = ArgumentParser(add_help=False, allow_abbrev=False)
-    for name in ("nnodes", "nproc-per-node", "local-addr", *REFUSED):
-        other = name.replace("-", "_")
-        default = environment.get(f"PET_{other.upper()}", "")
-        parser.add_argument(*{f"--{name}", f"--{other}"}, nargs="?", const="1", default=default)
-    options = vars(parser.parse_known_args(list(takewhile("megatron".__ne__, command)))[0])
+def _commands_above() -> list[list[str]]:
+    commands = []
+    for process in psutil.Process().parents():
+        with suppress(psutil.Error):
+            commands.append(process.cmdline())
+    return commands
+
+
+def torchrun_words(commands: Sequence[Sequence[str]]) -> Sequence[str]:
+    """torchrun's arguments, from the `commands` of this process's parent and of those above it.
+
+    A shell may stand between the two. Other launchers, such as ft_launcher, take the same options.
+    """
+    for command in commands:
+        for index, word in enumerate(command):
+            if TORCHRUN.fullmatch(word):
+                return command[index + 1 :]
+    return [*dropwhile(lambda word: not word.startswith("--n"), commands[0])] if commands else []
+
+
+def of_torchrun(environment: Mapping[str, str], given: Mapping[str, str]) -> Allocation:
+    """That of a process which torchrun has started. Some options are not in its environment, but
+    only among those `given` to torchrun."""
+    names = ("nnodes", "nproc_per_node", "local_addr", *(n.replace("-", "_") for n in REFUSED))
+    options = {name: given.get(name, environment.get(f"PET_{name.upper()}", "")) for name in names}
     nodes, devices = int(environment["GROUP_WORLD_SIZE"]), int(environment["LOCAL_WORLD_SIZE"])
     return Allocation(
         name=f"torchrun {environment['TORCHELASTIC_RUN_ID']} at {environment['MASTER_ADDR']}",

@@ -12,6 +12,7 @@ import shutil
 import socket
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
+from itertools import count
 from pathlib import Path
 
 from everstep.elastic.run_files.lines import OpenFile, open_file, replace_file
@@ -28,6 +29,30 @@ LOCK = "launcher.lock"
 
 class RunDirTaken(ValueError):
     """The directory cannot be used; the message says by what or whom it is taken."""
+
+
+@contextmanager
+def reserved(wanted: Path) -> Iterator[Path]:
+    """A new directory that no other job gets: `wanted`, or else that with -2, -3 and so on.
+
+    Of jobs that start at once, on any hosts, only one can create a directory. It is removed after
+    the block if no run began in it. If it cannot be created, the checks of the run say why.
+    """
+    path, is_made = wanted, False
+    with suppress(OSError):
+        wanted.parent.mkdir(parents=True, exist_ok=True)
+        for number in count(2):
+            with suppress(FileExistsError):
+                path.mkdir()
+                is_made = True
+                break
+            path = wanted.with_name(f"{wanted.name}-{number}")
+    try:
+        yield path
+    finally:
+        if is_made and not (path / JOURNAL).exists():
+            with suppress(OSError):
+                _remove_if_empty(path)
 
 
 @contextmanager
@@ -48,9 +73,7 @@ def held(path: Path) -> Iterator[None]:
             with suppress(OSError):
                 (path / LOCK).unlink()
                 if not was_there:
-                    with suppress(FileNotFoundError):
-                        (path / CHECKPOINTS).rmdir()
-                    path.rmdir()  # unless there is anything in it
+                    _remove_if_empty(path)
         if lock is not None:
             os.close(lock)
 
@@ -132,6 +155,13 @@ def _is_at(descriptor: int, path: Path) -> bool:
     with suppress(FileNotFoundError):
         return os.path.samestat(os.fstat(descriptor), path.stat())
     return False
+
+
+def _remove_if_empty(path: Path) -> None:
+    """Remove a directory that has at most an empty folder for checkpoints. Raises OSError."""
+    with suppress(FileNotFoundError):
+        (path / CHECKPOINTS).rmdir()
+    path.rmdir()
 
 
 def _remove(path: Path, names: tuple[str, ...]) -> None:

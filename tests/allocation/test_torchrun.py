@@ -39,7 +39,7 @@ def elastic_job(tmp_path, comes_back):
         def start(node):
             # Ranks follow the addresses.
             options = (
-                f"--nnodes 2:3 --rdzv-backend c10d --rdzv-endpoint 127.0.0.1:{port} --rdzv-id a "
+                f"--nnode=2:3 --rdzv-backend c10d --rdzv-endpoint 127.0.0.1:{port} --rdzv-id a "
                 f"--local-addr 127.0.0.{node + 1} --no-python "
                 f"--rdzv-conf is_host={not node},last_call_timeout=100"
             )
@@ -72,6 +72,25 @@ def test_a_script_is_started_once_for_all_devices_of_a_node(tmp_path):
         with launch(words.split(), TORCHRUN) as agent:
             said, _ = agent.process.communicate(timeout=SECONDS)
             assert agent.process.returncode == 0 and f"completed: all 3 steps {end}" in said, said
+    assert [each["workers"] for each in Job(tmp_path).entries("start")] == [4]
+
+
+@pytest.mark.chaos
+def test_a_script_runs_on_the_hosts_that_node_rank_and_master_addr_name(tmp_path):
+    with ExitStack() as held:
+        hosts = [
+            held.enter_context(
+                launch(
+                    f"script --nproc_per_node 2 --nnodes 2 --node_rank {rank} --master_addr "
+                    f"127.0.0.1 --master_port 6000 --set train.steps=3 --run-dir {tmp_path}/run "
+                    "docs/examples/my_training.py".split()
+                )
+            )
+            for rank in range(2)
+        ]
+        said = "".join(host.process.communicate(timeout=SECONDS)[0] for host in hosts)
+        assert [host.process.returncode for host in hosts] == [0, 0], said
+    assert [card["node"] for card in Job(tmp_path).roll(1)["cards"]] == [0, 1]
     assert [each["workers"] for each in Job(tmp_path).entries("start")] == [4]
 
 

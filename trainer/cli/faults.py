@@ -5,8 +5,7 @@ from __future__ import annotations
 import json
 import math
 import re
-import time
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -15,7 +14,7 @@ import typer
 
 from everstep.trainer.cli.console import console
 from everstep.trainer.cli.exit_codes import ExitCode, refuse
-from everstep.trainer.cli.options import Overrides, load_job, refusing
+from everstep.trainer.cli.options import Overrides, load_job, refusing, run_dir_or_new
 
 if TYPE_CHECKING:
     from everstep.trainer.cli.running_job import RunningJob
@@ -111,11 +110,11 @@ def chaos(
     say = partial(typer.echo, err=True)
     campaign = Campaign([*dict.fromkeys(names)], seed, _seconds("--mtbf", mtbf), reckless, say)
     seconds = _seconds("--duration", duration) if duration else math.inf
-    with refusing(ValueError, OSError):
+    with refusing(ValueError, OSError), ExitStack() as holding:
         running: Any
         if not job.is_dir():
             name = load_job(job, overrides or [], None)[0].job
-            run_dir = run_dir or Path("runs", f"{name}-chaos-{time.strftime('%Y%m%d-%H%M%S')}")
+            run_dir = holding.enter_context(run_dir_or_new(run_dir, f"{name}-chaos"))
             say(f"starting job {name} in {run_dir}")
             running = started(job, overrides or [], run_dir, campaign.left_over)
         elif run_dir or overrides:

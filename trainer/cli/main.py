@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import sys
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -35,7 +34,9 @@ from everstep.trainer.cli.options import (
     load_job,
     own_allocation,
     refusing,
+    run_dir_or_new,
 )
+from everstep.trainer.cli.torchrun_options import GIVEN, InPlaceOfTorchrun, TorchrunOptions
 from everstep.trainer.cli.weights import export, sample
 
 if TYPE_CHECKING:
@@ -116,11 +117,10 @@ def run(
 
     back = [] if from_step is None else [f"checkpoint.from_step={from_step}"]
     loaded, injected = load_job(config, [*(overrides or []), *back], faults)
-    stamp = time.strftime("%Y%m%d-%H%M%S")
-    target = run_dir or Path("runs") / f"{loaded.job}-{stamp}"
+    existing = Existing.REFUSE if new else Existing.GO_ON
     try:
-        existing = Existing.REFUSE if new else Existing.GO_ON
-        ended = run_job(loaded, injected, target, loaded.job, existing=existing)
+        with run_dir_or_new(run_dir, loaded.job) as target:
+            ended = run_job(loaded, injected, target, loaded.job, existing=existing)
     except RunRefused as error:
         refuse(with_arguments(str(error)) if loaded.train.schedule_by_samples else str(error))
     skipped = ended.summary.get("skipped_updates", 0)
@@ -136,11 +136,13 @@ def run(
 
 @app.command(
     "script",
+    cls=InPlaceOfTorchrun,
     context_settings={"allow_interspersed_args": False},
-    help="Run a script that calls `everstep.train` as a job; all else is as for `megatron`.",
+    help="Run a script that calls `everstep.train` as a job, with the options of `megatron`.",
 )
-@app.command(context_settings={"allow_interspersed_args": False})
+@app.command(cls=InPlaceOfTorchrun, context_settings={"allow_interspersed_args": False})
 def megatron(
+    context: typer.Context,
     script: Annotated[Path, typer.Argument(help="Python file.", show_default=False)],
     arguments: Annotated[list[str] | None, typer.Argument(help="Those of the script.")] = None,
     nproc_per_node: Annotated[
@@ -171,15 +173,25 @@ def megatron(
     """Run a script of Megatron-LM or Megatron Bridge, unchanged, as a job on this machine.
 
     In the place of torchrun: `everstep megatron --nproc-per-node 8 pretrain_gpt.py --num-layers
-    ...`. These options come before the script. The same command goes on with the job. On many
-    hosts: `srun everstep megatron --slurm ...` or `torchrun OPTIONS -m everstep megatron ...`, with
-    a `--run-dir` that all see. Exit codes: those of run.
+    ...`. These options, and torchrun's own, come before the script. The same command resumes the
+    job. On many hosts, with a `--run-dir` that all see: give `--nnodes`, `--node-rank` and
+    `--master-addr` on each, or use `srun everstep megatron --slurm ...` or `torchrun OPTIONS -m
+    everstep megatron ...`. Exit codes: those of run.
     """
+    from everstep.trainer.cli.needs import count_accelerators
     from everstep.trainer.cli.script import job_file, read_fitted
 
+    torchrun: TorchrunOptions = context.meta[GIVEN]
+    with refusing(ValueError):
+        torchrun.check(is_allocated=slurm or TORCHRUN in os.environ)
+    for note in torchrun.notes():
+        typer.echo(note, err=True)
+    nproc_per_node, nnodes = torchrun.nproc_per_node or nproc_per_node, torchrun.nnodes or nnodes
     own = [each for each in arguments or [] if each != "--dry-run"]
     dry_run |= own != (arguments or [])
-    if not dry_run and (allocation := own_allocation(slurm=slurm)):
+    if not dry_run and (
+        allocation := own_allocation(slurm=slurm) or torchrun.allocation(count_accelerators())
+    ):
         from everstep.trainer.cli.allocated import run_node
 
         devices = nproc_per_node or allocation.devices or 0

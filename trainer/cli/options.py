@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -72,11 +73,20 @@ def read_job(
     return loaded, injected
 
 
+def run_dir_or_new(run_dir: Path | None, name: str) -> AbstractContextManager[Path]:
+    """The directory that --run-dir gives, or else a new one, runs/NAME-TIME."""
+    from everstep.elastic.run_files.run_dir import reserved
+
+    if run_dir is not None:
+        return nullcontext(run_dir)
+    return reserved(Path("runs", f"{name}-{time.strftime('%Y%m%d-%H%M%S')}"))
+
+
 def own_allocation(*, slurm: bool, torchrun: bool = False) -> Allocation | None:
     """That of this process, if there is one. Ends all processes of a node but the first."""
     if not (slurm or torchrun or TORCHRUN in os.environ):
         return None
-    from everstep.elastic.allocation.slurm import slurm_allocation
+    from everstep.elastic.allocation.slurm import forget_pty_port, slurm_allocation
     from everstep.elastic.allocation.torchrun import torchrun_allocation
     from everstep.trainer.cli.needs import count_accelerators
 
@@ -86,6 +96,7 @@ def own_allocation(*, slurm: bool, torchrun: bool = False) -> Allocation | None:
         found = slurm_allocation(os.environ) if slurm else torchrun_allocation(count_accelerators())
     if found is None:
         raise typer.Exit
+    forget_pty_port(os.environ)
     return found
 
 

@@ -54,10 +54,10 @@ def test_a_job_begins_with_less_only_if_that_is_allowed():
 def test_options_of_torchrun_and_variables_of_pods():
     numbers = {"GROUP_WORLD_SIZE": "3", "LOCAL_WORLD_SIZE": "1", "GROUP_RANK": "2"}
     environment = numbers | {"TORCHELASTIC_RUN_ID": "a", "MASTER_ADDR": "h"}
-    plain = of_torchrun(environment, ["torchrun", "-m", "everstep", "job.yaml"])
+    plain = of_torchrun(environment, {"module": "True"})
     assert (plain.node, plain.devices, plain.is_elastic, plain.problem) == (2, None, False, "")
-    words = ["torchrun", "--nproc_per_node=1", "--virtual-local-rank", "-m", "everstep"]
-    other = of_torchrun(environment | {"PET_NNODES": "2:3"}, words)
+    given = {"nproc_per_node": "1", "virtual_local_rank": "True"}
+    other = of_torchrun(environment | {"PET_NNODES": "2:3"}, given)
     assert (other.devices, other.is_elastic) == (1, True) and "--virtual-local" in other.problem
     with pytest.raises(ValueError, match="set PET_MASTER_ADDR"):
         of_variables({}, 8)

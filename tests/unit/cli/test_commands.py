@@ -62,3 +62,24 @@ def test_faults_for_a_job_on_an_etcd_of_others_are_refused(
     assert ended.exit_code == ExitCode.REFUSED
     assert "set faults.allowed: true in the configuration" in ended.stderr
     assert not (tmp_path / "run").exists()
+
+
+@pytest.mark.parametrize(
+    ("command", "starts"), [("run", "launch.run_job"), ("chaos", "chaos.started")]
+)
+def test_jobs_that_start_in_the_same_second_have_their_own_directories(
+    command: str, starts: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    used: list[str] = []
+
+    def start(_config: object, _options: object, run_dir: Path, *_: object, **__: object) -> None:
+        used.append(run_dir.name)
+        if len(used) == 1:
+            CliRunner().invoke(app, [command, str(DEMO)])
+        raise SystemExit
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("time.strftime", lambda _: "NOW")
+    monkeypatch.setattr(f"everstep.trainer.cli.{starts}", start)
+    CliRunner().invoke(app, [command, str(DEMO)])
+    assert used[0].endswith("-NOW") and used[1] == f"{used[0]}-2"

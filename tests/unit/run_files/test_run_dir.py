@@ -17,6 +17,7 @@ from everstep.elastic.run_files.run_dir import (
     held,
     release,
     reopen,
+    reserved,
 )
 
 
@@ -85,3 +86,17 @@ def test_a_directory_has_one_launcher_until_that_is_gone_however_it_ends(tmp_pat
     with held(tmp_path), pytest.raises(RunDirTaken, match=f"process {os.getpid()} on "):
         held(tmp_path).__enter__()
     assert names(tmp_path) == set()
+
+
+def test_jobs_that_want_the_same_new_directory_get_one_each(tmp_path: Path) -> None:
+    wanted = tmp_path / "runs/job"
+    with reserved(wanted) as first, reserved(wanted) as second, reserved(wanted) as third:
+        assert [each.name for each in (first, second, third)] == ["job", "job-2", "job-3"]
+        begun(second)
+    assert names(wanted.parent) == {"job-2"}
+
+
+def test_a_directory_that_cannot_be_made_is_left_to_the_checks_of_the_run(tmp_path: Path) -> None:
+    (tmp_path / "runs").touch()
+    with reserved(tmp_path / "runs/job") as path:
+        assert path == tmp_path / "runs/job"

@@ -1,0 +1,110 @@
+"""torchrun's options are read by torchrun's parser, in its place and under it."""
+
+import subprocess
+import sys
+
+import pytest
+from torch.distributed.run import get_args_parser
+from typer.main import get_command
+from typer.testing import CliRunner
+
+from everstep.elastic.allocation import torchrun
+from everstep.elastic.allocation.torchrun import CommandLine, of_torchrun, torchrun_words
+from everstep.elastic.allocation.torchrun_parser import parse
+from everstep.trainer.cli import torchrun_options
+from everstep.trainer.cli.main import app
+
+COMMANDS = get_command(app).commands
+
+
+@pytest.fixture
+def read(monkeypatch):
+    """Reads a command line, with the parser in this process, which has torch already."""
+    monkeypatch.setattr(torchrun, "parse_command_line", lambda *line: CommandLine(**parse(*line)))
+
+    def read(line, command="megatron"):
+        context = COMMANDS[command].make_context(command, line.split())
+        return context.params, context.meta[torchrun_options.GIVEN]
+
+    return read
+
+
+@pytest.mark.parametrize("command", ["megatron", "script"])
+def test_options_of_both_are_mixed_and_the_script_keeps_its_own(read, command):
+    own, theirs = read(
+        "--set a=1 --nproc_per_node 8 --nnode=1:1 --node_rank 0 --dry-run --master_addr localhost "
+        "--master_port 6000 --standalone --set=b=2 --tee 3 gpt.py --nnodes 5 --set c -m",
+        command,
+    )
+    theirs.check(is_allocated=False)
+    assert (theirs.nproc_per_node, theirs.nnodes, theirs.allocation(8)) == (8, 1, None)
+    assert [*theirs.notes()] == ["ignoring --tee: the output of each worker is in RUN_DIR/logs"]
+    assert [*own["overrides"]] == ["a=1", "b=2"] and own["dry_run"]
+    assert " ".join([str(own["script"]), *own["arguments"]]) == "gpt.py --nnodes 5 --set c -m"
+
+
+@pytest.mark.parametrize("master", ["--master_addr h0", "--rdzv_endpoint h0:6000"])
+def test_a_static_rendezvous_is_one_job_on_all_hosts(read, master):
+    line = f"--nproc-per-node gpu --nnodes 4 {master} --node_rank"
+    first, last = (read(f"{line} {rank} gpt.py")[1].allocation(8) for rank in (0, 3))
+    assert (last.nodes, last.node, last.devices, last.peer) == (4, 3, 8, "h0")
+    assert (first.name, first.node) == (last.name, 0)
+
+
+@pytest.mark.parametrize(
+    ("line", "named"),
+    [
+        ("--nnodes 2 --rdzv-backend c10d --rdzv-endpoint h0", "--rdzv-backend c10d"),
+        ("--nnodes 2 --node-rank 2", "--node-rank 2"),
+        ("--nnodes 2:4", "--nnodes 2:4"),
+    ],
+)
+def test_a_rendezvous_that_cannot_work_is_refused_unless_slurm_names_the_nodes(read, line, named):
+    theirs = read(f"{line} gpt.py")[1]
+    theirs.check(is_allocated=True)
+    with pytest.raises(ValueError, match=named):
+        theirs.check(is_allocated=False)
+
+
+def test_one_refusal_names_all_options_that_cannot_be_used():
+    line = "megatron --nnode=4:2 --nproc-per-node many --standalone -m --no_python --dryrun gpt.py"
+    ended = CliRunner().invoke(app, line.split())
+    named = {each.split()[0].rstrip(":") for each in ended.stderr.splitlines()[1:]}
+    assert ended.exit_code == 2
+    assert named == {"--nnodes", "--nproc-per-node", "--module", "--no-python", "--dryrun"}
+
+
+def test_every_option_of_torchrun_is_used_ignored_or_refused_with_a_remedy():
+    names = {*vars(get_args_parser().parse_args(["gpt.py"]))}
+    decided = {*torchrun_options.USED, *torchrun_options.REMEDIES}
+    left = names.difference(decided, *torchrun_options.WITHOUT_EFFECT.values())
+    assert left == {"training_script", "training_script_args"}
+
+
+def test_ordinary_options_need_no_parser_and_no_torch():
+    code = (
+        "import sys; from typer.main import get_command; from everstep.trainer.cli.main import app;"
+        "get_command(app).commands['megatron'].make_context('', sys.argv[1:]);"
+        "print({'torch', 'everstep.elastic.allocation.torchrun'} & sys.modules.keys())"
+    )
+    line = "--nproc_per_node 8 --nnodes=2 --set a=1 --dry-run gpt.py --standalone"
+    assert subprocess.check_output([sys.executable, "-c", code, *line.split()]) == b"set()\n"
+
+
+@pytest.mark.parametrize(
+    "above",
+    [
+        ["python /venv/bin/torchrun {} -m everstep megatron --nnodes 9 gpt.py"],
+        ["python -u -m torch.distributed.run {} -m everstep job.yaml", "bash"],
+        ["bash node.sh --nnodes 9", "python torchrun {} --no-python node.sh --nnodes 9"],
+        ["python /venv/bin/ft_launcher {} -m everstep job.yaml", "bash"],
+    ],
+)
+def test_abbreviations_of_the_torchrun_above_an_agent(above):
+    commands = [
+        each.format("--nnode=2:4 --nproc-per 1 --local-a 10.0.0.3").split() for each in above
+    ]
+    numbers = {"GROUP_WORLD_SIZE": "3", "LOCAL_WORLD_SIZE": "1", "GROUP_RANK": "2"}
+    environment = numbers | {"TORCHELASTIC_RUN_ID": "a", "MASTER_ADDR": "h"}
+    found = of_torchrun(environment, parse(torchrun_words(commands), {})["options"])
+    assert (found.is_elastic, found.devices, found.host) == (True, 1, "10.0.0.3")

@@ -1,0 +1,185 @@
+"""torchrun's options on the command line of ``everstep megatron`` and ``everstep script``."""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+from typer.core import TyperCommand, TyperOption
+
+from everstep.trainer.cli.options import refusing
+
+if TYPE_CHECKING:
+    from everstep.elastic.allocation.allocation import Allocation
+
+GIVEN = "everstep.torchrun_options"
+"""The key of the `TorchrunOptions` in the `meta` of a command's context."""
+COUNTS = ("--nnodes", "--nproc-per-node", "--nproc_per_node")
+"""The options that the commands have in common with torchrun."""
+NO_SCRIPT = "\0"
+"""Ends the words for torchrun's parser, which insists on a script even before --help."""
+
+RENDEZVOUS = (
+    *("node_rank", "master_addr", "master_port"),
+    *("rdzv_backend", "rdzv_endpoint", "rdzv_id", "rdzv_conf"),
+)
+USED = ("nnodes", "nproc_per_node", "standalone", "local_addr", "run_path", *RENDEZVOUS)
+WITHOUT_EFFECT = {
+    "everstep starts, watches and replaces its workers itself": (
+        *("max_restarts", "monitor_interval", "start_method", "role"),
+        *("signals_to_handle", "shutdown_timeout"),
+    ),
+    "the output of each worker is in RUN_DIR/logs": (
+        *("log_dir", "redirects", "tee", "local_ranks_filter", "logs_specs", "event_log_handler"),
+        *("duplicate_stdout_filters", "duplicate_stderr_filters"),
+    ),
+}
+REMEDIES = {
+    "module": "give the path of the script's file",
+    "no_python": "give the path of a Python script",
+    "numa_binding": "remove it, and put numactl before everstep",
+    "virtual_local_rank": "remove it; each worker takes its own GPU of CUDA_VISIBLE_DEVICES",
+}
+
+
+class InPlaceOfTorchrun(TyperCommand):
+    """A command that also takes torchrun's options before its script."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Take torchrun's options out of `args`. Its parser needs torch, which takes seconds to
+        import, so it is only asked if there are any."""
+        takes_value = {
+            name: not parameter.is_flag
+            for parameter in self.get_params(ctx)
+            if isinstance(parameter, TyperOption)
+            for name in parameter.opts
+        }
+        ctx.meta[GIVEN] = TorchrunOptions()
+        if _has_other_options(args, takes_value):
+            from everstep.elastic.allocation.torchrun import parse_command_line
+
+            own = {name: takes for name, takes in takes_value.items() if name not in COUNTS}
+            with refusing(ValueError):
+                line = parse_command_line([*args, NO_SCRIPT], own)
+            ctx.meta[GIVEN] = TorchrunOptions(line.options, line.unknown)
+            args = [*line.own, *line.script[:-1]]
+        return super().parse_args(ctx, args)
+
+
+def _has_other_options(args: Sequence[str], takes_value: Mapping[str, bool]) -> bool:
+    """Whether an option or a value before the script is one that only torchrun knows."""
+    words = iter(args)
+    for word in words:
+        if not word.startswith("-") or word in ("--", "--help"):
+            break
+        name, has_value, value = word.partition("=")
+        if name not in takes_value:
+            return True
+        if takes_value[name] and not has_value:
+            value = next(words, "0")
+        if name in COUNTS and not value.isdecimal():
+            return True
+    return False
+
+
+@dataclass(frozen=True, slots=True)
+class TorchrunOptions:
+    """The options that were `given`, by their names in torchrun's parser, and `unknown` ones."""
+
+    given: Mapping[str, str] = field(default_factory=dict)
+    unknown: Sequence[str] = ()
+
+    def check(self, *, is_allocated: bool) -> None:
+        """Raise one ValueError that names all options that cannot be honoured. In an allocation of
+        Slurm or torchrun, that decides which node is which."""
+        problems = [f"{word}: neither everstep nor torchrun has it" for word in self.unknown]
+        harmless = {*USED}.union(*WITHOUT_EFFECT.values())
+        problems += [
+            f"{_option(name)}: not supported; {REMEDIES.get(name, 'remove it')}"
+            for name in self.given
+            if name not in harmless
+        ]
+        if self.nproc_per_node is None:
+            count = self.given["nproc_per_node"]
+            problems.append(f"--nproc-per-node {count}: give a number, gpu, cpu or auto")
+        if "nnodes" in self.given and self.nnodes is None:
+            problems.append(f"--nnodes {self.given['nnodes']}: give a number from 1, or MIN:MAX")
+        elif not is_allocated:
+            problems += self._rendezvous_problems()
+        if problems:
+            raise ValueError("\n  ".join(["these options cannot be used:", *problems]))
+
+    def _rendezvous_problems(self) -> Iterator[str]:
+        nodes, rank = self.nnodes or 1, int(self.given.get("node_rank", 0))
+        remedy = "use torchrun OPTIONS -m everstep megatron, or srun everstep megatron --slurm"
+        if self._is_on_many_hosts and self.given.get("rdzv_backend", "static") != "static":
+            yield (
+                f"--rdzv-backend {self.given['rdzv_backend']}: on several hosts, remove it and "
+                f"give --node-rank and --master-addr; or {remedy}"
+            )
+        if self._is_elastic and not self._is_on_many_hosts:
+            yield f"--nnodes {self.given['nnodes']}: on one host, give one number; or {remedy}"
+        if not 0 <= rank < nodes:
+            yield f"--node-rank {rank}: with --nnodes {nodes} it must be from 0 to {nodes - 1}"
+
+    def notes(self) -> Iterator[str]:
+        """Sentences about the options that are accepted and change nothing."""
+        for why, names in WITHOUT_EFFECT.items():
+            if ignored := [_option(name) for name in names if name in self.given]:
+                yield f"ignoring {', '.join(ignored)}: {why}"
+
+    @property
+    def nproc_per_node(self) -> int | None:
+        """Workers of a node. 0 is the command's default, its GPUs. None: the value is invalid."""
+        count = self.given.get("nproc_per_node", "auto")
+        if count.isdecimal():
+            return int(count)
+        return {"auto": 0, "gpu": 0, "cpu": len(os.sched_getaffinity(0))}.get(count)
+
+    @property
+    def nnodes(self) -> int | None:
+        """The largest number of nodes; None if it is not given, or invalid."""
+        least, most = self._node_range
+        return most if 0 < least <= most else None
+
+    def allocation(self, gpus: int | None) -> Allocation | None:
+        """The hosts on each of which this command is started, as for torchrun's static rendezvous;
+        None if it runs on this host alone. This host has so many `gpus`."""
+        from everstep.elastic.allocation.allocation import Allocation
+
+        if not self._is_on_many_hosts:
+            return None
+        endpoint = self.given.get("rdzv_endpoint") or self.given.get("master_addr", "127.0.0.1")
+        peer = re.sub(r"^(\[.*\]|[^:]*):\d+$", r"\1", endpoint).strip("[]")
+        return Allocation(
+            name=f"the launch with master {peer}",
+            nodes=self.nnodes or 1,
+            node=int(self.given.get("node_rank", 0)),
+            node_name=socket.gethostname(),
+            devices=self.nproc_per_node or gpus or None,
+            peer=peer,
+            host=self.given.get("local_addr"),
+            is_elastic=self._is_elastic,
+        )
+
+    @property
+    def _node_range(self) -> tuple[int, int]:
+        found = re.fullmatch(r"(\d+)(?::(\d+))?", self.given.get("nnodes", ""))
+        return (int(found[1]), int(found[2] or found[1])) if found else (0, 0)
+
+    @property
+    def _is_elastic(self) -> bool:
+        return self._node_range[0] < self._node_range[1]
+
+    @property
+    def _is_on_many_hosts(self) -> bool:
+        meets = "standalone" not in self.given and not self.given.keys().isdisjoint(RENDEZVOUS)
+        return meets and (self.nnodes or 1) > 1
+
+
+def _option(name: str) -> str:
+    return f"--{name.replace('_', '-')}"
