@@ -6,10 +6,8 @@
 
 job: mine
 
-cluster:
-  nodes: 1
-  devices_per_node: 4
-  # spare_devices: 1        # devices that wait to take the place of lost ones
+# cluster:                  # by default one node, or the nodes that Slurm or torchrun gives the job
+#   spare_devices: 1        # devices that wait to take the place of lost ones
 
 parallel:
   tensor: 2                 # devices that share a layer; a replica that loses some goes on with fewer

@@ -215,7 +215,7 @@ def slurm(
     overrides: Overrides = None,
     submit: Annotated[bool, typer.Option("--submit", help="Give it to sbatch instead.")] = False,
 ) -> None:
-    """Print the batch script of a job, which survives lost nodes and goes on behind time limits.
+    """Print the batch script of a job, which survives lost nodes and requeues at the time limit.
 
     For example: `everstep slurm job.yaml -N 34 --gpus-per-node 8 --time 4:00:00 > job.sh`
 
@@ -228,6 +228,12 @@ def slurm(
     with refusing(ValueError):
         loaded = planned(config, overrides or [], options or [])
         script = batch_script(loaded, command, run_dir or Path("runs", config.stem), options or [])
+    if (spares := loaded.cluster.spare_devices) > (used := loaded.parallel.devices):
+        typer.echo(
+            f"WARNING: the job uses {used} of {used + spares} devices, and the others are idle "
+            "spares; raise parallel.replicas, or ask for fewer nodes",
+            err=True,
+        )
     if not submit:
         typer.echo(script, nl=False)
         return
