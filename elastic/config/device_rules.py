@@ -15,12 +15,13 @@ from typing import Any
 import msgspec
 import yaml
 
+from everstep.elastic.config.limits import first_problems
 from everstep.elastic.config.paths import located
 from everstep.elastic.config.yaml_file import (
     YamlRefused,
     closest,
     parse_yaml,
-    read_yaml,
+    parse_yaml_file,
     shown,
     yaml_text,
 )
@@ -50,15 +51,18 @@ def load_rules(path: str | None = None) -> Rules:
     if path is None:
         return rules
     try:
-        tree = read_yaml(located(path))
+        text = yaml_text(located(path))
+        tree = parse_yaml_file(located(path), text)
     except YamlRefused as error:
         raise RulesRefused(f"health.policy: {error}") from None
     if not isinstance(tree, dict):
         raise RulesRefused(f"health.policy: {path} holds {shown(tree)}; write sections of rules")
     problems = list(_problems(tree, rules))
     if problems:
-        document = yaml.compose(yaml_text(located(path)), yaml.SafeLoader)
-        lines = [f"  line {_line(document, place)}: {problem}" for place, problem in problems]
+        document = yaml.compose(text, yaml.SafeLoader)
+        lines = first_problems(
+            f"  line {_line(document, at)}: {problem}" for at, problem in problems
+        )
         raise RulesRefused("\n".join([f"health.policy: {path} cannot be used:", *lines]))
     sections = {name: {**getattr(rules, name), **_rows(name, tree.get(name))} for name in Section}
     return Rules(**sections)

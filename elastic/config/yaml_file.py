@@ -3,7 +3,8 @@
 PyYAML takes the last of two equal keys without a word, and lets what its conversions of scalars
 raise pass through. Here the first is refused, and whatever cannot be read is a YamlRefused that
 names the line. PyYAML also follows YAML 1.1, where 010 is 8 and 1:30 is 90: here the one is 10,
-and the other no number.
+and the other no number. A text beyond `elastic.config.limits` is refused before its aliases are
+expanded.
 """
 
 from __future__ import annotations
@@ -14,43 +15,71 @@ import math
 import re
 from collections.abc import Iterable
 from contextlib import suppress
+from dataclasses import dataclass
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
 import yaml
 
+from everstep.elastic.config.limits import (
+    MIB,
+    MOST_FILE_BYTES,
+    MOST_NESTING,
+    MOST_YAML_VALUES,
+    LimitExceeded,
+    read_limited,
+)
+
 LONGEST_NUMBER = 10**18
 """Whole numbers from here on are quoted by their size."""
 LONGEST_TEXT = 60
 """Characters of a text that are quoted."""
 NUMBER = re.compile(r"[-+]?[\d.]+(e[-+]?\d+)?", re.ASCII | re.IGNORECASE)
-LAYOUT = re.compile(r"^[- \xa0\u202f]*(\w+:[ \xa0\u202f]+)?|[ \xa0\u202f]+\r?$", re.MULTILINE)
+NO_BREAK_SPACE = re.compile("[\xa0\u202f]")
+# The look-behind keeps the search linear in a long run of spaces.
+LAYOUT = re.compile(
+    r"^[- \xa0\u202f]*(\w+:[ \xa0\u202f]+)?|(?<![ \xa0\u202f])[ \xa0\u202f]++\r?$", re.MULTILINE
+)
 
 
 class YamlRefused(ValueError):
     """A text is not YAML, or a file cannot be read; the message is one line."""
 
 
+class YamlTooLarge(YamlRefused):
+    """A text may be YAML, but is beyond a limit."""
+
+
 def yaml_text(path: Path) -> str:
     """The text of a file. Raises YamlRefused, which names it."""
     try:
-        data = path.read_bytes()
+        data = read_limited(path)
         is_wide = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
         text = data.decode("utf-16" if is_wide else "utf-8-sig")
+    except LimitExceeded as error:
+        raise YamlTooLarge(str(error)) from None
     except OSError as error:
         raise YamlRefused(f"{path} cannot be read: {error.strerror}") from None
     except UnicodeDecodeError as error:
         raise YamlRefused(f"{path} cannot be read: byte {error.start} is not UTF-8") from None
+    if not NO_BREAK_SPACE.search(text):
+        return text
     # Copied from a page, indentation and the space behind a colon are often no-break spaces.
-    return LAYOUT.sub(lambda found: re.sub("[\xa0\u202f]", " ", found[0]), text)
+    return LAYOUT.sub(lambda found: NO_BREAK_SPACE.sub(" ", found[0]), text)
 
 
 def read_yaml(path: Path, *, as_typed: bool = False) -> Any:
     """What the file holds; None if it is empty. Raises YamlRefused, which names the file."""
-    text = yaml_text(path)
+    return parse_yaml_file(path, yaml_text(path), as_typed=as_typed)
+
+
+def parse_yaml_file(path: Path, text: str, *, as_typed: bool = False) -> Any:
+    """`read_yaml` for a caller that has the text already; a pipe can be read only once."""
     try:
         return parse_yaml(text, as_typed=as_typed)
+    except YamlTooLarge as error:
+        raise YamlTooLarge(f"{path}, {error}") from None
     except YamlRefused as error:
         raise YamlRefused(f"{path} is not YAML: {error}") from None
 
@@ -60,10 +89,9 @@ def parse_yaml(text: str, *, as_typed: bool = False) -> Any:
 
     `as_typed`: numbers and dates stay text, for who knows where one is meant (`as_number`).
     """
+    _check_limits_quickly(text)
     try:
         return yaml.load(text, _TypedLoader if as_typed else _StrictLoader)
-    except RecursionError:
-        raise YamlRefused("it is nested too deeply") from None
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark
         place = f"line {mark.line + 1}, column {mark.column + 1}: " if mark is not None else ""
@@ -115,8 +143,97 @@ def closest(name: str, known: Iterable[str]) -> str | None:
     return next(iter(difflib.get_close_matches(name, list(known), n=1)), None)
 
 
+@dataclass(slots=True)
+class _Extent:
+    """The size of a value with its aliases expanded. `levels` is 0 for a scalar."""
+
+    values: int = 1
+    characters: int = 0
+    levels: int = 0
+
+
+class _ExpansionCheck:
+    """Follows the events of a parser, and raises YamlTooLarge at the first beyond a limit.
+
+    A merge key counts as the alias that it has, which is at least what it adds.
+    """
+
+    def __init__(self) -> None:
+        self._total = _Extent(values=0)
+        # The lists and mappings that have begun and not ended, each with its anchor.
+        self._open: list[tuple[str | None, _Extent]] = []
+        self._anchors: dict[str | None, _Extent] = {}
+
+    def add(self, event: Any) -> None:
+        match event:
+            case yaml.ScalarEvent():
+                self._count(event, extent := _Extent(characters=len(event.value)))
+                self._complete(event.anchor, extent)
+            case yaml.CollectionStartEvent():
+                self._count(event, extent := _Extent(levels=1))
+                self._open.append((event.anchor, extent))
+            case yaml.CollectionEndEvent():
+                self._complete(*self._open.pop())
+            case yaml.AliasEvent():
+                if any(anchor == event.anchor for anchor, _ in self._open):
+                    self._refuse(event, "an alias is inside the value that it names; remove it")
+                # The loader refuses an alias without an anchor.
+                self._count(event, extent := self._anchors.get(event.anchor, _Extent()))
+                self._complete(None, extent)
+
+    def _count(self, event: Any, extent: _Extent) -> None:
+        self._total.values += extent.values
+        self._total.characters += extent.characters
+        if len(self._open) + extent.levels > MOST_NESTING:
+            limit = f"{MOST_NESTING} levels"
+            self._refuse(event, f"the YAML is nested deeper than the limit of {limit}; flatten it")
+        if self._total.values > MOST_YAML_VALUES:
+            limit = f"{MOST_YAML_VALUES:,} values"
+        elif self._total.characters > MOST_FILE_BYTES:
+            limit = f"{MOST_FILE_BYTES // MIB} MiB"
+        else:
+            return
+        self._refuse(
+            event, f"with its aliases expanded, the YAML exceeds the limit of {limit}; shorten it"
+        )
+
+    def _complete(self, anchor: str | None, extent: _Extent) -> None:
+        self._anchors[anchor] = extent
+        if self._open:
+            outer = self._open[-1][1]
+            outer.values += extent.values
+            outer.characters += extent.characters
+            outer.levels = max(outer.levels, extent.levels + 1)
+
+    def _refuse(self, event: Any, problem: str) -> None:
+        mark = event.start_mark
+        raise YamlTooLarge(f"line {mark.line + 1}, column {mark.column + 1}: {problem}")
+
+
+def _check_limits_quickly(text: str) -> None:
+    """Check a text with libyaml, which reaches a limit many times as fast as PyYAML's own parser.
+
+    The two differ in the syntax that they accept, so the loader has the last word on that, and
+    checks the limits again.
+    """
+    if yaml.__with_libyaml__:
+        check = _ExpansionCheck()
+        with suppress(yaml.YAMLError, UnicodeError):
+            for event in yaml.parse(text, yaml.CSafeLoader):
+                check.add(event)
+
+
 class _StrictLoader(yaml.SafeLoader):
-    """Refuses equal keys, and scalars that do not fit their type, with their place."""
+    """Refuses equal keys, scalars that do not fit their type, and what is beyond the limits."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__(text)
+        self._expansion = _ExpansionCheck()
+
+    def get_event(self) -> Any:
+        event = super().get_event()  # type: ignore[no-untyped-call]
+        self._expansion.add(event)
+        return event
 
     def compose_mapping_node(self, anchor: Any) -> yaml.MappingNode:
         # Here every mapping passes once, before "<<" adds keys that others may replace.

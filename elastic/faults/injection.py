@@ -13,8 +13,7 @@ from itertools import count
 from pathlib import Path
 from uuid import uuid4
 
-import yaml
-
+from everstep.elastic.config.yaml_file import YamlRefused, parse_yaml, yaml_text
 from everstep.elastic.faults.schema import Fault, FaultsError, dump_faults, fault_of
 from everstep.elastic.protocol.messages import FIRST_INJECTED, NewFault
 
@@ -37,13 +36,13 @@ def take(run_dir: Path) -> Iterator[NewFault]:
     with suppress(OSError):
         for path in sorted((run_dir / FOLDER).glob(f"*{WAITS}")):
             with suppress(OSError, ValueError):
-                if injected(order := NewFault(int(path.stem), path.read_text())) is not None:
+                if injected(order := NewFault(int(path.stem), yaml_text(path))) is not None:
                     path.unlink()
                     yield order
 
 
 def injected(order: NewFault) -> Fault | None:
     """The fault of an order; None if it has none that this version knows."""
-    with suppress(FaultsError, yaml.YAMLError, LookupError, TypeError):
-        return fault_of(order.fault, yaml.safe_load(order.entry)[0])
+    with suppress(FaultsError, YamlRefused, LookupError, TypeError):
+        return fault_of(order.fault, parse_yaml(order.entry)[0])
     return None

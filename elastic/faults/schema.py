@@ -34,6 +34,7 @@ from pydantic.dataclasses import dataclass as validated
 
 from everstep.elastic.checkpoint.manifest import StateKind
 from everstep.elastic.config.base import LONGEST_SECONDS
+from everstep.elastic.config.limits import MOST_PROBLEMS, first_problems
 from everstep.elastic.config.yaml_file import YamlRefused, as_number, closest, read_yaml, shown
 
 
@@ -335,8 +336,10 @@ def load_faults(path: Path) -> tuple[Fault, ...]:
             faults.append(fault_of(number, entry))
         except FaultsError as error:
             problems.append(f"fault {number}: {error}")
+            if len(problems) > MOST_PROBLEMS:
+                break
     if problems:
-        raise FaultsError("\n".join([f"{path} cannot be used:", *problems]))
+        raise FaultsError("\n".join([f"{path} cannot be used:", *first_problems(problems)]))
     return tuple(faults)
 
 

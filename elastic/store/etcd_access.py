@@ -19,6 +19,7 @@ from pathlib import Path
 import grpc
 import grpc.aio
 
+from everstep.elastic.config.limits import LimitExceeded, read_limited
 from everstep.elastic.config.store import StoreConfig
 
 CHANNEL_OPTIONS: tuple[tuple[str, str | int], ...] = (
@@ -141,6 +142,8 @@ def _read(setting: str, path: Path | None) -> bytes | None:
     if path is None:
         return None
     try:
-        return path.read_bytes()
+        return read_limited(path)
+    except LimitExceeded as error:
+        raise ValueError(f"{setting}: {error}") from None
     except OSError as error:
         raise ValueError(f"{setting}: cannot read {path}: {error.strerror}") from error

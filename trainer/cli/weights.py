@@ -10,6 +10,7 @@ from typing import Annotated
 
 import typer
 
+from everstep.elastic.config.limits import MOST_SAMPLED_TOKENS, read_limited
 from everstep.trainer.cli.exit_codes import refuse
 
 Format = StrEnum("Format", ["hf", "torch_dist"])
@@ -48,13 +49,16 @@ def sample(
     tokenizer: Tokenizer = None,
 ) -> None:
     """Continue a text with the newest checkpoint, on the CPU."""
+    if tokens > MOST_SAMPLED_TOKENS:
+        refuse(f"--tokens: {tokens:,} given; the limit is {MOST_SAMPLED_TOKENS:,}")
     # megatron-core would put its rotary embedding on any GPU that it sees.
     os.environ["CUDA_VISIBLE_DEVICES"] = ""
-    from everstep.trainer.weights import commands
-
     try:
-        lines = prompts.read_text("utf-8-sig").splitlines() if prompts else []
+        lines = read_limited(prompts).decode("utf-8-sig").splitlines() if prompts else []
         texts = [each for each in (prompt, *lines) if each]
+        # Importing torch takes seconds, which a wrong file need not wait for.
+        from everstep.trainer.weights import commands
+
         commands.sample(run_dir, texts, tokens, temperature, seed, tokenizer)
     except (ValueError, OSError) as error:
         refuse(str(error))

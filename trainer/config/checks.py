@@ -4,9 +4,12 @@ All problems are collected and reported at once, one line each, with the dotted 
 the numbers and the remedy.
 """
 
+import re
 from collections.abc import Iterator
 
 from everstep.elastic.config.cluster import MOST_DEVICES, ParallelConfig, check_cluster
+from everstep.elastic.config.limits import MOST_DIMENSION, MOST_EXPERTS, MOST_LAYERS
+from everstep.elastic.config.yaml_file import shown
 from everstep.trainer.config.model import BESIDE_PROVIDER, BYTE_VALUES, SIZES, ModelConfig
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import SCRIPT_MODEL
@@ -24,6 +27,8 @@ ELSEWHERE = {
     **dict.fromkeys(("params_dtype", "bf16", "fp16"), "train.dtype"),
 }
 """Fields of megatron-core's configuration that are settings of another name."""
+DIMENSION = re.compile(r".*(size|dim|rank|heads|groups|channels|length|embeddings|topk|experts)")
+"""Fields of megatron-core's configuration that size a tensor or a loop."""
 
 
 def problems_of(config: RunConfig) -> list[str]:
@@ -37,6 +42,27 @@ def problems_of(config: RunConfig) -> list[str]:
         *_data_problems(config),
         *_numerics_problems(config),
     ]
+
+
+def beyond_limits(model: ModelConfig) -> Iterator[str]:
+    """The counts with which building the model would take time or memory without end."""
+    for name, value in model.megatron.items():
+        if name.endswith("layer_pattern") and isinstance(value, str):
+            if len(value) > MOST_LAYERS:
+                yield (
+                    f"model.megatron.{name}: {len(value):,} layers are more than the limit of"
+                    f" {MOST_LAYERS:,}; shorten it"
+                )
+        elif isinstance(value, int | float) and ("layers" in name or DIMENSION.fullmatch(name)):
+            most = MOST_LAYERS if "layers" in name else MOST_DIMENSION
+            if value > most:
+                yield f"model.megatron.{name}: {shown(value)} given; the limit is {most:,}"
+    layers, experts = model.num_layers or 0, model.num_moe_experts or 0
+    if layers * experts > MOST_EXPERTS:
+        yield (
+            f"model.num_moe_experts: {experts:,} in each of {layers:,} layers are more than the"
+            f" limit of {MOST_EXPERTS:,} experts in a model; use fewer experts or layers"
+        )
 
 
 def _cluster_problems(config: RunConfig) -> Iterator[str]:

@@ -17,8 +17,17 @@ from pydantic_core import ErrorDetails
 
 from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.config.cluster import ClusterConfig, ParallelConfig
+from everstep.elastic.config.limits import (
+    MOST_HF_CONFIG_BYTES,
+    MOST_NESTING,
+    LimitExceeded,
+    first_problems,
+    parse_json,
+    read_json,
+)
 from everstep.elastic.config.yaml_file import (
     YamlRefused,
+    YamlTooLarge,
     as_number,
     closest,
     parse_yaml,
@@ -26,6 +35,7 @@ from everstep.elastic.config.yaml_file import (
     shown,
 )
 from everstep.ntp.layout.description import ModelRefused
+from everstep.trainer.config.checks import beyond_limits
 from everstep.trainer.config.hf import settings_of
 from everstep.trainer.config.hub import model_file
 from everstep.trainer.config.model import ModelConfig
@@ -55,12 +65,15 @@ def load(
         _apply(tree, override)
     try:
         tree = _with_hf(_meant(tree, ()))
-        return RunConfig.model_validate(_fitted(tree, allocation) if allocation else tree)
+        config = RunConfig.model_validate(_fitted(tree, allocation) if allocation else tree)
     except ValidationError as error:
-        lines = [line for detail in error.errors() for line in _explain(detail)]
+        lines = first_problems(line for detail in error.errors() for line in _explain(detail))
         # A setting that may be of several types has an error for each of them.
         lines = list(dict.fromkeys([f"{path} cannot be used:", *lines]))
         raise ConfigError("\n".join(lines)) from None
+    if problem := next(beyond_limits(config.model), None):
+        raise ConfigError(problem)
+    return config
 
 
 def _fitted(tree: dict[str, Any], allocation: Allocation) -> dict[str, Any]:
@@ -90,11 +103,11 @@ def _with_hf(tree: dict[str, Any]) -> dict[str, Any]:
         if not (text := own.get("hf_config")):
             if (file := model_file(name, "config.json")) is None:
                 raise ModelRefused("it has no config.json; give the folder that has one")
-            text = json.dumps(json.loads(file.read_bytes()))
-        fields = settings_of(json.loads(text), layers, length)
-    except ModelRefused as error:
+            text = json.dumps(read_json(file, MOST_HF_CONFIG_BYTES))
+        fields = settings_of(parse_json(text), layers, length)
+    except (ModelRefused, LimitExceeded) as error:
         raise ConfigError(f"model.hf: {name}: {error}") from None
-    except (OSError, ValueError, TypeError, LookupError, AttributeError) as error:
+    except (OSError, ValueError, TypeError, LookupError, AttributeError, ArithmeticError) as error:
         raise ConfigError(f"model.hf: {name}: its config.json cannot be used: {error!r}") from None
     model = {key: fields.pop(key) for key in ModelConfig.model_fields if key in fields} | own
     if isinstance(further := own.get("megatron", {}), dict):
@@ -122,6 +135,10 @@ def _apply(tree: dict[str, Any], override: str) -> None:
     keys = name.strip().split(".")
     if not equals or not all(keys):
         raise ConfigError(f"--set {override}: write it as section.name=value")
+    if len(keys) > MOST_NESTING:
+        raise ConfigError(
+            f"--set {shown(name)}: the name has more than the limit of {MOST_NESTING} parts"
+        )
     for depth in range(len(keys)):
         _refuse_secret(keys[: depth + 1])
     try:
@@ -129,6 +146,8 @@ def _apply(tree: dict[str, Any], override: str) -> None:
         is_text = types_at(keys) - {"null"} == {"string"}
         is_plain = is_text and not re.match(r"""\s*(["']|!!|(?i:~|null|none|)\s*$)""", text)
         value = text.strip() if is_plain else parse_yaml(text, as_typed=True)
+    except YamlTooLarge as error:
+        raise ConfigError(f"--set {name}: {error}") from None
     except YamlRefused as error:
         raise ConfigError(f"--set {override}: not YAML: {error}") from None
     if isinstance(value, dict):

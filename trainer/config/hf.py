@@ -5,11 +5,14 @@ Each key is taken out as it is used. One that is left, and not known to change n
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable, Mapping
 from difflib import get_close_matches
 from typing import Any, Final
 
+from everstep.elastic.config.limits import MOST_LAYERS
+from everstep.elastic.config.yaml_file import shown
 from everstep.ntp.layout.description import ModelRefused
 
 _IDLE: Final = re.compile(
@@ -68,7 +71,7 @@ def settings_of(config: Mapping[str, Any], layers: int | None, length: int) -> d
     is_gemma = kind.startswith("gemma")
     ours = {name: keys.take(theirs) for name, theirs in SIZES.items()}
     ours |= {
-        "num_layers": layers or ours["num_layers"],
+        "num_layers": _layers(layers, ours["num_layers"]),
         "num_query_groups": keys.take("num_key_value_heads", default=None),
         "kv_channels": keys.take("head_dim", default=None),
         "init_method_std": keys.take("initializer_range", default=0.02),
@@ -84,6 +87,17 @@ def settings_of(config: Mapping[str, Any], layers: int | None, length: int) -> d
 
 
 _Ours = dict[str, Any]
+
+
+def _layers(of_job: int | None, of_config: Any) -> int:
+    """The number of layers. It is checked here, as the families make lists of that length."""
+    name, layers = ("model.num_layers", of_job) if of_job else ("num_hidden_layers", of_config)
+    if not isinstance(layers, int | float) or not 1 <= layers <= MOST_LAYERS or layers % 1:
+        raise ModelRefused(
+            f"{name} is {shown(layers)}; it must be a whole number from 1 to the limit of "
+            f"{MOST_LAYERS:,}"
+        )
+    return int(layers)
 
 
 def _rope(keys: _Keys, is_latent: bool) -> _Ours:
@@ -165,7 +179,7 @@ def _qwen3(keys: _Keys, ours: _Ours) -> _Ours:
 
 def _qwen_experts(keys: _Keys, ours: _Ours) -> _Ours:
     keys.choice("use_sliding_window", False)
-    step, dense = keys.pop("decoder_sparse_step", 1), keys.take("mlp_only_layers", default=())
+    step, dense = keys.pop("decoder_sparse_step", 1), set(keys.take("mlp_only_layers", default=()))
     found = _experts(keys, ours, lambda n: n not in dense and (n + 1) % step == 0)
     if shared := keys.pop("shared_expert_intermediate_size", 0):
         found |= {"moe_shared_expert_intermediate_size": shared, "moe_shared_expert_gate": True}
@@ -177,7 +191,7 @@ def _deepseek(keys: _Keys, ours: _Ours) -> _Ours:
     found = _experts(keys, ours, lambda n: n >= first and n % step == 0)
     keys.choice("rope_interleave", True)
     keys.pop("qk_head_dim", None)  # the sum of two others
-    shared = keys.take("n_shared_experts", default=0) * found["moe_ffn_hidden_size"]
+    shared = int(keys.take("n_shared_experts", default=0)) * int(found["moe_ffn_hidden_size"])
     balance = "seq_aux_loss" if keys.pop("seq_aux", True) else "aux_loss"
     return found | {
         "multi_latent_attention": True,
@@ -249,7 +263,7 @@ def _gemma2(keys: _Keys, ours: _Ours) -> _Ours:
         **_gemma(keys, ours),
         **_windows(keys, ours, lambda n: n % 2 == 0),
         "post_layernorm": True,
-        "softmax_scale": keys.take("query_pre_attn_scalar") ** -0.5,
+        "softmax_scale": math.pow(keys.take("query_pre_attn_scalar"), -0.5),
         "attn_logit_softcapping": keys.pop("attn_logit_softcapping", 50.0),
         "final_logit_softcapping": keys.pop("final_logit_softcapping", 30.0),
     }
@@ -270,7 +284,7 @@ def _within_one_chunk(keys: _Keys, length: int) -> None:
 
 def _llama4(keys: _Keys, ours: _Ours) -> _Ours:
     layers, step = range(ours["num_layers"]), keys.pop("interleave_moe_layer_step", 1)
-    sparse = keys.take("moe_layers", default=layers[step - 1 :: step])
+    sparse = set(keys.take("moe_layers", default=layers[step - 1 :: step]))
     interval = keys.pop("no_rope_layer_interval", 4)
     rotates = keys.pop("no_rope_layers", None) or [(n + 1) % interval for n in layers]
     keys["num_experts_per_tok"] = keys.choice("num_experts_per_tok", 1)

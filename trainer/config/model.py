@@ -8,6 +8,7 @@ from typing import Annotated, Any, Final, Literal
 from pydantic import Field
 
 from everstep.elastic.config.base import Settings, Text
+from everstep.elastic.config.limits import MOST_LAYERS
 
 BYTE_VALUES: Final = 256
 """Tokens are bytes: the smallest vocabulary that can name them all."""
@@ -57,7 +58,7 @@ class ModelConfig(Settings):
     check: bool = True
     """Before its first job, hold a model other than a plain GPT at an uneven degree against the
     same in one piece, as `everstep model check` does."""
-    num_layers: int | None = Field(default=None, ge=1, le=10_000)
+    num_layers: int | None = Field(default=None, ge=1, le=MOST_LAYERS)
     """Transformer layers; required, as the next two are, unless the model is named."""
     hidden_size: int | None = Field(default=None, ge=1, le=1_000_000)
     """Channels of the residual stream."""

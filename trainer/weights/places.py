@@ -6,6 +6,7 @@ from pathlib import Path
 
 from everstep.elastic.checkpoint.folder import list_checkpoints
 from everstep.elastic.checkpoint.manifest import checkpoint_id
+from everstep.elastic.config.limits import read_limited
 from everstep.ntp.layout.description import ModelRefused
 from everstep.trainer.config.file import load
 
@@ -36,6 +37,6 @@ def pinned(initial: str) -> str:
     if kind != "megatron":
         return newest_checkpoint(initial)
     if ((folder := Path(name).expanduser().absolute()) / LATEST).exists():
-        latest = (folder / LATEST).read_text().strip()
+        latest = read_limited(folder / LATEST).decode().strip()
         folder /= f"iter_{int(latest):07}" if latest.isdecimal() else latest
     return f"megatron:{folder}"

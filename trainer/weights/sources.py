@@ -7,12 +7,14 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
+from typing import Any
 
 import torch
 from torch import Tensor
 
 from everstep.elastic.checkpoint.folder import Checkpoint, join, read_manifest
 from everstep.elastic.checkpoint.manifest import RegionRecord, StateKind
+from everstep.elastic.config.limits import MOST_HF_CONFIG_BYTES, MOST_INDEX_BYTES, read_json
 from everstep.ntp.layout.atoms import TensorSpec, Update
 from everstep.ntp.layout.description import ModelRefused
 from everstep.trainer.checkpoint.region_file import read_index, read_region
@@ -97,14 +99,14 @@ class HuggingFace(Source):
 
         self._name, self._model = name, model
         self.version = self._file("config.json").parent.name
-        self.config = json.loads(self._file("config.json").read_bytes())
-        self._family = self.config.get("model_type")
+        self.config = self._object("config.json", MOST_HF_CONFIG_BYTES)
+        self._family = str(self.config.get("model_type"))
         wanted = json.loads(model.hf_config)["model_type"] if model.hf_config else "llama"
         if self._family != wanted:
             raise ModelRefused(f"{name} is a {self._family}, not a {wanted}; set model.hf to it")
         shards = {"model.safetensors"}
         if not optional_file(name, "model.safetensors"):
-            shards = set(json.loads(self._file(INDEX).read_bytes())["weight_map"].values())
+            shards = self._shards()
         self.shapes, self._files = {}, dict[str, Path]()
         idle = "inv_freq$" if model.untie_embeddings_and_output_weights else "inv_freq$|^lm_head"
         for path in map(self._file, sorted(shards)):
@@ -129,6 +131,24 @@ class HuggingFace(Source):
 
         stored = safe_open(self._files[cut.name], "pt").get_tensor(cut.name)
         cut.view.copy_(stored.view(cut.view.shape))
+
+    def _shards(self) -> set[str]:
+        files = self._object(INDEX, MOST_INDEX_BYTES).get("weight_map")
+        if not isinstance(files, dict) or not all(isinstance(f, str) for f in files.values()):
+            raise ModelRefused(
+                f"{self._file(INDEX)} has no weight_map from tensors to files; fetch it again"
+            )
+        return set(files.values())
+
+    def _object(self, name: str, most_bytes: int) -> dict[str, Any]:
+        path = self._file(name)
+        try:
+            found = read_json(path, most_bytes)
+        except ValueError as error:
+            raise ModelRefused(str(error)) from None
+        if not isinstance(found, dict):
+            raise ModelRefused(f"{path} holds no JSON object; fetch it again")
+        return found
 
     def _file(self, name: str) -> Path:
         if (path := model_file(self._name, name)) is None:

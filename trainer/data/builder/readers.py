@@ -5,14 +5,22 @@ from __future__ import annotations
 import csv
 import json
 import re
-import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Final
+from typing import Any, BinaryIO, Final, TextIO
 
+from everstep.elastic.config.limits import (
+    MIB,
+    MOST_JSON_VALUES,
+    MOST_RECORD_BYTES,
+    MOST_RECORD_NESTING,
+    LimitExceeded,
+    parse_json,
+    too_deep_json,
+    too_many_json_values,
+)
 from everstep.trainer.data.errors import DataError
 from everstep.trainer.data.formats import HEAD_BYTES, KINDS, Source
 
@@ -21,6 +29,7 @@ PIECE: Final = 1 << 18
 NO_TEXT: Final = re.compile("[\0\udc80-\udcff]")
 MARK: Final = "\ufeff"
 """Files that were joined have it in their middle."""
+TOO_LONG: Final = f"the record is longer than the limit of {MOST_RECORD_BYTES // MIB} MiB"
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,28 +91,46 @@ def _some_lines(source: Source, key: str, start: int, stop: int) -> Iterator[str
         if start:
             # The line that the byte before belongs to is in an earlier part.
             file.seek(start - 1)
-            file.readline()
-        while (begin := file.tell()) < stop and (line := file.readline()):
+            _skip_line(file, stop)
+        while (begin := file.tell()) < stop and (line := file.readline(MOST_RECORD_BYTES + 1)):
             found = _line(line, key, "")
             yield found if isinstance(found, str) else Broken(found.problem, begin)
+            if not line.endswith(b"\n"):
+                _skip_line(file, stop)
+
+
+def _skip_line(file: BinaryIO, stop: int) -> None:
+    """Read to the end of the line, or beyond byte `stop`, without holding all of it in memory."""
+    while file.tell() < stop and (piece := file.readline(PIECE)) and not piece.endswith(b"\n"):
+        pass
+
+
+def _bounded_lines(file: TextIO) -> Iterator[str]:
+    """The lines of a file. One that is too long is cut off after MOST_RECORD_BYTES + 1."""
+    while line := file.readline(MOST_RECORD_BYTES + 1):
+        yield line
+        while line and not line.endswith("\n"):
+            line = file.readline(PIECE)
 
 
 def _lines(source: Source, key: str) -> Iterator[str | Broken]:
     with source.text() as file:
-        for number, line in enumerate(file, start=1):
+        for number, line in enumerate(_bounded_lines(file), start=1):
             yield _line(line.encode(errors="surrogateescape"), key, f"line {number}, ")
 
 
 def _line(line: bytes, key: str, place: str) -> str | Broken:
+    if len(line) > MOST_RECORD_BYTES:
+        return Broken(f"{place}column 1: {TOO_LONG}")
     try:
         text = line.decode(errors="surrogatepass").lstrip(MARK).rstrip()
-        return text and _text_of(json.loads(text), key, f"{place}column 1")
+        return text and _text_of(parse_json(text, MOST_RECORD_NESTING), key, f"{place}column 1")
     except json.JSONDecodeError as error:
         there = error.doc[error.pos : error.pos + 10]
         return Broken(f"{place}column {error.colno}: {error.msg}, at {there!r}")
     except UnicodeDecodeError as error:
         return Broken(f"{place}column {error.start + 1}: no text in UTF-8 ({error.reason})")
-    except (ValueError, RecursionError) as error:
+    except ValueError as error:
         return Broken(f"{place}column 1: {error}")
 
 
@@ -122,17 +149,55 @@ def _values(source: Source, key: str) -> Iterator[str | Broken]:
     with source.text() as text:
         import ijson
 
-        # It asks for bytes, and must get no more than that: a character has up to four.
-        recoded = SimpleNamespace(
-            read=lambda size: text.read(size // 4).encode(errors="surrogateescape")
-        )
-        for number, value in enumerate(ijson.items(recoded, prefix, multiple_values=True), start=1):
+        events = _LimitedJson(text, item_depth=1 if prefix else 0).events()
+        for number, value in enumerate(ijson.items(ijson.parse(events), prefix), start=1):
             yield _text_of({key: value} if isinstance(value, str) else value, key, f"item {number}")
 
 
+class _LimitedJson:
+    """Parses a stream of JSON whose items are at `item_depth`, and holds each within the limits."""
+
+    def __init__(self, text: TextIO, item_depth: int) -> None:
+        self._text = text
+        self._item_depth = item_depth
+        self._bytes_of_item = self._bytes_without_event = 0
+
+    def events(self) -> Iterator[tuple[str, Any]]:
+        """The events of ijson. Raises LimitExceeded."""
+        import ijson
+
+        depth = values = 0
+        for event in ijson.basic_parse(self, multiple_values=True, buf_size=MOST_RECORD_BYTES):
+            self._bytes_without_event = 0
+            if event[0] in ("end_map", "end_array"):
+                depth -= 1
+            else:
+                depth += event[0] in ("start_map", "start_array")
+                values += 1
+                if depth - self._item_depth > MOST_RECORD_NESTING:
+                    raise too_deep_json(MOST_RECORD_NESTING)
+                if values > MOST_JSON_VALUES:
+                    raise too_many_json_values()
+            if depth <= self._item_depth:
+                values = self._bytes_of_item = 0
+            yield event
+
+    def read(self, size: int) -> bytes:
+        """For ijson, which must get at most `size` bytes; a character has up to four."""
+        if self._bytes_of_item > MOST_RECORD_BYTES:
+            raise LimitExceeded(TOO_LONG)
+        # ijson scans an unfinished string again after each read, so the reads grow with it.
+        characters = min(size // 4, max(HEAD_BYTES, self._bytes_without_event))
+        piece = self._text.read(characters).encode(errors="surrogateescape")
+        self._bytes_of_item += len(piece)
+        self._bytes_without_event += len(piece)
+        return piece
+
+
 def _rows(source: Source, key: str) -> Iterator[str | Broken]:
-    csv.field_size_limit(sys.maxsize)
-    with source.text() as file:
+    csv.field_size_limit(MOST_RECORD_BYTES)
+    with source.text() as text:
+        file = map(_whole_line, _bounded_lines(text))
         # Excel may name the separator in a line before the header.
         headers = (each for each in enumerate(file) if not re.match(r"(sep=.|[\s,;]*)$", each[1]))
         before, header = next(headers, (0, key))
@@ -173,6 +238,12 @@ def _rows(source: Source, key: str) -> Iterator[str | Broken]:
                 'quotes into quotes, and write those in it as ""; with --format plain-tsv '
                 "quotes are text"
             ) from None
+
+
+def _whole_line(line: str) -> str:
+    if len(line) > MOST_RECORD_BYTES:
+        raise LimitExceeded(TOO_LONG)
+    return line
 
 
 def _parquet(source: Source, key: str) -> Iterator[str | Broken]:

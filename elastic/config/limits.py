@@ -1,0 +1,162 @@
+"""Limits on the size, nesting and counts of a user's input, and readers that enforce them.
+
+The limits are far above real use. They turn a wrong path or a runaway generator into a prompt
+error, where it would otherwise use up the memory of a login node. docs/security.md lists them.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import select
+import stat
+import time
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from pathlib import Path
+from typing import Any, Final
+
+MIB: Final = 1 << 20
+
+MOST_FILE_BYTES: Final = 8 * MIB
+"""A job, faults, rules or prompts file, a certificate, and any other small file."""
+MOST_HF_CONFIG_BYTES: Final = 2 * MIB
+"""A config.json. It is smaller, as the config.yaml of a run holds a copy."""
+MOST_INDEX_BYTES: Final = 128 * MIB
+"""A file with an entry for each tensor or token, such as a safetensors index."""
+MOST_RECORD_BYTES: Final = 256 * MIB
+"""One JSON line, JSON item or CSV row of a data set."""
+
+MOST_NESTING: Final = 100
+MOST_RECORD_NESTING: Final = 500
+"""Records of a data set may carry syntax trees beside their text."""
+MOST_YAML_VALUES: Final = 250_000
+"""Keys, scalars, lists and mappings, with aliases expanded."""
+MOST_JSON_VALUES: Final = 5_000_000
+"""Keys and values of a JSON file, or of one record of a data set."""
+
+MOST_LAYERS: Final = 10_000
+MOST_EXPERTS: Final = 1_000_000
+"""Layers x experts of a layer."""
+MOST_DIMENSION: Final = 100_000_000
+"""A size or count in model.megatron."""
+MOST_SAMPLED_TOKENS: Final = 1_000_000
+
+PIPE_WRITER_SECONDS: Final = 5.0
+"""How long a named pipe may be without a writer."""
+PIPE_SECONDS: Final = 60.0
+"""How long a pipe or a terminal may take to deliver its content."""
+MOST_PROBLEMS: Final = 50
+"""Problems of one file that are explained."""
+
+_JSON_STRING: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"?')
+
+
+class LimitExceeded(ValueError):
+    """An input is beyond a limit. The message is one line, with the limit and the remedy."""
+
+
+def read_limited(path: Path, most_bytes: int = MOST_FILE_BYTES) -> bytes:
+    """The content of a file or pipe. Raises OSError, and LimitExceeded, which names the file."""
+    with open(path, "rb", buffering=0, opener=_open_at_once) as file:
+        is_regular = stat.S_ISREG(os.fstat(file.fileno()).st_mode)
+        parts = iter(lambda: file.read(MIB), b"") if is_regular else _streamed(file.fileno(), path)
+        content = bytearray()
+        for part in parts:
+            content += part
+            if len(content) > most_bytes:
+                raise LimitExceeded(
+                    f"{path} is larger than the limit of {most_bytes // MIB} MiB; check that it "
+                    "is the right file"
+                )
+    return bytes(content)
+
+
+def read_json(path: Path, most_bytes: int = MOST_FILE_BYTES) -> Any:
+    """The value of a JSON file. Raises OSError, and ValueError, which names the file."""
+    content = read_limited(path, most_bytes)
+    try:
+        return parse_json(content.decode(json.detect_encoding(content), "surrogatepass"))
+    except LimitExceeded as error:
+        raise LimitExceeded(f"{path}: {error}; check that it is the right file") from None
+    except ValueError as error:
+        raise ValueError(f"{path} is not JSON: {error}") from None
+
+
+def parse_json(text: str, most_nesting: int = MOST_NESTING) -> Any:
+    """The value of a JSON text. Raises what `json.loads` does, and LimitExceeded."""
+    if len(text) > MOST_JSON_VALUES and _has_too_many_values(text):
+        raise too_many_json_values()
+    try:
+        value = json.loads(text)
+    except RecursionError:
+        raise too_deep_json(most_nesting) from None
+    containers = [value] if isinstance(value, dict | list) else []
+    for _ in range(most_nesting):
+        containers = [
+            inner
+            for outer in containers
+            for inner in (outer.values() if isinstance(outer, dict) else outer)
+            if isinstance(inner, (dict, list))
+        ]
+        if not containers:
+            return value
+    raise too_deep_json(most_nesting)
+
+
+def too_many_json_values() -> LimitExceeded:
+    """The error for JSON with more than MOST_JSON_VALUES."""
+    return LimitExceeded(f"the JSON has more than the limit of {MOST_JSON_VALUES:,} values")
+
+
+def too_deep_json(most_nesting: int) -> LimitExceeded:
+    """The error for JSON that is nested deeper than `most_nesting`."""
+    return LimitExceeded(f"the JSON is nested deeper than the limit of {most_nesting} levels")
+
+
+def first_problems(problems: Iterable[str]) -> list[str]:
+    """The lines for a refusal. Further ones are not computed, as each may search for a remedy."""
+    lines = list(islice(problems, MOST_PROBLEMS + 1))
+    if len(lines) > MOST_PROBLEMS:
+        lines[-1] = f"there are more problems than these {MOST_PROBLEMS}"
+    return lines
+
+
+def _has_too_many_values(text: str) -> bool:
+    """Counts without parsing, which takes tens of bytes of memory for each value."""
+
+    def separators(part: str) -> int:
+        # Each key or value but the first follows one of these.
+        return sum(map(part.count, ",:[{"))
+
+    if separators(text) <= MOST_JSON_VALUES:
+        return False
+    return separators(_JSON_STRING.sub("", text, count=MOST_JSON_VALUES)) > MOST_JSON_VALUES
+
+
+def _open_at_once(path: str, flags: int) -> int:
+    # Opening a named pipe would otherwise wait for a writer for ever.
+    return os.open(path, flags | os.O_NONBLOCK)
+
+
+def _streamed(descriptor: int, path: Path) -> Iterator[bytes]:
+    """What a pipe or a device delivers, until its end."""
+    waiting = select.poll()
+    waiting.register(descriptor, select.POLLIN)
+    deadline = time.monotonic() + PIPE_SECONDS
+    while time.monotonic() < deadline:
+        is_ready = bool(waiting.poll(1000 * PIPE_WRITER_SECONDS))
+        try:
+            part = os.read(descriptor, MIB)
+        except BlockingIOError:
+            continue  # There is a writer, which has nothing yet.
+        if part:
+            yield part
+        elif is_ready:
+            return
+        else:
+            raise LimitExceeded(f"{path} is a pipe that no process writes to; give a file")
+    raise LimitExceeded(
+        f"{path} has not ended within the limit of {PIPE_SECONDS:g} s; write it to a file first"
+    )
