@@ -66,26 +66,31 @@ class Slurm:
     def job(self, number):
         return dict(re.findall(r"(\S+?)=(\S*)", self("scontrol", "show", "job", number)))
 
-    def tasks(self, *nodes):
-        """The processes of jobs on these nodes."""
-        found = []
+    def tasks(self, *nodes, having="SLURMD_NODENAME"):
+        """The processes of jobs on these nodes, of those `having` an environment variable."""
+        found, names = [], [f"n{node}" for node in nodes]
         for pid in carriers(self.token):
             with suppress(psutil.Error):
                 process = psutil.Process(pid)
-                if process.environ().get("SLURMD_NODENAME") in [f"n{node}" for node in nodes]:
+                environment = process.environ()
+                if environment.get("SLURMD_NODENAME") in names and having in environment:
                     found.append(process)
         return found
 
-    def srun(self):
-        """The srun of the one job. Its child of the same name only cleans up after it."""
-        sruns = [each for each in self.tasks(0, 1, 2) if each.name() == "srun"]
-        (first,) = (each for each in sruns if each.parent() not in sruns)
-        return first
+    def ancestors(self, name, *nodes):
+        """The processes of this name above those of jobs on these nodes."""
+        found = set()
+        for task in self.tasks(*nodes):
+            with suppress(psutil.NoSuchProcess):
+                found |= {each for each in task.parents() if each.name() == name}
+        return found
 
     def reset_connection(self, node):
-        """Reset the TCP connection that carries the output of a node's task to srun."""
-        daemons = {p for t in self.tasks(node) for p in t.parents() if p.name() == "slurmstepd"}
-        of_srun = {(each.raddr, each.laddr) for each in self.srun().net_connections("tcp")}
+        """Reset the TCP connection that carries the output of a node's task to the job's srun."""
+        # srun is the parent of a process of the same name, which cleans up after it.
+        (srun,) = self.ancestors("srun", 0, 1, 2)
+        of_srun = {(each.raddr, each.laddr) for each in srun.net_connections("tcp")}
+        daemons = self.ancestors("slurmstepd", node)
 
         def connections():
             found = (each for daemon in daemons for each in daemon.net_connections("tcp"))
