@@ -43,6 +43,12 @@ class Activity(StrEnum):
     OPTIMIZER = "optimizer"
     REBUILD = "rebuild"
     RESHARD = "reshard"
+    DATA = "waiting_for_data"
+    CALLBACK = "running_callback"
+
+
+USER_CODE = (Activity.DATA, Activity.CALLBACK)
+"""Activities whose duration is up to the user's code, and says nothing about the GPU."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,9 +11,10 @@ Pure. The agent reports when a worker process starts and ends, passes on each he
                    wait for others
 
 Limits on progress are learned from the spans that the worker finished, see `health.policy`. A cold
-span discards them, as the batch split or the layout may have changed. A worker that waits is never
-the culprit: another one holds it up, perhaps on another node. A node whose workers all wait for too
-long cannot know which one; it reports `stalled`, and the controller judges once all nodes do.
+span discards them, as the batch split or the layout may have changed. Waiting for data and running
+a callback have fixed limits instead. A worker that waits for others is never the culprit: another
+one holds it up, perhaps on another node. A node whose workers all wait for too long cannot know
+which one; it reports `stalled`, and the controller judges once all nodes do.
 
 A signal is given once, after which the process is about to be killed. Until it has ended, its node
 is not stalled: the failure will release the workers that wait for it.
@@ -33,13 +34,14 @@ from dataclasses import dataclass, field, replace
 from everstep.health.classify import HeartbeatLost, NoProgress, NotReady, Signal, Stopped
 from everstep.health.events import DeviceId
 from everstep.health.hangs import Cause, Hang, Whereabouts
-from everstep.health.heartbeat import RECENT_SPANS, Activity, Heartbeat, Span
+from everstep.health.heartbeat import RECENT_SPANS, USER_CODE, Activity, Heartbeat, Span
 from everstep.health.policy import (
     Deadline,
     LivenessSettings,
     look_seconds,
     overdue_seconds,
     progress_deadline,
+    user_code_deadline,
 )
 
 
@@ -92,8 +94,15 @@ class _Worker:
         if taken_seconds <= settings.progress_floor_seconds:
             # No deadline is below it, and to learn one takes a look at all spans.
             return None
+        if current.activity in USER_CODE:
+            # The worker enforces this deadline itself, and is only killed if it fails to.
+            deadline = user_code_deadline(settings, current.activity)
+            is_late = taken_seconds > deadline.seconds + settings.progress_floor_seconds
+            return deadline if is_late else None
         known = () if current.cold else self.spans.get(current.activity, ())
-        deadline = progress_deadline(settings, [seconds(span) for span in known])
+        # An activity has several spans in a step, and a short first one does not predict the rest.
+        durations = [seconds(span) for span in known if span.step != current.step]
+        deadline = progress_deadline(settings, durations)
         return deadline if taken_seconds > deadline.seconds else None
 
 

@@ -16,6 +16,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Protocol
 
+from everstep.health.heartbeat import Activity
 from everstep.health.words import duration
 
 
@@ -36,6 +37,10 @@ class LivenessSettings(Protocol):
     def progress_factor(self) -> float: ...
     @property
     def progress_initial_seconds(self) -> float: ...
+    @property
+    def data_timeout_seconds(self) -> float: ...
+    @property
+    def callback_timeout_seconds(self) -> float: ...
 
 
 class QuarantineSettings(Protocol):
@@ -65,6 +70,14 @@ class Deadline:
 
     seconds: float
     basis: str
+
+
+def user_code_deadline(settings: LivenessSettings, activity: Activity) -> Deadline:
+    """How long a worker may wait for data, or run a callback. It is never learned: a data set may
+    be fast for days, and then open a new shard."""
+    if activity is Activity.DATA:
+        return Deadline(settings.data_timeout_seconds, "health.data_timeout_seconds")
+    return Deadline(settings.callback_timeout_seconds, "health.callback_timeout_seconds")
 
 
 def progress_deadline(settings: LivenessSettings, durations: Collection[float]) -> Deadline:

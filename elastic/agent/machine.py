@@ -80,6 +80,7 @@ from everstep.elastic.protocol.messages import (
     StopRequested,
     StoreMessage,
     Struck,
+    UserCodeSlow,
     WholePlan,
     WorkerHeartbeat,
     WorkerMessage,
@@ -553,7 +554,7 @@ class AgentMachine:
                     worker.fault = message
                 effects = [events.Write(Struck(message.fault)), *self._add_report(member, message)]
                 return [*effects, *self._inject(member.device, fault, message)]
-            case PhaseDone() | ConnectionLost() | StepDone() | Anomaly():
+            case PhaseDone() | ConnectionLost() | StepDone() | Anomaly() | UserCodeSlow():
                 return self._add_report(member, message)
             case Sealed(tier=Tier.LOCAL):
                 return [events.LookAtDisk()]

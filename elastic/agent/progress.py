@@ -24,13 +24,16 @@ from everstep.elastic.protocol.messages import (
     SaveReport,
     ShareWritten,
     StepDone,
+    UserCodeSlow,
     WorkerStatus,
 )
 from everstep.elastic.protocol.topology import Member
 from everstep.health.brakes import Brakes
 from everstep.health.liveness import Stalled
 
-WorkerReport: TypeAlias = PhaseDone | ConnectionLost | StepDone | FaultFired | SaveReport | Anomaly
+WorkerReport: TypeAlias = (
+    PhaseDone | ConnectionLost | StepDone | FaultFired | SaveReport | Anomaly | UserCodeSlow
+)
 """A worker's message that the controller or the journal needs."""
 
 
@@ -124,7 +127,7 @@ def is_awaited(report: WorkerReport) -> bool:
     digested. A controller reads what others committed in the reports that come with the answers to
     its next announcement; of a worker that died, these steps may be missing.
     """
-    return not isinstance(report, StepDone) or report.awaited
+    return report.awaited if isinstance(report, StepDone) else not isinstance(report, UserCodeSlow)
 
 
 def _phases(status: WorkerStatus, generation: int) -> tuple[RecoveryPhase, ...]:

@@ -54,6 +54,11 @@ class HealthConfig(Settings):
     progress_initial_seconds: Seconds = 120.0
     """Seconds an activity may take while no duration of it is known: in the first step after each
     change of generation, and during the change."""
+    data_timeout_seconds: Seconds = 600.0
+    """Seconds a worker may wait for the samples of a step. Then the read counts as an exception of
+    the data set (docs/user-code.md)."""
+    callback_timeout_seconds: Seconds = 600.0
+    """Seconds a script's callback may take. Then it is interrupted with a TimeoutError."""
     spawn_attempts: int = Field(default=3, ge=1, le=1000)
     """Processes in a row that may fail on a device before they are ready; then the device is given
     up for the run."""
@@ -125,6 +130,13 @@ class HealthConfig(Settings):
         """How long the workers may take to stop where the step in flight is to be finished first:
         as long as a collective of it may take, and then as after a failure."""
         return self.collective_timeout_seconds + self.quiesce_timeout_seconds
+
+    @property
+    def slow_user_code_seconds(self) -> float:
+        """After so long, a worker reports that it waits for data or runs a callback. The controller
+        has to know before any deadline of the other workers passes."""
+        others = min(self.collective_timeout_seconds, self.quiesce_timeout_seconds)
+        return min(self.progress_floor_seconds, others / 3)
 
     @model_validator(mode="after")
     def _deadlines_fit_together(self) -> Self:

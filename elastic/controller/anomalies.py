@@ -24,6 +24,7 @@ _WHAT = {
     AnomalyKind.GRAD_NORM: "the gradient norm was too large",
     AnomalyKind.GRAD_SUM: "the replicas had different sums of the gradients",
     AnomalyKind.WEIGHTS: "the replicas' state was not the same",
+    AnomalyKind.USER_CODE: "user code failed",
 }
 
 
@@ -45,8 +46,14 @@ class Anomalies:
         self._known.add(anomaly.id)
         effects: list[Effect] = [anomaly_entry(anomaly)]
         if anomaly.remedy is Remedy.FENCE:
-            evidence = f"computed step {anomaly.step} wrongly: {anomaly.reason}"
-            effects += (Send(Fence(each, FaultKind.SDC, evidence)) for each in anomaly.suspects)
+            kind, evidence = (
+                FaultKind.SDC,
+                f"computed step {anomaly.step} wrongly: {anomaly.reason}",
+            )
+            if anomaly.kind is AnomalyKind.USER_CODE:
+                # The GPU is healthy, and a new process opens its files and connections anew.
+                kind, evidence = FaultKind.PROCESS_EXIT, anomaly.reason
+            effects += (Send(Fence(each, kind, evidence)) for each in anomaly.suspects)
         elif anomaly.diagnosis is Diagnosis.TRANSIENT:
             for suspect in anomaly.suspects:
                 effects += self._add_transient(suspect, anomaly.at)

@@ -37,6 +37,7 @@ from everstep.elastic.controller.events import (
 )
 from everstep.elastic.controller.generations import Job
 from everstep.elastic.controller.phases import OVER, Phase, ProtocolError
+from everstep.elastic.controller.same_error import ATTEMPTS
 from everstep.elastic.controller.saves import NO_SAVES
 from everstep.elastic.controller.takeover import EMPTY_SNAPSHOT, JobSnapshot, TakeOver, take_over
 from everstep.elastic.controller.tuning import Tuning
@@ -67,6 +68,7 @@ from everstep.elastic.protocol.messages import (
     SignsDropped,
     StepDone,
     StopRequested,
+    UserCodeSlow,
 )
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
@@ -199,12 +201,16 @@ class Controller:
         job.members.remove(member)
         job.quiescence.record_lost(member)
         result: list[Effect] = [job.failure_entry(event)]
+        step = job.step_in_flight()
+        is_real = involved and job.plans and event.fault is None
+        if is_real and job.same_error.is_hopeless(event.failure, step, max(job.plans)):
+            return result + job.halt(
+                f"{ATTEMPTS} attempts of step {step} crashed with the same error, so it is a bug "
+                "of the job and not a hardware failure"
+            )
         if is_new:
             result += job.quarantine.record_failure(event.failure, now)
         if involved and job.plans:
-            is_its_own = event.fault is None and job.step_in_flight() == 0
-            if is_its_own and job.same_error.is_hopeless(event.failure):
-                return result + job.halt("all workers raised the same exception twice in step 0")
             device, kind = event.failure.device, event.failure.kind
             result += job.announce(f"{device} {kind}", True, now)
         # Before the first plan there is nothing to recover: the agent replaces the worker, or the
@@ -261,6 +267,14 @@ class Controller:
                     result += job.anomalies.record_difference(note)
                     for saves in job.tiers.values():
                         saves.record_step(note, now)
+                    result += job.slow_user_code.record_commit(note)
+                    if note.printed:
+                        printed = {"step": note.step, "text": note.printed}
+                        result.append(JournalEntry("callback_output", printed))
+                case UserCodeSlow():
+                    result += job.slow_user_code.record(note)
+                    # It cannot stop before it is done, nor can the ranks that wait for it.
+                    job.quiescence.extend(now, job.quiescence.timeout_seconds)
                 case ShareWritten() | Sealed() | SaveFailed() | SaveSkipped():
                     result += job.tiers.record(note, now)
                     result += job.clean_after(note)

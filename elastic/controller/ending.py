@@ -16,7 +16,7 @@ from everstep.elastic.controller.phases import Move, Phases
 from everstep.elastic.controller.saves import Saves
 from everstep.elastic.protocol.messages import Stop
 
-SAYS_MORE = ("resume_to_disambiguate", "failed_on_result_validation")
+SAYS_MORE = ("halted", "resume_to_disambiguate", "failed_on_result_validation")
 """Outcomes that a job has with or without a last checkpoint."""
 AWAITED_SECONDS = 5.0
 """After so long the journal says that a job only waits for its last checkpoint."""

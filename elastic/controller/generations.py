@@ -44,6 +44,7 @@ from everstep.elastic.controller.quiescence import Quiescence
 from everstep.elastic.controller.same_error import SameError
 from everstep.elastic.controller.skipped_updates import SkippedUpdates
 from everstep.elastic.controller.slow_devices import SlowDevices
+from everstep.elastic.controller.slow_user_code import SlowUserCode
 from everstep.elastic.controller.stalls import Stalls
 from everstep.elastic.controller.tiers import Tiers
 from everstep.elastic.planning.job_shape import JobShape, SplitBatchBy, home_devices
@@ -52,7 +53,7 @@ from everstep.elastic.planning.planner import plan_generation
 from everstep.elastic.planning.relief import speeds_by_devices
 from everstep.elastic.planning.replica_speed import ReplicaSpeed, ReplicaSpeeds
 from everstep.elastic.planning.situation import Situation
-from everstep.elastic.protocol.anomalies import Diagnosis, Remedy
+from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.messages import (
     Anomaly,
     CheckpointRefused,
@@ -121,6 +122,7 @@ class Job:
         self.stalls = Stalls()
         self.speeds = ReplicaSpeeds(self.plans, Pipeline.of(shape))
         self.slow = SlowDevices(shape, limits.straggler_seconds)
+        self.slow_user_code = SlowUserCode(limits)
         self.skipped = SkippedUpdates()
         self.same_error = SameError(shape.workers)
         self.anomalies = Anomalies(reruns)
@@ -171,7 +173,9 @@ class Job:
         """`member` lost a connection in this generation; `building`: with which error, if that was
         while groups were built."""
         cause = f"{member} lost a connection that no failure explains"
-        if building:
+        if slow := self.slow_user_code.reason:
+            cause = f"{member} timed out in a collective, as {slow}"
+        elif building:
             cause += (
                 f" while groups were built ({building[-200:]}; each agent's --host must be an "
                 "address at which all other nodes reach it, on any port)"
@@ -584,7 +588,7 @@ class Job:
         return self.ending.advance(self.saves, self.commits.newest, running, timeout, now)
 
     def record_anomaly(self, anomaly: Anomaly, now: float) -> list[Effect]:
-        """The numbers of a step were wrong, and the workers agreed on what that means."""
+        """A step had wrong numbers or an error in user code, and the workers agreed on why."""
         result = self.anomalies.record(anomaly)
         is_current = anomaly.generation == self.generation and self._announced is None
         if not result or not is_current:
@@ -600,6 +604,8 @@ class Job:
             return result + self._roll_back(anomaly, cause, now)
         if anomaly.remedy is not Remedy.HALT:
             return result
+        if anomaly.kind is AnomalyKind.USER_CODE:
+            return result + self._stop_behind(anomaly.step - 1, "halted", anomaly.reason, now)
         undecided = anomaly.diagnosis is Diagnosis.UNDECIDED
         outcome = "resume_to_disambiguate" if undecided else "failed_on_result_validation"
         if undecided:

@@ -1,28 +1,47 @@
-"""An exception that every worker raises in the first step is one of the job, not of a device.
+"""A crash that follows a step from GPU to GPU is a bug of the job, not a hardware failure.
 
-Pure. Numbers in its text, such as those of devices, do not make it another one.
+Pure. This is about what ends a worker process, such as an exception in a layer, a device-side
+assert or a segmentation fault. Workers survive an exception in a data set, a loss function or a
+callback (`trainer.rerun.user_errors`). Numbers in the text of an exception, such as those of GPUs,
+do not make it another one.
 """
 
 from __future__ import annotations
 
 import re
-from collections import Counter
+from collections import defaultdict
+from signal import SIGSEGV
 
-from everstep.health.classify import RAISED
+from everstep.health.classify import RAISED, describe_exit
 from everstep.health.events import DeviceId, FailureEvent
+
+ATTEMPTS = 3
+"""Two GPUs may well fail in a row, for example in a rack that overheats."""
+
+_SEGMENTATION_FAULT = describe_exit(-SIGSEGV)
 
 
 class SameError:
-    """Counts the exceptions of a job with so many `workers`."""
+    """Counts the crashes of a job with so many `workers`."""
 
     def __init__(self, workers: int) -> None:
         self._workers = workers
-        self._times: Counter[tuple[str, DeviceId]] = Counter()
-        self._twice: Counter[str] = Counter()
+        # By step and error, the devices that crashed in each generation.
+        self._crashes: defaultdict[tuple[int, str], dict[int, set[DeviceId]]] = defaultdict(dict)
 
-    def is_hopeless(self, failure: FailureEvent) -> bool:
-        """Count a failure; returns whether its exception has now come from all workers twice."""
+    def is_hopeless(self, failure: FailureEvent, step: int, generation: int) -> bool:
+        """Count a failure; returns whether it has now ended `ATTEMPTS` attempts of its step.
+
+        A GPU that crashed in all of them may be the cause, unless all others crashed as well.
+        """
         error = re.sub(r"\d+", "", failure.evidence.partition(RAISED)[2])
-        self._times[error, failure.device] += 1
-        self._twice[error] += self._times[error, failure.device] == 2
-        return bool(error) and self._twice[error] >= self._workers
+        if failure.evidence.startswith(_SEGMENTATION_FAULT):
+            error = _SEGMENTATION_FAULT
+        if not error:
+            return False
+        attempts = self._crashes[step, error]
+        attempts.setdefault(generation, set()).add(failure.device)
+        if len(attempts) < ATTEMPTS:
+            return False
+        always, ever = set.intersection(*attempts.values()), set.union(*attempts.values())
+        return not always or len(ever) >= self._workers

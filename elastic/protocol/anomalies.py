@@ -10,7 +10,8 @@ from enum import StrEnum
 
 class AnomalyKind(StrEnum):
     """What is not as it should be: a figure that is no number, the loss, the gradient norm, the
-    summed gradients or the parameters and moments, if replicas have different ones."""
+    summed gradients or the parameters and moments, if replicas have different ones. USER_CODE: a
+    data set, a loss function or a callback failed (docs/user-code.md)."""
 
     NAN = "nan"
     INF = "inf"
@@ -18,6 +19,7 @@ class AnomalyKind(StrEnum):
     GRAD_NORM = "grad_norm"
     GRAD_SUM = "grad_sum"
     WEIGHTS = "weights"
+    USER_CODE = "user_code"
 
 
 class Diagnosis(StrEnum):

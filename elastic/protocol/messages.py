@@ -31,11 +31,11 @@ from everstep.elastic.protocol.session import Standing
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId, FailureEvent, FaultKind
 from everstep.health.hangs import Hang
-from everstep.health.heartbeat import Heartbeat
+from everstep.health.heartbeat import Activity, Heartbeat
 from everstep.health.liveness import Stalled
 from everstep.ntp.layout.ranges import Range
 
-PROTOCOL = 2
+PROTOCOL = 3
 """Rises with a release whose processes cannot work with those of the one before: for a new kind of
 message, or where workers exchange anything else (`elastic.launch.upgrade`)."""
 
@@ -325,6 +325,7 @@ class StepDone(msgspec.Struct, frozen=True, tag=True, array_like=True):
     that its replica owns, and `mirror_digests` of those that it holds as first mirror, and so on.
     `valid_seconds` went into validation. `own_seconds` of forward and backward were no waits.
     Where teams own the experts, `expert_digests` are those of its own, and of each mirror.
+    `printed` is what a script's callback wrote to stdout and stderr.
     """
 
     generation: int
@@ -344,6 +345,18 @@ class StepDone(msgspec.Struct, frozen=True, tag=True, array_like=True):
     valid_seconds: float = 0.0
     own_seconds: float = 0.0
     expert_digests: tuple[int, ...] = ()
+    printed: str = ""
+
+
+class UserCodeSlow(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """Worker: at `at`, it has been waiting for data or running a callback for `seconds`. It repeats
+    this with every heartbeat for as long as that lasts."""
+
+    member: Member
+    step: int
+    activity: Activity
+    seconds: float
+    at: float
 
 
 class ShareWritten(msgspec.Struct, frozen=True, tag=True, array_like=True):
@@ -575,7 +588,14 @@ class NodeProgress(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
     node: int
     reports: tuple[
-        PhaseDone | ConnectionLost | StepDone | FaultFired | NodeNotice | SaveReport | Anomaly,
+        PhaseDone
+        | ConnectionLost
+        | StepDone
+        | FaultFired
+        | NodeNotice
+        | SaveReport
+        | Anomaly
+        | UserCodeSlow,
         ...,
     ]
     statuses: tuple[WorkerStatus, ...] = ()
@@ -599,6 +619,7 @@ WorkerMessage = (
     | StepDone
     | SaveReport
     | Anomaly
+    | UserCodeSlow
 )
 AgentMessage = Quiesce | Adopt | PlanChange | SaveRequested | Seal | Stop | Struck | NewFault
 Order = (

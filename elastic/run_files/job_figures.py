@@ -31,6 +31,7 @@ _NAMES = """
     quarantine_over quarantined quiesce replicas_differ restart restored resumed rollback
     running runs_compared signs_dropped stalled start store_outage taken_back took_over
     wall_clock_set workers_ready device_speeds hang straggler calibrated
+    callback_output user_code_returned user_code_slow
 """
 EVENTS = frozenset(_NAMES.split())
 """What a journal of this version may tell of."""
@@ -48,6 +49,8 @@ class Condition(StrEnum):
     DEGRADED = "degraded"
     """It is training, and devices are missing."""
     RECOVERING = "recovering"
+    WAITING_FOR_DATA = "waiting_for_data"
+    RUNNING_CALLBACK = "running_callback"
     SILENT = "silent"
     """It should be training, and is not."""
     COMPLETED = "completed"
@@ -103,6 +106,8 @@ class JobFigures:
     slowest: dict[str, float] = field(default_factory=dict)
     """The newest ranking of devices, with their slowness."""
     hang: Entry | None = None
+    slow_user_code: Entry | None = None
+    """The entry of a wait for data, or of a slow callback, that is under way."""
     unknown: Counter[str] = field(default_factory=Counter)
     clock_skew: float = 0.0
     """Seconds by which times went back from one entry to the next, or a wall clock was set, at
@@ -157,11 +162,17 @@ class JobFigures:
                 self.slow.pop(fields["device"], None)
                 self.slowest.pop(fields["device"], None)
             case "took_over":
+                # The new leader reports again what is still slow.
                 self.slow.clear()
+                self.slow_user_code = None
             case "device_speeds":
                 self.slowest = dict(fields["slowest"])
             case "hang":
                 self.hang = fields
+            case "user_code_slow":
+                self.slow_user_code = fields
+            case "user_code_returned":
+                self.slow_user_code = None
             case "pod_trouble":
                 self.pods[fields["node"]] = fields["reason"]
             case "quarantined":
@@ -208,7 +219,7 @@ class JobFigures:
             self.slowest,
         ):
             known.clear()
-        self.active = 0
+        self.active, self.slow_user_code = 0, None
         reason = "it was started again" if event == "restart" else self.reason
         self._enter(Condition.STARTING, fields["at"], reason, PHASES[0])
 

@@ -207,7 +207,8 @@ class Recorder:
 
     def _read_journal(self) -> Iterator[dict[str, Any]]:
         entries = self._read(JOURNAL, dict[str, Any])
-        return (entry for entry in entries if "event" in entry)
+        # Nothing follows from what callbacks print, and there may be an entry for every step.
+        return (entry for entry in entries if entry.get("event") not in (None, "callback_output"))
 
     def _read(self, name: str, kind: type[Record]) -> Iterator[Record]:
         """The lines of a file, without those that are damaged."""

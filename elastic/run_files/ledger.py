@@ -52,6 +52,10 @@ class State(StrEnum):
     STARTUP = "startup"
     HALTED = "halted"
     VALIDATION = "validation"
+    DATA = "waiting_for_data"
+    """A worker waited for data for so long that the job warned of it."""
+    CALLBACK = "running_callback"
+    """The same for a script's callback."""
 
 
 WORK = State.PRODUCTIVE
@@ -123,6 +127,7 @@ class Ledger:
     _next: _Commit | None = None
     _last_at: float = -math.inf
     _is_over: bool = False
+    _is_in_user_code: bool = False
     _failures: list[Entry] = field(default_factory=list)
     # Seconds that training stood still for the save of a step.
     _stalls: dict[int, float] = field(default_factory=dict)
@@ -174,6 +179,13 @@ class Ledger:
                 self._marks.append(_Mark(fields["at"], State.QUIESCE))
             case "phase_done":
                 self._marks.append(_Mark(fields["done_at"], _AFTER_PHASE[fields["phase"]]))
+            case "user_code_slow":
+                self._marks.append(_Mark(fields["began_at"], State(fields["activity"])))
+                self._is_in_user_code = True
+            case "user_code_returned" | "took_over" if self._is_in_user_code:
+                # A new leader reports anew what is still slow.
+                self._marks.append(_Mark(fields.get("ended_at", fields["at"]), WORK))
+                self._is_in_user_code = False
             case "checkpoint":
                 self._stall(fields["step"], fields.get("stall_seconds", 0.0))
             case "taken_back":

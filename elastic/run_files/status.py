@@ -127,6 +127,8 @@ def _condition(figures: JobFigures, now: float) -> tuple[Condition, float, str]:
     found = figures.condition, figures.since, figures.reason
     if figures.condition in ENDED:
         return found
+    if (slow := figures.slow_user_code) and now < slow["began_at"] + slow["limit_seconds"]:
+        return Condition(slow["activity"]), slow["began_at"], slow["reason"]
     limit = max(SILENT_SECONDS, SILENT_STEPS * figures.ledger.usual_seconds)
     if figures.condition in (Condition.STARTING, Condition.RECOVERING):
         limit = max(limit, LONGEST_RECOVERY)

@@ -17,6 +17,7 @@ is redone, and its line would be written already.
 
 from __future__ import annotations
 
+import math
 import os
 import threading
 import time
@@ -24,33 +25,50 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 
-from everstep.elastic.protocol.messages import WorkerHeartbeat
+from everstep.elastic.protocol.messages import UserCodeSlow, WorkerHeartbeat
 from everstep.elastic.protocol.topology import Member
+from everstep.elastic.store.job_clock import JobClock
 from everstep.elastic.worker.link import AgentLink
 from everstep.health.hangs import Whereabouts
-from everstep.health.heartbeat import Activity, ActivityLog
+from everstep.health.heartbeat import USER_CODE, Activity, ActivityLog
 
 
 class HeartbeatSender:
     """Sends the heartbeats of one worker process, from `start` on until the process ends.
 
-    `log` is for the training thread, to say what it does and when it waits for others.
+    `log` is for the training thread, to say what it does and when it waits for others. Once it has
+    waited for data or run a callback for `slow_seconds`, each heartbeat reports that as well.
     """
 
-    def __init__(self, member: Member, link: AgentLink, interval_seconds: float) -> None:
+    def __init__(
+        self,
+        member: Member,
+        link: AgentLink,
+        interval_seconds: float,
+        slow_seconds: float = math.inf,
+    ) -> None:
         self.log = ActivityLog(member.device, member.incarnation, time.monotonic())
+        self._member = member
         self._link = link
         self._interval_seconds = interval_seconds
+        self._slow_seconds = slow_seconds
 
-    def start(self, locate: Callable[[], Whereabouts]) -> None:
+    def start(self, locate: Callable[[], Whereabouts], clock: JobClock) -> None:
         """Begin to send."""
-        threading.Thread(target=self._send, args=(locate,), name="heartbeat", daemon=True).start()
+        threading.Thread(None, self._send, "heartbeat", (locate, clock), daemon=True).start()
 
-    def _send(self, locate: Callable[[], Whereabouts]) -> None:
+    def _send(self, locate: Callable[[], Whereabouts], clock: JobClock) -> None:
         had_descriptor = True
         while True:
             heartbeat = self.log.heartbeat(time.monotonic())
-            if not heartbeat.finished and heartbeat.current.activity is not Activity.AWAITING_PLAN:
+            span = heartbeat.current
+            if span.activity in USER_CODE and span.own_seconds >= self._slow_seconds:
+                self._link.send_later(
+                    UserCodeSlow(
+                        self._member, span.step, span.activity, span.own_seconds, clock.now()
+                    )
+                )
+            if not heartbeat.finished and span.activity is not Activity.AWAITING_PLAN:
                 with suppress(Exception):  # It must not cost the worker its life.
                     heartbeat = replace(heartbeat, whereabouts=locate())
             self._link.send(WorkerHeartbeat(heartbeat))

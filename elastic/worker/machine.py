@@ -434,6 +434,7 @@ class WorkerMachine:
             valid_seconds=event.valid_seconds,
             own_seconds=event.own_seconds,
             expert_digests=outcome.expert_digests,
+            printed=outcome.printed,
         )
         report: Effect = events.Send(done) if awaited else events.SendLater(done)
         if self._adopting:

@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import hashlib
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
 from threading import TIMEOUT_MAX, Timer
 
@@ -80,6 +81,7 @@ class Worker:
         """Takes the faults that are injected while the job runs, in the link's thread."""
         self._rendezvous: RendezvousStore | None = None
         self._compute_began = self._valid_seconds = 0.0
+        self._shown = Activity.AWAITING_PLAN
 
     def attach(self, trainable: Trainable, at: Callable[[FaultPhase], None]) -> None:
         """Train `trainable`. `at` is called in the middle of each phase of an adoption, while
@@ -91,7 +93,7 @@ class Worker:
         """Begin to listen, and say that this worker is ready, or that its device has a `defect`."""
         self._link.start(self._receive)
         self._heartbeats.start(
-            partial(whereabouts, self.member.device, self.groups, FlightRecorder())
+            partial(whereabouts, self.member.device, self.groups, FlightRecorder()), self._clock
         )
         self._link.send(Ready(self.member, accelerator, defect))
 
@@ -137,6 +139,20 @@ class Worker:
         self._show(self.machine.activity)
         self.groups.trail.begin_step()
         self._compute_began = time.perf_counter()
+
+    @contextmanager
+    def in_user_code(self, activity: Activity) -> Iterator[None]:
+        """Wait for data, or run a callback. That has its own deadline, and does not count as
+        compute time, which would make this GPU look like a straggler."""
+        before, began, clock = self._shown, time.perf_counter(), self.groups.trail.clock
+        clock.pause()
+        self._show(activity)
+        try:
+            yield
+        finally:
+            self._show(before)
+            clock.resume()
+            self._compute_began += time.perf_counter() - began
 
     def reach_boundary(self, unmixed: bool) -> None:
         """Forward and backward are done. Raises StepAborted if this worker is to stop at once.
@@ -252,7 +268,7 @@ class Worker:
 
     def _show(self, activity: Activity) -> None:
         """What heartbeats report from now on."""
-        decided = self.machine
+        decided, self._shown = self.machine, activity
         self._heartbeats.log.begin(
             activity,
             decided.session.step,

@@ -22,6 +22,7 @@ class StepOutcome:
     data_seconds: float = 0.0
     mirror_digests: tuple[int, ...] = ()
     expert_digests: tuple[int, ...] = ()
+    printed: str = ""
 
 
 class CheckpointUnusable(Exception):

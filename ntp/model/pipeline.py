@@ -71,8 +71,8 @@ class ForwardBackward:
         self.position = 0, 0
         """The step, and the samples before it, for a loss function of the user's."""
         self.counts: Any = 0.0
-        """What a loss function of the user's has counted in the newest run: its tokens, and then
-        the sum and the count of each metric."""
+        """What a loss function of the user's has counted in the newest run: its tokens, the sum
+        and the count of each metric, and last the ids that are outside the vocabulary."""
 
     def run(
         self,
@@ -88,9 +88,7 @@ class ForwardBackward:
         numbers of samples, `length` is that of the sequence. The sum is 0 on all stages but the
         last. It is a float64 on the device, which nobody waits for here.
         """
-        self.counts = 0.0
-        while self._sent:
-            self._sent.pop(0).send()
+        self._begin()
         self._scale = scale
         for chunk in self._chunks:
             cast(Slot, chunk.slot).length = self._context.length if self._context else length
@@ -113,9 +111,7 @@ class ForwardBackward:
 
         When it returns, all stages have received what was sent to them.
         """
-        self.counts = 0.0
-        while self._sent:
-            self._sent.pop(0).send()
+        self._begin()
         for chunk in self._chunks:
             chunk.eval()
         try:
@@ -150,6 +146,11 @@ class ForwardBackward:
         exchange.receive()
         gradient += theirs
         self._sent.append(exchange)
+
+    def _begin(self) -> None:
+        self.counts = 0.0
+        while self._sent:
+            self._sent.pop(0).send()
 
     def _sum(self, losses: Iterable[Tensor]) -> Tensor:
         total = torch.zeros((), dtype=torch.float64, device=self._device)

@@ -54,7 +54,7 @@ def test_a_loss_of_logits_sees_the_whole_sequence_of_a_team_with_unlike_degrees(
         (CALL, "exit(3)", "exited before it began to train: 3"),
         (CALL, "1 / 0", 'mine.py", line 31, in <module>'),
         ("return [torch", "yield from [torch", "is generator, without samples by number"),
-        ("% 50", "+ 50", "token 64, but model.vocab_size is 50"),
+        ("% 50", "+ 50", "sample 0 has token 50 at position 0, but model.vocab_size is 50"),
         ("first + 16", "first + 9", "shape [1, 8], but train.seq_length is 15"),
         ("losses.sum(),", "losses.sum() #", "the loss function returned Tensor"),
         ("losses.sum(),", "losses.sum() * torch.rand(()),", "another result each time"),

@@ -24,6 +24,7 @@ from rich.text import Text
 
 from everstep.elastic.checkpoint.manifest import Tier
 from everstep.elastic.config.cluster import ParallelConfig
+from everstep.elastic.protocol.anomalies import AnomalyKind, Remedy
 from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.progress import RecentSteps
 from everstep.health.words import duration, gist
@@ -57,6 +58,7 @@ SENTENCES = {
     "quarantine_over": "{device} may be used again",
     "hang": "hang in step {step}: {reason}",
     "straggler": "{reason}",
+    "user_code_slow": "WARNING: {reason}",
     "stalled": "stalled: {reason}",
     "replicas_differ": "REPLICAS DIFFER after step {step}: {digests}",
     "non_finite": "step {step}: loss or gradients are not finite, update skipped",
@@ -82,19 +84,19 @@ SENTENCES = {
 @contextlib.contextmanager
 def view(console: Console, title: str, parallel: ParallelConfig, steps: int) -> Iterator[Listener]:
     """A listener for the journal's entries; shows the job until the block ends."""
-    if console.is_terminal and not console.is_dumb_terminal:
-        panel = _Panel(title, parallel, steps)
-        with Live(panel, console=console, refresh_per_second=8, transient=False):
-            yield panel.listen
-        return
     lines = _Lines(console, title, steps)
-    writing = threading.Thread(target=lines.write, name="view", daemon=True)
-    writing.start()
-    try:
-        yield lines.listen
-    finally:
-        lines.end()
-        writing.join()
+    if not console.is_terminal or console.is_dumb_terminal:
+        with lines.writing():
+            yield lines.listen
+        return
+    panel = _Panel(title, parallel, steps)
+
+    def listen(event: str, fields: Mapping[str, Any]) -> None:
+        # The panel has one line for an event. These have several, and are printed above it.
+        (lines if event in ("callback_output", "anomaly") else panel).listen(event, fields)
+
+    with Live(panel, console=console, refresh_per_second=8, transient=False), lines.writing():
+        yield listen
 
 
 class _Lines:
@@ -117,14 +119,20 @@ class _Lines:
         elif (sentence := describe(event, fields)) is not None:
             self._add(sentence)
 
-    def end(self) -> None:
-        """Nothing follows."""
-        if self._left_out:
-            self._waiting.put(f"{self._left_out} lines were left out, as nobody read them in time")
-        self._waiting.put(None)
+    @contextlib.contextmanager
+    def writing(self) -> Iterator[None]:
+        """Write lines as they come, in a thread, until the end of the block."""
+        thread = threading.Thread(target=self._write, name="view", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            if left_out := self._left_out:
+                self._waiting.put(f"{left_out} lines were left out, as nobody read them in time")
+            self._waiting.put(None)
+            thread.join()
 
-    def write(self) -> None:
-        """Write lines as they come, until the end."""
+    def _write(self) -> None:
         while (text := self._waiting.get()) is not None:
             self._console.print(
                 f"[{self._title}] {text}", markup=False, highlight=False, soft_wrap=True
@@ -278,6 +286,12 @@ def describe(event: str, fields: Mapping[str, Any]) -> str | None:
             # Where no process ended, the job goes on as it was.
             what += "failed" if fields["member"] else "has trouble"
             return f"{what}: {gist(fields['evidence'])} (step {fields['at_step']})"
+        case "callback_output":
+            return str(fields["text"])
+        case "anomaly" if fields["kind"] == AnomalyKind.USER_CODE:
+            # The others are the reason of a failure, or of the job's end.
+            is_warning = fields["action"] in (Remedy.REDO, Remedy.CONTINUE)
+            return f"WARNING: {fields['reason']}" if is_warning else None
         case "taken_back" if fields["steps"]:
             steps = counted(fields["steps"], "committed step")
             return f"{steps} are taken again, from step {fields['step']} on"

@@ -86,6 +86,8 @@ STATES = {
     State.CHECKPOINT: "training stood still for a save",
     State.STARTUP: "from the launch until the first step began",
     State.VALIDATION: "measuring the loss on validation data",
+    State.DATA: "long waits for the data set",
+    State.CALLBACK: "slow callbacks of the script",
     State.HALTED: "between an end and the next start",
 }
 

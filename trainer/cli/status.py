@@ -36,6 +36,8 @@ EXIT_CODES = {
     Condition.STARTING: 1,
     Condition.RECOVERING: 1,
     Condition.DEGRADED: 1,
+    Condition.WAITING_FOR_DATA: 1,
+    Condition.RUNNING_CALLBACK: 1,
     Condition.HALTED: 3,
     Condition.FAILED: 3,
     Condition.INTERRUPTED: 3,

@@ -1,56 +1,125 @@
-"""Reads the samples of the next steps while the present one computes."""
+"""Reads the samples of the next steps while the present one computes.
+
+A worker opens and reads all of its data sets in one thread, as torch's DataLoader does. So a data
+set may seek in a file that it shares with another one, or use the global random generators.
+"""
 
 from __future__ import annotations
 
+import sys
+import threading
 import time
-from collections.abc import Iterable, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import AbstractContextManager, nullcontext
+from types import TracebackType
+from typing import Any, TypeVar
 
+from everstep.health.words import duration
 from everstep.trainer.data.samples import Samples
 from everstep.trainer.data.token_file import Tokens
 
+Result = TypeVar("Result")
 Request = tuple[int, tuple[int, ...]]
 """A data step, and the indices of samples in its batch."""
 
 
-class ReadAhead:
-    """Reads from `samples` in a thread of its own what is expected to be asked for next.
+class DataThread:
+    """The thread in which a worker's data sets live. The training thread calls these methods.
 
-    Called by the training thread. `waited_seconds` is how long that has waited for data, until
-    `take_seconds` is called.
+    That thread waits for at most `timeout_seconds`, and does so within `waiting()`.
     """
 
-    def __init__(self, samples: Samples) -> None:
-        self._samples = samples
-        self._thread = ThreadPoolExecutor(1, "data")
-        self._expected: dict[Request, Future[dict[int, Tokens]]] = {}
-        self.waited_seconds = 0.0
+    def __init__(
+        self,
+        timeout_seconds: float = threading.TIMEOUT_MAX,
+        waiting: Callable[[], AbstractContextManager[None]] = nullcontext,
+    ) -> None:
+        self._executor = ThreadPoolExecutor(1, "data")
+        self._newest: Future[Any] = self._executor.submit(threading.get_ident)
+        self._ident: int = self._newest.result()
+        self._overdue: Future[Any] | None = None
+        self._timeout_seconds, self._waiting = timeout_seconds, waiting
+        self._waited_seconds = 0.0
 
-    @property
-    def fingerprint(self) -> str:
-        """That of the data."""
-        return self._samples.fingerprint
+    def submit(self, function: Callable[..., Result], *arguments: Any) -> Future[Result]:
+        """Have `function` called after all that was submitted before."""
+        self._newest = self._executor.submit(function, *arguments)
+        return self._newest
 
-    def read(self, step: int, indices: Sequence[int]) -> dict[int, Tokens]:
-        """As `Samples.read`, and raises what that does."""
-        began = time.perf_counter()
-        expected = self._expected.pop((step, tuple(indices)), None)
-        found = expected.result() if expected else self._samples.read(step, indices)
-        self.waited_seconds += time.perf_counter() - began
-        return found
+    def result(self, future: Future[Result]) -> Result:
+        """Wait for a result. Raises what the function raised, or a TimeoutError whose traceback
+        shows where the thread is stuck."""
+        if not self._await(future):
+            late = TimeoutError(
+                f"the data set did not answer within {duration(self._timeout_seconds)}; if it "
+                "needs longer, raise health.data_timeout_seconds"
+            )
+            raise late.with_traceback(self._stack())
+        return future.result()
 
-    def expect(self, requests: Iterable[Request]) -> None:
-        """These will be read next, and nothing that was expected before besides."""
-        before, self._expected = self._expected, {}
-        for request in requests:
-            if request in before:
-                self._expected[request] = before.pop(request)
-            else:
-                self._expected[request] = self._thread.submit(self._samples.read, *request)
-        for outdated in before.values():
-            outdated.cancel()
+    def await_idle(self) -> None:
+        """Wait until nothing is being read, unless the thread is stuck."""
+        self._await(self._newest)
 
     def take_seconds(self) -> float:
         """How long the training thread has waited since this was called last."""
-        seconds, self.waited_seconds = self.waited_seconds, 0.0
+        seconds, self._waited_seconds = self._waited_seconds, 0.0
         return seconds
+
+    def _await(self, future: Future[Any]) -> bool:
+        # A thread that is still stuck is not given a second timeout.
+        if future.done() or (self._overdue is not None and not self._overdue.done()):
+            return future.done()
+        began = time.perf_counter()
+        with self._waiting():
+            if wait([future], self._timeout_seconds).not_done:
+                self._overdue = self._executor.submit(int)
+        self._waited_seconds += time.perf_counter() - began
+        return future.done()
+
+    def _stack(self) -> TracebackType | None:
+        frame, stack = sys._current_frames().get(self._ident), None
+        while frame is not None:
+            stack = TracebackType(stack, frame, frame.f_lasti, frame.f_lineno)
+            frame = frame.f_back
+        return stack
+
+
+class ReadAhead:
+    """Reads from `samples`, in the data `thread`, what the training thread will ask for next."""
+
+    def __init__(self, samples: Samples, thread: DataThread) -> None:
+        self.fingerprint = samples.fingerprint
+        self._samples, self._thread = samples, thread
+        self._reads: dict[Request, Future[dict[int, Tokens]]] = {}
+        self._asked: set[Request] = set()
+
+    def read(self, step: int, indices: Sequence[int]) -> dict[int, Tokens]:
+        """As `Samples.read`. Raises what `DataThread.result` does."""
+        request = step, tuple(indices)
+        self._asked.add(request)
+        return self._thread.result(self._started(request))
+
+    def expect(self, requests: Iterable[Request]) -> None:
+        """Begin to read these, and drop all others but those that `read` returned since the last
+        call: a step that is taken again must not wait for a slow read a second time."""
+        wanted = dict.fromkeys((*self._asked, *requests))
+        self._asked = set()
+        self._drop(self._reads.keys() - wanted)
+        for request in wanted:
+            self._started(request)
+
+    def forget(self, *, finished_too: bool) -> None:
+        """Drop what is still being read, or everything, so that it is read anew when needed."""
+        self._asked = set()
+        self._drop([key for key, each in self._reads.items() if finished_too or not each.done()])
+
+    def _started(self, request: Request) -> Future[dict[int, Tokens]]:
+        if request not in self._reads:
+            self._reads[request] = self._thread.submit(self._samples.read, *request)
+        return self._reads[request]
+
+    def _drop(self, requests: Iterable[Request]) -> None:
+        for request in requests:
+            self._reads.pop(request).cancel()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping
+from functools import cached_property
 from itertools import accumulate, chain, pairwise, starmap
 from math import prod
 from typing import Any
@@ -87,6 +88,7 @@ class ReplicaBatch:
     def __iter__(self) -> Iterator[MicroBatch]:
         return iter(self._micro_batches)
 
+    @cached_property
     def digests(self) -> list[int]:
         """Digest of each sample, in order."""
         return [sample_digest(index, window.tobytes()) for index, window in self._windows.items()]

@@ -110,9 +110,10 @@ class TokenSamples:
     def _sample(self, number: int) -> Tokens:
         place, sample = self._blend.at(number)
         tokens = self._sets[place].sample(sample)
-        largest = int(tokens.max())
-        if largest >= self._vocabulary:
-            raise DataError(_too_large(self._sets[place].name, largest, self._vocabulary))
+        if tokens.min() < 0 or tokens.max() >= self._vocabulary:
+            position = int(((tokens < 0) | (tokens >= self._vocabulary)).argmax())
+            problem = _too_large(self._sets[place].name, int(tokens[position]), self._vocabulary)
+            raise DataError(f"{problem} (sample {sample}, position {position})")
         return tokens
 
 

@@ -9,7 +9,8 @@ from everstep.elastic.protocol.data_order import data_parts
 from everstep.elastic.protocol.plan import Plan
 from everstep.trainer.config.ramp import lag_of
 from everstep.trainer.config.run import TrainConfig
-from everstep.trainer.data.read_ahead import ReadAhead, Request
+from everstep.trainer.data.read_ahead import Request
+from everstep.trainer.data.samples import Samples
 from everstep.trainer.data.token_file import Tokens
 
 
@@ -22,7 +23,7 @@ class StepSamples:
 
     train: TrainConfig
     plan: Plan
-    data: ReadAhead
+    data: Samples
     bad_samples: Callable[[int, Collection[int]], Mapping[int, float]]
 
     @property

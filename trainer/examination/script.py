@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 from fnmatch import fnmatchcase
-from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -25,9 +24,9 @@ from everstep.trainer.config.run import USUALLY_UNDECAYED, RunConfig
 from everstep.trainer.config.script import SCRIPT_MODEL, Script
 from everstep.trainer.model.provider import definition_of, settings_of
 from everstep.trainer.model.request import Request, request_of
+from everstep.trainer.script.passes import ScriptPasses
 from everstep.trainer.script.running import recipe_of
-from everstep.trainer.script.samples import open_script_data, stacked
-from everstep.trainer.script.whole_model import ScriptPasses
+from everstep.trainer.script.samples import open_script_data
 
 
 def read(question: bytes) -> Read:
@@ -65,11 +64,14 @@ def trial(question: bytes) -> Tried:
     sample = samples.read(0, [0])[0]
     chunk, length = _Blank(config.vocabulary), config.train.seq_length
     passes = ScriptPasses(recipe.loss, model.config, length, (), [chunk], Pretended(), None, CPU)
-    batches = [MicroBatch(partial(stacked, [sample], CPU), None)]
-    if len({repr(float(passes.run(batches.__iter__, [1], length))) for _ in range(2)}) > 1:
+    batches = [MicroBatch([sample], None)]
+    losses = {repr(float(passes.run(batches.__iter__, [1], length))) for _ in range(2)}
+    if failure := passes.take_failure() or passes.wrong_id():
+        raise failure.error or ModelRefused(f"{failure.what}; set that to what the tokenizer has")
+    if len(losses) > 1:
         raise ModelRefused(
-            "the loss function gives another result each time for the same batch, so the slots of "
-            "a replica would differ; draw random numbers in the data set, seeded by the sample"
+            "the loss function gives another result each time for the same batch, so the ranks of "
+            "a replica would differ; draw random numbers in the data set, where they are seeded"
         )
     (mask,) = passes.model.calls
     if mask is not None and (mask.bool() != torch.ones_like(mask).bool().triu(1)).any():
@@ -97,10 +99,5 @@ class _Blank:
         self.config = SimpleNamespace(sequence_parallel=False)
 
     def __call__(self, tokens: Tensor, *_: Any, labels: Tensor | None, **__: Any) -> Tensor:
-        if (largest := int(tokens.max())) >= len(self.local_rows):
-            raise ModelRefused(
-                f"the data have token {largest}, but model.vocab_size is {len(self.local_rows)}; "
-                "set it to what their tokenizer has"
-            )
         values = tokens.float().cos().requires_grad_()
         return values + 2 if labels is not None else values.unsqueeze(-1) * self.local_rows.cos()

@@ -142,9 +142,10 @@ class RerunMachine:
         # The step for which the job ended before.
         self._left_at = doubt.step if doubt is not None and doubt.has_resumed else None
         self._step = 0
-        self._forget()
+        self.forget()
 
-    def _forget(self) -> None:
+    def forget(self) -> None:
+        """Forget the runs of the step in flight."""
         self.state = RerunState.NOT_RUNNING_YET
         self._kind: AnomalyKind | None = None
         self._result: StepResult | None = None
@@ -222,7 +223,7 @@ class RerunMachine:
         self, result: StepResult, anomaly: AnomalyKind | None, in_a_row: int, is_whole: bool
     ) -> Ruling:
         if self._is_settled:
-            self._forget()
+            self.forget()
             return Ruling(Next.COMMIT if result.is_applicable else Next.SKIP)
         if self.mode is RerunMode.DISABLED:
             self.state = RerunState.NOT_RUNNING_YET
@@ -242,7 +243,7 @@ class RerunMachine:
         difference = result.difference(self._result)
         if self.mode is RerunMode.REPORT_DETERMINISM_STATS:
             self.difference = difference
-            self._forget()
+            self.forget()
             return Ruling(Next.COMMIT if result.is_applicable else Next.SKIP)
         if difference <= self._settings.tolerance:
             self._result = result
@@ -325,5 +326,5 @@ class RerunMachine:
     ) -> Ruling:
         assert self._kind is not None
         finding = Finding(self._kind, diagnosis, remedy, replica, reason)
-        self._forget()
+        self.forget()
         return Ruling(following, status, finding)

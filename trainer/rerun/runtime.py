@@ -74,6 +74,10 @@ class Reruns:
         self._machine.begin(step)
         self._sums.begin(again)
 
+    def forget(self) -> None:
+        """The runs of the step in flight say nothing, as user code failed in one of them."""
+        self._machine.forget()
+
     def judge(
         self,
         result: StepResult,

@@ -47,19 +47,24 @@ def train(
     to this call, which does not return.
 
     ``model()`` is a provider (docs/models.md). ``data()`` and ``valid()`` open data sets; steps
-    take their samples in order, and begin again at the end. `config` has the sections of a job
+    take their samples in order, and begin again at the end. One thread opens and reads them, and
+    the global random generators are seeded for each sample. `config` has the sections of a job
     file.
 
     ``loss(model, batch)`` gets a microbatch, stacked and on the device, and calls the model once,
     as if it were whole: ``model(tokens, labels=labels)`` gives the loss of each token, ``[batch,
-    sequence]``, and ``model(tokens)`` all logits; ``model.step`` counts from 0. It returns the sum
-    of the losses, the number of tokens that count, and if it likes a dict of metrics, each a sum
-    and a count. It draws no random numbers. In all pipeline stages but the last, its call of the
-    model does not return.
+    sequence]``, and ``model(tokens)`` all logits; ``model.step`` counts from 0. A label of -100 has
+    the loss 0. The function returns the sum of the losses, the number of tokens that count, and
+    optionally a dict of metrics, each a sum and a count. It draws no random numbers. In all
+    pipeline stages but the last, its call of the model does not return.
 
-    ``on_step(figures)`` is called in one worker behind each commit, with ``step``, ``loss``,
+    ``on_step(figures)`` is called in one worker after each commit, with ``step``, ``loss``,
     ``grad_norm``, ``tokens``, ``learning_rate``, ``valid_loss`` and ``metrics``. A call is missed
-    if that worker is lost just then, and repeated for a step that is taken again.
+    if that worker is lost just then, and repeated for a step that is taken again. What it prints
+    appears in the job's output.
+
+    If one of these functions raises again on another worker, the job saves a checkpoint and halts
+    with the traceback (docs/user-code.md).
     """
     if RUNNING not in os.environ:
         raise SystemExit(f"start it as a job: everstep script {' '.join(sys.argv)}")

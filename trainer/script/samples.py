@@ -1,13 +1,21 @@
-"""The samples of a script's data set, by step: there is no position to save here either."""
+"""The samples of a script's data set, by step: there is no position to save here either.
+
+The global random generators of Python, NumPy and torch are seeded for each sample, from the job's
+seed, the epoch and the sample's index. So a random crop or mask is the same on all ranks that read
+the sample, and after any failure, but differs from epoch to epoch.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import random
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
-from torch.utils._pytree import tree_leaves, tree_map_only
+from torch.utils._pytree import tree_leaves
 from torch.utils.data import IterableDataset, default_collate
 from xxhash import xxh3_64
 
@@ -15,8 +23,10 @@ from everstep.ntp.layout.description import ModelRefused
 from everstep.ntp.model.pipeline import MicroBatch
 from everstep.trainer.config.ramp import samples_before
 from everstep.trainer.config.run import TrainConfig
+from everstep.trainer.data.permutation import key_of
 from everstep.trainer.data.replica_batch import ReplicaBatch
 from everstep.trainer.script.recipe import DataSet, Recipe
+from everstep.trainer.script.tracebacks import USER_ERRORS
 from everstep.trainer.script.whole_model import alone
 
 LOOKED_AT = 8
@@ -24,10 +34,12 @@ LOOKED_AT = 8
 
 
 class Sample(NamedTuple):
-    """What a data set gave, and its digest."""
+    """What a data set gave for the index `number`, its digest, and the data step that took it."""
 
     value: Any
     digest: bytes
+    number: int
+    data_step: int
 
     def tobytes(self) -> bytes:
         """What stands for it in the digest of a batch."""
@@ -35,36 +47,64 @@ class Sample(NamedTuple):
 
 
 class ScriptSamples:
-    """`trainer.data.samples.Samples` of `data`; `first` gives the first sample of a step."""
+    """`trainer.data.samples.Samples` of `data`; `before` counts the samples before a step.
 
-    def __init__(self, data: DataSet, first: Callable[[int], int]) -> None:
+    `first` is the first sample of the data set.
+    """
+
+    def __init__(self, data: DataSet, before: Callable[[int], int], seed: int) -> None:
         is_indexed = hasattr(data, "__getitem__") and not isinstance(data, IterableDataset)
         if not is_indexed or not len(data):
             raise ModelRefused(
                 f"the script's data set is {type(data).__name__}, without samples by number; give "
                 "one with __len__ and __getitem__, so that a step can be computed again"
             )
-        self._data, self._first = data, first
+        self._data, self._before, self._seed = data, before, seed
         some = [len(data) * number // LOOKED_AT for number in range(LOOKED_AT)]
-        once, again = ([self._sample(number).digest for number in some] for _ in range(2))
+        with _keeping_random_state():
+            self.first = self._sample(0)
+            once, again = ([self._sample(number).digest for number in some] for _ in range(2))
         if once != again:
             raise ModelRefused(
-                "the script's data set gives another sample each time for the same number; seed "
-                "its random numbers with that number"
+                "the script's data set gives another sample each time for the same index; use the "
+                "global generators of random, NumPy or torch, which everstep seeds for each sample"
             )
         self.fingerprint = f"{len(data)} samples, {xxh3_64(b''.join(once)).hexdigest()}"
 
     def read(self, step: int, indices: Sequence[int]) -> dict[int, Any]:
         """These samples of the batch of a step."""
-        first = self._first(step)
-        return {index: self._sample(first + index) for index in indices}
+        before = self._before(step)
+        with _keeping_random_state():
+            return {index: self._sample(before + index, step) for index in indices}
 
-    def _sample(self, number: int) -> Sample:
-        value, digest = self._data[number % len(self._data)], xxh3_64()
-        for leaf in tree_leaves(default_collate([value])):
+    def _sample(self, place: int, step: int = 0) -> Sample:
+        epoch, number = divmod(place, len(self._data))
+        key = key_of(self._seed, epoch, number)
+        random.seed(key)
+        np.random.seed(divmod(key, 2**32))
+        torch.default_generator.manual_seed(key)
+        try:
+            value, digest = self._data[number], xxh3_64()
+            leaves = tree_leaves(default_collate([value]))
+        except USER_ERRORS as error:
+            error.add_note(f"This happened in sample {number} of the data set.")
+            raise
+        for leaf in leaves:
             if isinstance(leaf, torch.Tensor):
                 digest.update(leaf.flatten().view(torch.uint8).numpy().data)
-        return Sample(value, digest.digest())
+        return Sample(value, digest.digest(), number, step)
+
+
+@contextmanager
+def _keeping_random_state() -> Iterator[None]:
+    """The rest of the script, such as a callback, continues its own random sequences."""
+    python, numpy = random.getstate(), np.random.get_state()
+    try:
+        with torch.random.fork_rng(devices=[]):
+            yield
+    finally:
+        random.setstate(python)
+        np.random.set_state(numpy)
 
 
 def open_script_data(
@@ -74,8 +114,8 @@ def open_script_data(
     with alone():
         data = recipe.data()
         valid = recipe.valid() if recipe.valid and train.valid_every else None
-    samples = ScriptSamples(data, partial(samples_before, train))
-    return samples, None if valid is None else ScriptSamples(valid, lambda _step: 0)
+    samples = ScriptSamples(data, partial(samples_before, train), train.seed)
+    return samples, None if valid is None else ScriptSamples(valid, lambda _step: 0, train.seed)
 
 
 class ScriptBatch(ReplicaBatch):
@@ -84,15 +124,4 @@ class ScriptBatch(ReplicaBatch):
     def _cut(
         self, samples: list[Any], parts: list[slice], device: torch.device
     ) -> list[MicroBatch]:
-        # Stacked for each chunk anew: a script may change its batch.
-        return [MicroBatch(partial(stacked, samples[part], device), None) for part in parts]
-
-
-def stacked(samples: Sequence[Sample], device: torch.device) -> Any:
-    """Samples as one batch on `device`, as torch's DataLoader makes it."""
-    batch = default_collate([each.value for each in samples])
-    if device.type == "cpu":
-        return batch
-    return tree_map_only(
-        torch.Tensor, lambda t: t.pin_memory().to(device, non_blocking=True), batch
-    )
+        return [MicroBatch(samples[part], None) for part in parts]

@@ -1,23 +1,46 @@
-"""An error of a user's code, without the frames that are ours, torch's or Python's."""
+"""Errors of a user's code, and their tracebacks without the frames of everstep, torch or Python."""
 
 from __future__ import annotations
 
+import re
 import traceback
 from pathlib import Path
+from typing import Final, NamedTuple
 
 import torch
 
 FRAMES = 5
+USER_ERRORS: Final = (Exception, SystemExit)
+_OF_A_DEVICE: Final = re.compile(
+    "CUDA error|CUBLAS_STATUS|cuDNN error|CUDA out of memory|can't allocate memory"
+)
+
+
+class UserError(NamedTuple):
+    """`what` raised the `error`; without an error, `what` is the whole description. `data_steps`
+    are the steps of the data order that have its samples."""
+
+    what: str
+    error: BaseException | None
+    data_steps: tuple[int, ...] = ()
+
+
+def is_device_error(error: BaseException) -> bool:
+    """Whether the GPU failed or memory ran out. That may surface in any line of the user's code,
+    and the process cannot continue after it."""
+    is_torch = isinstance(error, RuntimeError) and bool(_OF_A_DEVICE.search(str(error)))
+    return is_torch or isinstance(error, MemoryError)
 
 
 def users_frames(error: BaseException) -> list[traceback.FrameSummary]:
-    """The frames that an error went through."""
+    """The frames that an error went through, including those of installed packages."""
     others = (f"{Path(__file__).parents[2]}/", f"{Path(torch.__file__).parent}/", "<")
-    python = Path(traceback.__file__).parent
+    python = f"{Path(traceback.__file__).parent}/"
     return [
         each
         for each in traceback.extract_tb(error.__traceback__)
-        if not each.filename.startswith(others) and python not in Path(each.filename).parents[:2]
+        if not each.filename.startswith(others)
+        and (not each.filename.startswith(python) or "-packages/" in each.filename)
     ]
 
 

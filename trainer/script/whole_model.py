@@ -8,19 +8,18 @@ slot's group. So the same code is right at any degree, and in any stage.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import AbstractContextManager
 from functools import cache
 from typing import Any
 
-import torch
 import torch.nn.functional as functional
-from torch import Tensor, nn
+from torch import Tensor
 
 from everstep.ntp.layout.description import ModelRefused
 from everstep.ntp.model.global_state import register, using_groups
 from everstep.ntp.model.measure import Pretended
-from everstep.ntp.model.pipeline import ForwardBackward, MicroBatch
+from everstep.trainer.script.token_ids import IGNORED_LABEL, Checked, checked
 
 
 class _Lone(Pretended):
@@ -57,7 +56,7 @@ def alone(group: Any = None) -> AbstractContextManager[None]:
     return using_groups(lone if group is None else group, lone)
 
 
-class _Hidden(BaseException):
+class HiddenStates(BaseException):
     """Ends the loss function in a chunk that has no output layer, with its hidden states."""
 
 
@@ -73,6 +72,10 @@ class WholeModel:
         self._chunk, self._length, self._padding = chunk, length, padded - length
         self.calls: list[Tensor | None] = []
         """The attention mask of each."""
+        self.ids: list[Checked] = []
+        """The token ids of the call, and its labels if it had any."""
+        self.output: Tensor | None = None
+        """What the call returned."""
 
     def __call__(
         self,
@@ -84,27 +87,37 @@ class WholeModel:
         loss_mask: Tensor | None = None,
         **others: Any,
     ) -> Tensor:
-        """As GPTModel, with causal attention."""
+        """As GPTModel, with causal attention. A position with the label -100 has the loss 0."""
         from megatron.core.tensor_parallel import reduce_from_tensor_model_parallel_region
 
         self._check(input_ids, labels, others)
+        chunk, vocabulary = self._chunk, len(self._chunk.local_rows)
+        self.ids = [checked("token", input_ids.long(), vocabulary)]
+        ignored = None
+        if labels is not None:
+            ignored = labels.long() == IGNORED_LABEL
+            self.ids.append(checked("label", labels.long(), vocabulary, ignored))
+            labels = self.ids[-1].safe
+            if self.config.mtp_num_layers:
+                loss_mask = ~ignored if loss_mask is None else loss_mask * ~ignored
         self.calls.append(attention_mask)
-        chunk = self._chunk
         tokens, positions, targets, mask = (
             each if each is None or not self._padding else functional.pad(each, (0, self._padding))
-            for each in (input_ids, position_ids, labels, loss_mask)
+            for each in (self.ids[0].safe, position_ids, labels, loss_mask)
         )
         with alone(chunk.slot.group):
             output: Tensor = chunk(tokens, positions, None, labels=targets, loss_mask=mask)
         if not chunk.chunk.has_output:
-            raise _Hidden(output)
+            raise HiddenStates(output)
         output = output[:, : self._length].contiguous()
-        if labels is not None:
-            return output
+        if ignored is not None:
+            self.output = output.masked_fill(ignored, 0.0)
+            return self.output
         rows = chunk.local_rows
         own = output.index_select(-1, rows.clamp(min=0)).masked_fill(rows < 0, 0)
         logits: Tensor = reduce_from_tensor_model_parallel_region(own, group=chunk.slot.group)
-        return chunk.slot.context.whole(logits) if chunk.slot.context else logits
+        self.output = chunk.slot.context.whole(logits) if chunk.slot.context else logits
+        return self.output
 
     forward = __call__
 
@@ -118,6 +131,13 @@ class WholeModel:
                 f"the model is called with tokens of shape {list(tokens.shape)}, but "
                 f"train.seq_length is {self._length}; give it [batch, {self._length}]"
             )
+        if labels is not None and labels.shape != tokens.shape:
+            raise ModelRefused(
+                f"the model is called with labels of shape {list(labels.shape)}, and tokens of "
+                f"shape {list(tokens.shape)}; give it one label for each token"
+            )
+        if any(each is not None and each.is_floating_point() for each in (tokens, labels)):
+            raise ModelRefused("the model is called with floating-point ids; give it integers")
         if labels is None and self.config.mtp_num_layers:
             raise ModelRefused("mtp_num_layers needs the labels; call the model with them")
         for name, value in others.items():
@@ -125,44 +145,3 @@ class WholeModel:
                 raise ModelRefused(
                     f"the model is called with {name}, which everstep cannot follow; leave it out"
                 )
-
-
-class ScriptPasses(ForwardBackward):
-    """Passes whose microbatches have, as their `inputs`, what a script's `loss` takes.
-
-    `config` is that of the whole model, `length` that of a sequence, and `metrics` are the names of
-    those that are kept. `model` and `reported` are of the newest call.
-    """
-
-    def __init__(
-        self,
-        loss: Callable[[Any, Any], tuple[Any, ...]],
-        config: Any,
-        length: int,
-        metrics: tuple[str, ...],
-        *others: Any,
-    ) -> None:
-        super().__init__(*others)
-        self._loss, self._config, self._length, self._metrics = loss, config, length, metrics
-
-    def _forward(self, model: nn.Module, batch: MicroBatch) -> Tensor:
-        self.model = WholeModel(model, self._config, self._length, self._padded(self._length))
-        self.model.step, self.model.samples_before = self.position
-        try:
-            with alone():
-                given = self._loss(self.model, batch.inputs())
-        except _Hidden as hidden:
-            return hidden.args[0]  # type: ignore[no-any-return]
-        match given:
-            case (Tensor() as total, tokens, *rest) if total.numel() == 1 and self.model.calls:
-                self.reported = tuple(metrics := rest[0] if rest else {})
-            case _:
-                raise ModelRefused(
-                    f"the loss function returned {type(given).__name__}; call the model, and "
-                    "return the sum of the losses and the number of tokens"
-                )
-        numbers = [tokens, *(each for name in self._metrics for each in metrics.get(name, (0, 0)))]
-        zero = total.new_zeros((), dtype=torch.float64)
-        with torch.no_grad():
-            self.counts += torch.stack([(zero + e).sum() for e in numbers]) * bool(batch.factor)
-        return total.view(1, 1) * batch.factor

@@ -54,8 +54,8 @@ from everstep.trainer.model.request import request_of
 from everstep.trainer.rerun.runtime import Reruns
 from everstep.trainer.rerun.spike import SpikeDetector
 from everstep.trainer.rerun.state_check import HeldState, StateCheck
+from everstep.trainer.script.passes import ScriptPasses
 from everstep.trainer.script.running import recipe_of
-from everstep.trainer.script.whole_model import ScriptPasses
 from everstep.trainer.step.held_parts import HeldPart
 from everstep.trainer.step.initial_weights import initialize, own_values, read_initial
 from everstep.trainer.step.loss_scale import LossScale, initial_scale

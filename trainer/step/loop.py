@@ -5,41 +5,42 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
-from typing import cast
 
 import torch
 import torch.distributed as dist
-from torch import Tensor, nn
+from torch import Tensor
 
 from everstep.elastic.agent.processes import WorkerSpec
 from everstep.elastic.checkpoint.manifest import Tier
 from everstep.elastic.faults.in_worker import FaultHook
-from everstep.elastic.faults.schema import RECOVERY_PHASES, Fault, FaultInjection, FaultPhase
+from everstep.elastic.faults.schema import FaultPhase
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.data_order import data_step
-from everstep.elastic.protocol.messages import Anomaly
-from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.messages import Anomaly, StepFigures
 from everstep.elastic.protocol.salvage import StepShare, count, dealt
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.worker.runtime import Worker
-from everstep.ntp.layout.ranges import EvenParts, Range
-from everstep.ntp.model.slot import Slot
+from everstep.health.heartbeat import Activity
 from everstep.ntp.model.windows import square_norm
 from everstep.trainer.checkpoint.saver import Saver
 from everstep.trainer.config.ramp import lag_of, samples_before, thinned
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.data.read_ahead import ReadAhead
+from everstep.trainer.data.read_ahead import DataThread
 from everstep.trainer.data.replica_batch import ReplicaBatch, indices_of
-from everstep.trainer.data.samples import Samples, copies_of, open_samples, open_validation
+from everstep.trainer.data.samples import Samples
 from everstep.trainer.data.sampling import combine
 from everstep.trainer.data.step_samples import StepSamples
+from everstep.trainer.rerun import user_errors
 from everstep.trainer.rerun.machine import Finding, Next, Ruling
 from everstep.trainer.rerun.results import ShareResult, StepResult
-from everstep.trainer.script.running import recipe_of
-from everstep.trainer.script.samples import ScriptBatch, open_script_data
+from everstep.trainer.script.passes import ScriptPasses
+from everstep.trainer.step import callbacks
+from everstep.trainer.step.step_data import VALIDATION_REMEDY, StepData
+from everstep.trainer.step.step_faults import StepFaults
 from everstep.trainer.step.training import Training
+from everstep.trainer.step.user_code import UserCode, UserCodeFailed, describe
+from everstep.trainer.step.validation import validation_slices
 from everstep.trainer.step.vote import Vote
-from everstep.trainer.step.wrong_numbers import WrongNumbers
 
 READ_AHEAD_STEPS = 2
 
@@ -62,43 +63,42 @@ class StepLoop:
         self._worker = worker
         self._clock = spec.clock
         self._device = device
-        self._batch: type[ReplicaBatch] = ReplicaBatch
         # How many numbers a script counts with its loss.
-        self._counted = 0
-        samples: Samples
-        self._valid: Samples | None
-        if script := config.script.called:
-            samples, self._valid = open_script_data(recipe_of(script)[0], train)
-            self._batch, self._counted = ScriptBatch, 1 + 2 * len(metrics)
-        else:
-            samples, self._valid = open_samples(config), open_validation(config)
+        self._counted = 2 + 2 * len(metrics) if config.script.called else 0
         self._metric_sums: list[float] = []
-        self.data = ReadAhead(samples)
-        self.copies = copies_of(samples, self._valid)
-        self._faults = faults
-        # The run of the step in flight, of which there are several if its numbers are wrong.
-        self._run = 1
+        self._user_code = UserCode(worker.groups, device, config.data.leave_out)
+        waiting = partial(worker.in_user_code, Activity.DATA)
+        thread = DataThread(config.health.data_timeout_seconds, waiting)
+        self.data = StepData(config, device, thread, self._user_code.record)
+        self._callbacks = callbacks.Callbacks(config, worker, thread)
+        self._faults = StepFaults(faults, worker, spec.clock, lambda: self.training.current)
+        # How many anomalies were reported of the step in flight.
+        self._found = 0
         self._team_tokens = 0
         # The workers whose sums of the gradients were not those of most others in that run.
         self._outvoted: tuple[Member, ...] = ()
-        self._wrong_numbers = WrongNumbers(self._due)
         self.training = Training(
             config,
             worker.groups,
             device,
-            in_optimizer=lambda: self.strike(FaultPhase.OPTIMIZER),
+            in_optimizer=lambda: self._faults.strike(FaultPhase.OPTIMIZER),
             saver=saver,
             token=spec.token,
-            data_seconds=self.data.take_seconds,
+            data_seconds=thread.take_seconds,
             metrics=metrics,
+            on_step=self._on_step,
         )
-        worker.attach(self.training, at=self.strike)
+        worker.attach(self.training, at=self._faults.strike)
 
     def run(self) -> None:
         """Run steps until the last one, or until a vote shows that a pause was requested."""
-        while not self._worker.machine.awaits_plan:
-            self._arm_faults()
-            self._step()
+        try:
+            while not self._worker.machine.awaits_plan:
+                self._faults.arm()
+                self._step()
+        finally:
+            # Building the next model may draw from the generators that are seeded for a sample.
+            self.data.forget(finished_too=False)
 
     def _step(self) -> None:
         worker = self._worker
@@ -106,74 +106,76 @@ class StepLoop:
         step = worker.machine.session.step
         lag = lag_of(self._train, self.training.current.plan, step)
         self.training.current.passes.position = step, samples_before(self._train, step) - lag
-        self._run = 1
-        self.strike(FaultPhase.GATHER)
-        worker.groups.trail.clock.slowed = self._faults.slowness(step)
+        self._faults.run, self._found = 1, 0
+        self._faults.strike(FaultPhase.GATHER)
+        worker.groups.trail.clock.slowed = self._faults.hook.slowness(step)
         self.training.gather_parameters()
-        began = self._clock.now()
-        self._validate()
-        worker.begin_computing(self._clock.now() - began if self._valid_tokens else 0.0)
-        vote, ruling = self._run_share()
-        found = 0
-        if self.training.current.check.is_violated:
-            anomaly = self._corruption()
-            if anomaly.needs_controller:
-                worker.give_up_step(anomaly)
+        for round_ in range(1, user_errors.MOST_ROUNDS + 1):
+            try:
+                self._attempt(again=round_ > 1)
                 return
-            worker.report(anomaly)
-            found += 1
+            except UserCodeFailed:
+                if not self._continues_after(self._user_code_anomaly(round_)):
+                    return
+                worker.repeat_step()
+
+    def _attempt(self, again: bool) -> None:
+        """Compute the step, and commit it or leave it to the controller.
+
+        Raises UserCodeFailed, on all ranks alike.
+        """
+        worker = self._worker
+        self._validate(self.training.current.team)
+        vote, ruling = self._run_share(again)
+        is_corrupt = self.training.current.check.is_violated
+        if is_corrupt and not self._continues_after(self._corruption()):
+            return
         while ruling.next.is_a_run:
-            found += self._report(ruling, found)
+            self._report(ruling)
             worker.repeat_step()
-            self._run += 1
+            self._faults.run += 1
             if ruling.next is Next.RUN_ELSEWHERE:
                 ruling = self._run_share_before()
             else:
                 vote, ruling = self._run_share(again=True)
         if ruling.next is Next.GIVE_UP:
-            worker.give_up_step(self._anomaly(ruling, found))
+            worker.give_up_step(self._anomaly(ruling))
             return
-        self._report(ruling, found)
+        self._report(ruling)
+        if vote.callback_errors and (anomaly := self._repeat_callback()):
+            worker.give_up_step(anomaly)
+            return
         if ruling.next is Next.SKIP:
             vote = vote._replace(skipped=1.0)
         numbers = (*vote, *self._metric_sums)
         worker.commit(numbers, pause=vote.pause > 0, save=vote.saves, writing=int(vote.writing))
 
-    def _validate(self) -> None:
-        """Measure the loss on validation data, if that is due; it travels in the vote of the step.
+    def _validate(self, team: int, thorough: bool = False) -> None:
+        """Begin an attempt with the validation slices of `team`. Their loss travels in the vote.
 
-        It may take many times as long as a step. So it is done in slices, which are dealt to the
-        teams by their shares of the batch, and ends between two of them if others are to stop.
+        Validation may take many times as long as a step, so it ends between two slices if others
+        are to stop. `thorough`: wait for the GPU, to find ids outside the vocabulary.
         """
+        began, valid, current = self._clock.now(), self.data.valid, self.training.current
+        self._user_code.begin()
         self._valid_loss: Tensor | float = 0.0
         self._valid_counts: Tensor | float = 0.0
         self._valid_tokens = 0.0
-        every, step = self._train.valid_every, self._worker.machine.session.step
-        if self._valid is None or every is None:
-            return
-        if step % every and step != self._train.steps - 1:
-            return
-        current, samples = self.training.current, self._train.valid_samples
-        plan, teams = current.plan, current.plan.teams
-        side_by_side = self._train.micro_batch_size * (teams.size // teams.context if teams else 1)
-        slices = validation_slices(samples, side_by_side, plan.stages)
-        shares = list(zip(map(plan.team_of, plan.rows), plan.batch_split, strict=True))
-        start, stop = (
-            len(slices)
-            * sum(share for team, share in shares if team < end)
-            // sum(plan.batch_split)
-            for end in (current.team, current.team + 1)
-        )
-        for part in slices[start:stop]:
+        step = self._worker.machine.session.step
+        for part in validation_slices(self._train, current.plan, step, team) if valid else ():
+            assert valid is not None
             self._worker.begin_validation()
-            team = dealt([part], len(plan.context_groups(current.team)))
-            batch = self._batch_of(self._valid, team, 0, lambda _step, _samples: {})
+            shares = dealt([part], len(current.plan.context_groups(current.team)))
+            batch = self._batch_of(valid, shares, 0, lambda _step, _samples: {})
+            valid.ahead.expect(())
             with self._worker.groups.launching():
                 self._valid_loss += current.passes.evaluate(
                     partial(iter, batch), batch.sizes, self._train.seq_length
                 )
             self._valid_tokens += batch.tokens
             self._valid_counts += current.passes.counts
+            self._note_loss_errors(thorough, VALIDATION_REMEDY)
+        self._worker.begin_computing(self._clock.now() - began if self._valid_tokens else 0.0)
 
     def _batch_of(
         self,
@@ -184,9 +186,11 @@ class StepLoop:
     ) -> ReplicaBatch:
         current = self.training.current
         share, stages, chunks = team[current.group], current.plan.stages, len(current.chunks)
-        return self._batch(
+        batch = self.data.batch(
             self._train, samples, share, step, stages, chunks, self._device, bad_samples, team
         )
+        self._user_code.add_batch(batch)
+        return batch
 
     def _read_ahead(self, samples: StepSamples, step: int) -> None:
         """Have the samples of the steps behind `step` read, as this plan shares them."""
@@ -195,7 +199,7 @@ class StepLoop:
             number = data_step(later, current.plan.left_out)
             share = thinned(current.share(later), self._train, number)
             requests += samples.requests(later, indices_of(share))
-        self.data.expect(requests)
+        self.data.train.ahead.expect(requests)
 
     def _run_share(self, again: bool = False) -> tuple[Vote, Ruling]:
         """Run the step on the samples of this replica, up to the vote.
@@ -210,15 +214,17 @@ class StepLoop:
         numbers = self._numbers() if again else None
         # The boundary: the one place where a healthy replica's ranks all stop (see
         # elastic.worker.machine).
-        worker.reach_boundary(current.sync.unmixed)
-        current.sync.finish(between=lambda: self.strike(FaultPhase.GRAD_SYNC))
+        worker.reach_boundary(current.sync.unmixed and not self._user_code.has_failed)
+        current.sync.finish(between=lambda: self._faults.strike(FaultPhase.GRAD_SYNC))
         if current.experts is not None:
             current.experts.sum_gradients()
-        if not self._faults.is_empty:
-            self._wrong_numbers.flip(current.held[0].state, current.state.gradients)
+        if not self._faults.hook.is_empty:
+            self._faults.wrong_numbers.flip(current.held[0].state, current.state.gradients)
         worker.hold_gradients()
-        self.strike(FaultPhase.VOTE)
+        self._faults.strike(FaultPhase.VOTE)
         vote, results = self._vote(batch, numbers)
+        if vote.user_errors or vote.batch_balance:
+            raise UserCodeFailed
         agree, outvoted = not current.check.sums_differ, None
         if not agree:
             outvoted = self._find_outvoted()
@@ -246,19 +252,72 @@ class StepLoop:
     def _run_share_before(self) -> Ruling:
         """Compute the share of the team before this one, with which no gradient is synced."""
         worker, current = self._worker, self.training.current
-        plan, teams = current.plan, list(current.plan.by_team)
-        before = teams[teams.index(current.team) - 1]
-        team = [each.anew for each in plan.team_shares(worker.machine.session.step, before)]
-        if len(team) != (groups := len(plan.context_groups(current.team))):
+        teams = list(current.plan.by_team)
+        numbers = self._compute_for(teams[teams.index(current.team) - 1])
+        self._faults.strike(FaultPhase.VOTE)
+        if self._user_code.compare(current).has_failed:
+            raise UserCodeFailed
+        dist.all_reduce(numbers, group=worker.groups.world)
+        return current.reruns.compare(share_results(worker.groups.world.read_together(numbers)))
+
+    def _compute_for(self, other: int) -> Tensor:
+        """Compute the share of the team `other`, and sync no gradients; returns `_numbers`."""
+        worker, current = self._worker, self.training.current
+        team = [each.anew for each in current.plan.team_shares(worker.machine.session.step, other)]
+        if len(team) != (groups := len(current.plan.context_groups(current.team))):
             team = dealt(StepShare.of_all(team).fresh, groups)
         self._compute(team, again=True)
         numbers = self._numbers()
         worker.reach_boundary(unmixed=False)
         current.sync.forget()
         worker.hold_gradients()
-        self.strike(FaultPhase.VOTE)
-        dist.all_reduce(numbers, group=worker.groups.world)
-        return current.reruns.compare(share_results(worker.groups.world.read_together(numbers)))
+        return numbers
+
+    def _user_code_anomaly(self, round_: int) -> Anomaly:
+        """Find out why user code failed: all teams repeat the work of the first that failed."""
+        current, step = self.training.current, self._worker.machine.session.step
+        self._note_loss_errors(thorough=True)
+        # Only their count is left of ids in validation data, or in gradients that were kept.
+        counts = (current.state.counts, self._valid_counts)
+        has_bad_ids = any(isinstance(each, Tensor) and bool(each[-1]) for each in counts)
+        first = self._user_code.compare(current, has_bad_ids)
+        self._worker.repeat_step()
+        self._start_over()
+        self._validate(first.team(current.plan), thorough=True)
+        self._compute_for(first.team(current.plan))
+        self._note_loss_errors(thorough=True)
+        second = self._user_code.compare(current)
+        self._start_over()
+        return self._reported(*user_errors.judge(current.plan, step, first, second, round_))
+
+    def _start_over(self) -> None:
+        self.training.current.reruns.forget()
+        self.data.forget(finished_too=True)
+
+    def _note_loss_errors(self, thorough: bool = False, remedy: str = "") -> None:
+        if isinstance(passes := self.training.current.passes, ScriptPasses):
+            self._user_code.record(passes.take_failure(), remedy)
+            self._user_code.record(passes.wrong_id() if thorough else None, remedy)
+
+    def _on_step(self, step: int, figures: StepFigures) -> str:
+        """Have the script's callback called; returns what it printed."""
+        current = self.training.current
+        is_first = current.place == current.plan.placement[0].coordinate
+        if failure := self._callbacks.after(step, figures, is_first):
+            warning = user_errors.callback_warning(step, describe(failure))
+            self._worker.report(self._reported(warning, ()))
+        return self._callbacks.take_printed()
+
+    def _repeat_callback(self) -> Anomaly | None:
+        """Have the last rank repeat the callback of the step before; an anomaly if it fails too."""
+        current, step = self.training.current, self._worker.machine.session.step - 1
+        if current.place == current.plan.placement[-1].coordinate:
+            self._user_code.record(self._callbacks.repeat(step), callbacks.REMEDY)
+        second = self._user_code.compare(current)
+        if not second.raised:
+            return None
+        how = "again on another worker" if len(current.plan.placement) > 1 else "twice"
+        return self._reported(user_errors.halt(f"the callback of step {step}", how, second), ())
 
     def _compute(self, team: Sequence[StepShare], again: bool) -> ReplicaBatch:
         """Forward and backward for this replica's share, of those of its team's context groups.
@@ -275,19 +334,20 @@ class StepLoop:
         team = [thinned(each, self._train, data_step(step, current.plan.left_out)) for each in team]
         computed = sum(count(each.kept) + count(each.fresh) for each in team)
         self._team_tokens = computed * self._train.seq_length
-        samples = StepSamples(self._train, current.plan, self.data, self._faults.factors)
+        samples = StepSamples(self._train, current.plan, self.data.train, self._faults.hook.factors)
         batch = self._batch_of(samples, team, step, samples.factors)
         self._read_ahead(samples, step)
         held = (lambda: True) if again else worker.stop_requested
         current.sync.begin(state.gradients, len(batch.sizes), held)
-        self._wrong_numbers.begin()
+        self._faults.wrong_numbers.begin()
         scale = self.training.loss_factor
         with worker.groups.launching():
             loss = current.passes.run(
                 lambda: iter(batch), batch.sizes, self._train.seq_length, scale
             )
-        state.loss_sum += loss * self._wrong_numbers.loss_factor
+        state.loss_sum += loss * self._faults.wrong_numbers.loss_factor
         state.counts += current.passes.counts
+        self._note_loss_errors()
         self.training.sums.gave(state.loss_sum)
         self.training.sum_tied_gradients()
         return batch
@@ -337,7 +397,7 @@ class StepLoop:
             square = square_norm(state.counted(gradients)) / self.training.loss_factor**2
         if current.experts is not None and current.experts.counts:
             square += square_norm([current.experts.own.gradients]) / self.training.loss_factor**2
-        upper, lower = combine(batch.digests()) if has_batch else (0, 0)
+        upper, lower = combine(batch.digests) if has_batch else (0, 0)
         # What the device computes is added there, so that nobody waits for it.
         mine = Vote(
             square_norm=0.0,
@@ -354,6 +414,9 @@ class StepLoop:
             spikes=float(self.training.spikes.in_a_row) if bounds else 0.0,
             informed=float(bounds is not None),
             valid_tokens=self._valid_tokens if has_batch else 0.0,
+            user_errors=float(self._user_code.has_failed),
+            batch_balance=self._user_code.balance(current),
+            callback_errors=float(self._callbacks.has_failed),
         )
         if numbers is None:
             numbers = self._numbers(with_norm=False)
@@ -375,26 +438,33 @@ class StepLoop:
         current.check.hear(fields[len(mine) :])
         vote = Vote.of(fields)
         if self._counted:
-            (tokens, *sums), (valid_tokens, *valid_sums) = counts.view(2, -1).tolist()
-            vote = vote._replace(tokens=tokens, valid_tokens=valid_tokens)
-            self._metric_sums = sums + valid_sums
+            train, valid = counts.view(2, -1).tolist()
+            errors = vote.user_errors + train[-1] + valid[-1]
+            vote = vote._replace(tokens=train[0], valid_tokens=valid[0], user_errors=errors)
+            self._metric_sums = train[1:-1] + valid[1:-1]
         return vote, share_results(numbers.view(-1, 2))
 
-    def _report(self, ruling: Ruling, found: int) -> int:
-        """Report what was found out of a step that goes on; returns how many anomalies it were."""
-        if ruling.finding is None:
-            return 0
-        self._worker.report(self._anomaly(ruling, found))
-        return 1
+    def _continues_after(self, anomaly: Anomaly) -> bool:
+        """Report an anomaly, and give the step up if the controller has to act on it."""
+        if anomaly.needs_controller:
+            self._worker.give_up_step(anomaly)
+        else:
+            self._worker.report(anomaly)
+        return not anomaly.needs_controller
 
-    def _anomaly(self, ruling: Ruling, found: int) -> Anomaly:
-        """The report of a finding, of which this step had so many before."""
+    def _report(self, ruling: Ruling) -> None:
+        """Report what was found out about a step that continues."""
+        if ruling.finding is not None:
+            self._worker.report(self._anomaly(ruling))
+
+    def _anomaly(self, ruling: Ruling) -> Anomaly:
+        """The report of a finding."""
         finding = ruling.finding
         assert finding is not None
         suspects = self._outvoted
         if finding.kind is not AnomalyKind.GRAD_SUM:
             suspects = self.training.current.reruns.suspects(finding)
-        return self._reported(finding, suspects, found, self._rerun.rollback_steps)
+        return self._reported(finding, suspects, self._rerun.rollback_steps)
 
     def _corruption(self) -> Anomaly:
         """The report of state that changed without an update, or differs between replicas."""
@@ -408,18 +478,19 @@ class StepLoop:
             diagnosis, remedy = Diagnosis.UNDECIDED, remedies.get(policy, Remedy.CONTINUE)
             reason = "replicas differ in parameters or moments, and nothing tells who is wrong"
         finding = Finding(AnomalyKind.WEIGHTS, diagnosis, remedy, None, reason)
-        return self._reported(finding, wrong, 0, self._sdc.every_steps or 0)
+        return self._reported(finding, wrong, self._sdc.every_steps or 0)
 
     def _reported(
-        self, finding: Finding, suspects: tuple[Member, ...], found: int, steps_back: int
+        self, finding: Finding, suspects: tuple[Member, ...], steps_back: int = 0
     ) -> Anomaly:
         machine = self._worker.machine
         step = machine.session.step
+        self._found += 1
         return Anomaly(
             generation=machine.generation,
             member=machine.member,
             step=step,
-            number=found,
+            number=self._found - 1,
             kind=finding.kind,
             diagnosis=finding.diagnosis,
             remedy=finding.remedy,
@@ -429,72 +500,6 @@ class StepLoop:
             at=self._clock.now(),
             sound_before=max(0, step - steps_back),
         )
-
-    def strike(self, phase: FaultPhase) -> None:
-        """Carry out the injected fault that is due in this phase, if any."""
-        if self._faults.is_empty:
-            return
-        worker = self._worker.machine
-        if phase in RECOVERY_PHASES:
-            plan = worker.plan
-            assert plan is not None, "there is a plan to recover with"
-            step = plan.resume_step
-        else:
-            plan, step = self.training.current.plan, worker.session.step
-        if self._had_predecessor(plan, step):
-            return
-        self._faults.forget(worker.struck)
-        run = 1 if phase in RECOVERY_PHASES else self._run
-        fault = self._faults.strike(worker.coordinate, step, phase, self._clock.now(), run=run)
-        if fault is not None and fault.kind is FaultInjection.SKIP_COLLECTIVE:
-            self._worker.groups.trail.skips = True
-
-    def _due(self, kinds: Collection[FaultInjection]) -> Fault | None:
-        machine, plan = self._worker.machine, self.training.current.plan
-        step = machine.session.step
-        if self._had_predecessor(plan, step):
-            return None
-        self._faults.forget(machine.struck)
-        return self._faults.take(kinds, machine.coordinate, step, self._clock.now())
-
-    def _had_predecessor(self, plan: Plan, step: int) -> bool:
-        """Whether another worker had this place before in `step`: it had the faults due there."""
-        redone = plan.redone and step == plan.resume_step
-        return redone and plan.came_anew(self._worker.machine.member)
-
-    def _arm_faults(self) -> None:
-        """Make faults of the forward and backward phases strike in the middle of the model."""
-        model = self.training.current.chunks[0]
-        is_sound = self._faults.is_empty and not self._wrong_numbers.is_persistent
-        slot = cast(Slot, model.slot)
-        for link, phase in ((slot.dispatch, FaultPhase.DISPATCH), (slot.context, FaultPhase.KEYS)):
-            if link is not None and not is_sound:
-                link.partners.midway = partial(self.strike, phase)
-        if is_sound or getattr(model, "faults_armed", False):
-            return
-        layers = model.decoder.layers  # type: ignore[union-attr]
-        middle: nn.Module = layers[len(layers) // 2]  # type: ignore[index, arg-type, assignment]
-
-        def in_forward(
-            module: nn.Module, _inputs: object, outputs: tuple[Tensor, object]
-        ) -> tuple[Tensor, object]:
-            if not module.training:
-                return outputs
-            self.strike(FaultPhase.FORWARD)
-            hidden = self._wrong_numbers.spoil(outputs[0])
-            hidden.register_hook(lambda _gradient: self.strike(FaultPhase.BACKWARD))
-            return hidden, outputs[1]
-
-        middle.register_forward_hook(in_forward)
-        model.faults_armed = True  # type: ignore[assignment]
-
-
-def validation_slices(samples: int, micro_batch_size: int, stages: int) -> list[Range]:
-    """The validation samples in slices of a few microbatches, as many as there are stages or more,
-    which keeps all of them busy."""
-    size = micro_batch_size * stages
-    parts = EvenParts(samples, max(1, samples // size))
-    return [Range(parts.bound(n), parts.bound(n + 1)) for n in range(parts.parts)]
 
 
 def share_results(numbers: Tensor) -> tuple[ShareResult, ...]:

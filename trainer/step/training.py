@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import torch
-from msgspec.structs import asdict
 from torch import Tensor
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
@@ -39,7 +38,8 @@ class Training(LayoutSwitch):
     """Implements `elastic.worker.trainable.Trainable` for a GPT on megatron-core.
 
     Without a `saver`, no checkpoint is ever asked for. `token` is that of the job, and
-    `data_seconds` says how long the step waited for data.
+    `data_seconds` says how long the step waited for data. `on_step` is called with each step that
+    is applied, and returns what the script's callback printed.
     """
 
     def __init__(
@@ -52,9 +52,11 @@ class Training(LayoutSwitch):
         token: str = "",
         data_seconds: Callable[[], float] = lambda: 0.0,
         metrics: tuple[str, ...] = (),
+        on_step: Callable[[int, StepFigures], str] = lambda _step, _figures: "",
     ) -> None:
         super().__init__(config, groups, device, token, metrics)
         self._data_seconds = data_seconds
+        self._on_step = on_step
         self._saver = saver
         self._in_optimizer = in_optimizer
         # Those of saved steps, for their manifests.
@@ -134,9 +136,7 @@ class Training(LayoutSwitch):
                 if count
             ),
         )
-        on_step = self._recipe and self._recipe.on_step
-        if on_step and self.current.place == plan.placement[0].coordinate:
-            on_step({"step": step, **asdict(figures), "metrics": dict(figures.metrics)})
+        printed = self._on_step(step, figures)
         return StepOutcome(
             figures,
             digests[0] if digests else None,
@@ -145,6 +145,7 @@ class Training(LayoutSwitch):
             self._data_seconds(),
             tuple(digests[1:]),
             tuple(experts),
+            printed,
         )
 
     def promote(self) -> None:

@@ -24,6 +24,10 @@ class Vote(NamedTuple):
     `informed` ranks know enough steps to say what is believed of this one; the three fields before
     it are sums over these. `skipped` is set behind the vote: the step has no update, whatever its
     numbers are.
+
+    `user_errors` counts exceptions of the data set or the loss function, and token ids outside the
+    vocabulary. `batch_balance` is 0 unless ranks that must share a batch have different ones
+    (`trainer.step.user_code`). `callback_errors`: the callback raised after the step before.
     """
 
     square_norm: float
@@ -42,6 +46,9 @@ class Vote(NamedTuple):
     valid_loss_sum: float = 0.0
     valid_tokens: float = 0.0
     skipped: float = 0.0
+    user_errors: float = 0.0
+    batch_balance: float = 0.0
+    callback_errors: float = 0.0
 
     @classmethod
     def of(cls, numbers: Sequence[float]) -> Vote:

@@ -49,7 +49,9 @@ def run_worker(connection: Connection, spec: WorkerSpec) -> None:
     device, backend = take_device(spec.member.device, config)
     import_megatron()
     agent = AgentLink(connection)
-    heartbeats = HeartbeatSender(spec.member, agent, spec.health.heartbeat_seconds)
+    heartbeats = HeartbeatSender(
+        spec.member, agent, spec.health.heartbeat_seconds, spec.health.slow_user_code_seconds
+    )
     operation_seconds = spec.health.collective_timeout_seconds
     most_seconds_to_stop = spec.health.quiesce_timeout_seconds / 1.5
     if backend == "nccl":
@@ -93,7 +95,7 @@ def run_worker(connection: Connection, spec: WorkerSpec) -> None:
             f"the data is now {steps.data.fingerprint}, but was {payload.corpus} when the job "
             "started; keep the files that `data` names as they are while it runs"
         )
-    if changed := sorted(dict(payload.copies.items() - steps.copies.items())):
+    if changed := sorted(dict(payload.copies.items() - steps.data.copies.items())):
         raise DataChanged(
             f"the bytes of {', '.join(changed)} differ from those that the job started with; keep "
             "the files that `data` names as they are while it runs"

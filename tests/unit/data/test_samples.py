@@ -12,7 +12,7 @@ from data_sets import numbered, write_set
 
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.data.errors import DataError
-from everstep.trainer.data.read_ahead import ReadAhead
+from everstep.trainer.data.read_ahead import DataThread, ReadAhead
 from everstep.trainer.data.samples import (
     SetRecord,
     check_vocabulary,
@@ -64,12 +64,11 @@ def test_three_epochs_of_a_blend(blend: dict[str, Any]) -> None:
 def test_any_step_can_be_read_first_and_by_parts(blend: dict[str, Any]) -> None:
     config = configured(blend)
     whole = {step: open_samples(config).read(step, range(BATCH)) for step in (8, 3)}
-    again = ReadAhead(open_samples(config))
+    again = ReadAhead(open_samples(config), DataThread())
     again.expect([(3, (0, 1)), (8, (4, 5))])
     for step, indices in [(3, (0, 1)), (3, (2, 3)), (8, (4, 5))]:
         for index, tokens in again.read(step, indices).items():
             assert tokens.tolist() == whole[step][index].tolist()
-    assert again.take_seconds() > 0 == again.take_seconds()
 
 
 def test_validation_samples_are_no_training_samples(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from everstep.elastic.config.health import HealthConfig
 from everstep.health.classify import HeartbeatLost, NoProgress, NotReady, Signal, Stopped
 from everstep.health.events import DeviceId
-from everstep.health.heartbeat import RECENT_SPANS, Activity, Heartbeat, Span
+from everstep.health.heartbeat import RECENT_SPANS, USER_CODE, Activity, Heartbeat, Span
 from everstep.health.liveness import Liveness, Stalled
 from everstep.health.policy import Deadline, look_seconds
 
@@ -25,7 +25,9 @@ SETTINGS = HealthConfig(
     progress_floor_seconds=10.0,
     progress_factor=4.0,
     progress_initial_seconds=60.0,
+    callback_timeout_seconds=900.0,
 )
+LEARNED = [each for each in Activity if each not in USER_CODE]
 DEVICES = (DeviceId(0, 0), DeviceId(0, 1), DeviceId(0, 2))
 FIRST = DEVICES[0]
 TICK = 1 / 16
@@ -292,7 +294,8 @@ def limit(current: Span, finished: list[Span], quantity: str) -> float:
         return 60.0
     cold = [i for i, each in enumerate(finished) if each.cold]
     warm = finished[cold[-1] + 1 :] if cold else finished
-    same = [getattr(each, quantity) for each in warm if each.activity is current.activity]
+    earlier = [each for each in warm if each.step != current.step]
+    same = [getattr(each, quantity) for each in earlier if each.activity is current.activity]
     return max([10.0, *(4.0 * value for value in same)]) if same else 60.0
 
 
@@ -340,7 +343,23 @@ def test_progress_and_stalls_are_judged_as_by_a_model_that_keeps_everything(
             assert placed[stall.device].waiting_seconds == max(waits)
 
 
-@pytest.mark.parametrize("activity", [a for a in Activity if a is not Activity.AWAITING_PLAN])
+@pytest.mark.parametrize(("activity", "limit"), [(Activity.DATA, 600), (Activity.CALLBACK, 900)])
+def test_user_code_has_its_own_deadline_however_fast_it_was_before(activity, limit):
+    liveness = watch(*DEVICES[:2])
+    slow = heartbeat(activity=activity, own=limit + 10, finished=[span(0.1, activity)])
+    assert asked(liveness, slow, heartbeat(DEVICES[1], waiting=limit + 10)) == []
+    assert liveness.stalled() is None
+    [signal] = asked(liveness, heartbeat(activity=activity, own=limit + 11))
+    assert signal.deadline.seconds == limit and signal.deadline.basis.endswith("_timeout_seconds")
+
+
+def test_a_short_span_does_not_set_the_deadline_of_the_rest_of_its_step():
+    liveness = watch(FIRST)
+    before_the_data = Span(Activity.COMPUTING, 7, 3, False, 0.001, 0.0)
+    assert asked(liveness, heartbeat(own=59.0, finished=[before_the_data])) == []
+
+
+@pytest.mark.parametrize("activity", [a for a in LEARNED if a is not Activity.AWAITING_PLAN])
 def test_own_time_beyond_the_deadline_is_a_failure_with_its_reasons(activity: Activity) -> None:
     liveness = watch(FIRST)
     learned = [span(4.0, activity), span(3.0, activity)]

@@ -229,3 +229,17 @@ def test_batches_give_the_ledger_of_single_lines(tmp_path: Path, seed: int) -> N
     write(tmp_path, journal, lines)
     expected = ledger_of(journal, lines).seconds()
     assert StatusReader(tmp_path).read().ledger == pytest.approx(expected, abs=1e-3)
+
+
+@pytest.mark.parametrize("activity", ["waiting_for_data", "running_callback"])
+def test_slow_user_code_has_its_own_condition_and_its_own_time(activity):
+    slow = {"event": "user_code_slow", "at": 115.0, "step": 2, "activity": activity}
+    slow |= {"began_at": 105.0, "limit_seconds": 600.0, "reason": "node0/0 waits"}
+    returned = {"event": "user_code_returned", "at": 406.0, "step": 2, "ended_at": 405.0}
+    waiting = status_of([*BEGUN, slow], steps(104.0, 105.0), now=400.0)
+    assert (waiting.condition, waiting.since, waiting.reason) == (activity, 105.0, "node0/0 waits")
+    assert status_of([*BEGUN, slow], steps(104.0, 105.0), now=800.0).condition is Condition.SILENT
+    resume = {"event": "phase_done", "at": 103.0, "phase": "resume", "done_at": 103.0}
+    after = status_of([*BEGUN, resume, slow, returned], steps(104, 105, 406, 407, 408), now=408.0)
+    assert after.condition is Condition.STEPPING
+    assert (after.ledger[activity], after.ledger["slow"]) == (300.0, pytest.approx(0.0, abs=0.1))

@@ -1,0 +1,135 @@
+"""Forward and backward with a script's loss function, which may raise."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, cast
+
+import torch
+from torch import Tensor, nn
+from torch.utils._pytree import tree_map_only
+from torch.utils.data import default_collate
+
+from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.model.pipeline import ForwardBackward, MicroBatch
+from everstep.trainer.script.samples import Sample
+from everstep.trainer.script.token_ids import IGNORED_LABEL, Checked
+from everstep.trainer.script.tracebacks import USER_ERRORS, UserError, is_device_error
+from everstep.trainer.script.whole_model import HiddenStates, WholeModel, alone
+
+
+class ScriptPasses(ForwardBackward):
+    """Passes with a script's `loss`, whose microbatches have samples as their `inputs`.
+
+    `config` is that of the whole model, `length` that of a sequence, and `metrics` are the names of
+    those that are kept. `model` and `reported` are of the newest call.
+
+    If the loss function raises, the pass is completed without it, so that the other ranks do not
+    wait for this one. `take_failure` then tells, and the gradients must not be used.
+    """
+
+    def __init__(
+        self,
+        loss: Callable[[Any, Any], tuple[Any, ...]],
+        config: Any,
+        length: int,
+        metrics: tuple[str, ...],
+        *others: Any,
+    ) -> None:
+        super().__init__(*others)
+        self._loss, self._config, self._length, self._metrics = loss, config, length, metrics
+        self._failure: UserError | None = None
+        self._ids: list[tuple[Sequence[Sample], Checked]] = []
+        self._gives_labels = True
+
+    def take_failure(self) -> UserError | None:
+        """The first exception of the loss function since this was called last."""
+        failure, self._failure = self._failure, None
+        return failure
+
+    def wrong_id(self) -> UserError | None:
+        """The first id outside the vocabulary in the newest run. Waits for the GPU."""
+        for samples, ids in self._ids:
+            if found := ids.first_wrong():
+                row, position, value = found
+                # The loss function may have rearranged its batch.
+                among = [samples[row]] if len(samples) == len(ids.safe) else samples
+                vocabulary = len(cast(Tensor, self._chunks[0].local_rows))
+                hint = f" (the label {IGNORED_LABEL} means no loss)" if value < 0 else ""
+                return UserError(
+                    f"{_named(among)} has {ids.kind} {value} at position {position}{hint}, but "
+                    f"model.vocab_size is {vocabulary}",
+                    None,
+                    tuple(each.data_step for each in among),
+                )
+        return None
+
+    def _begin(self) -> None:
+        super()._begin()
+        self._ids = []
+
+    def _forward(self, model: nn.Module, batch: MicroBatch) -> Tensor:
+        self.model = WholeModel(model, self._config, self._length, self._padded(self._length))
+        self.model.step, self.model.samples_before = self.position
+        try:
+            return self._guarded(batch)
+        except HiddenStates as hidden:
+            return hidden.args[0]  # type: ignore[no-any-return]
+        finally:
+            # It would keep the logits alive until the next microbatch.
+            self.model.output = None
+
+    def _guarded(self, batch: MicroBatch) -> Tensor:
+        samples = batch.inputs
+        try:
+            with alone():
+                return self._counted(self._loss(self.model, self._stacked(samples)), batch)
+        except USER_ERRORS as error:
+            is_from_model = self.model.calls and self.model.output is None
+            if is_from_model or is_device_error(error):
+                raise
+            what, steps = (
+                f"the loss function, given {_named(samples)},",
+                (s.data_step for s in samples),
+            )
+            self._failure = self._failure or UserError(what, error, tuple(steps))
+        finally:
+            if self.model.ids:
+                self._gives_labels = len(self.model.ids) > 1
+        if (output := self.model.output) is None:
+            tokens = torch.arange(self._length, device=self._device).repeat(len(samples), 1)
+            output = self.model(tokens, labels=tokens if self._gives_labels else None)
+        return output.sum().view(1, 1) * 0.0
+
+    def _stacked(self, samples: Sequence[Sample]) -> Any:
+        """Samples as one batch on the device, as torch's DataLoader makes it. Each chunk gets one
+        of its own, as a script may change its batch."""
+        batch = default_collate([each.value for each in samples])
+        if self._device.type == "cpu":
+            return batch
+        return tree_map_only(
+            Tensor, lambda each: each.pin_memory().to(self._device, non_blocking=True), batch
+        )
+
+    def _counted(self, given: Any, batch: MicroBatch) -> Tensor:
+        """Add what the loss function has `given` to the counts; returns its loss."""
+        match given:
+            case (Tensor() as total, tokens, *rest) if total.numel() == 1 and self.model.calls:
+                self.reported = tuple(metrics := rest[0] if rest else {})
+            case _:
+                raise ModelRefused(
+                    f"the loss function returned {type(given).__name__}; call the model, and "
+                    "return the sum of the losses and the number of tokens"
+                )
+        numbers = [tokens, *(each for name in self._metrics for each in metrics.get(name, (0, 0)))]
+        numbers.append(sum(each.wrong.count_nonzero() for each in self.model.ids))
+        self._ids += ((batch.inputs, each) for each in self.model.ids)
+        zero = total.new_zeros((), dtype=torch.float64)
+        with torch.no_grad():
+            self.counts += torch.stack([(zero + e).sum() for e in numbers]) * bool(batch.factor)
+        return total.view(1, 1) * batch.factor
+
+
+def _named(samples: Sequence[Sample]) -> str:
+    numbers = ", ".join(str(each.number) for each in samples)
+    return f"sample {numbers}" if len(samples) == 1 else f"the microbatch of samples {numbers}"

@@ -1,0 +1,61 @@
+"""Which rank calls a script's `on_step`, and what follows if that fails.
+
+The first rank calls it after each commit. If it raises, the next commit vote says so, and the last
+rank repeats the call before that step is committed. If it raises there too, the job halts with a
+checkpoint of the step whose callback failed.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec.structs import asdict
+
+from everstep.elastic.protocol.messages import StepFigures
+from everstep.elastic.worker.runtime import Worker
+from everstep.health.heartbeat import Activity
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.data.read_ahead import DataThread
+from everstep.trainer.script.callback import call
+from everstep.trainer.script.running import recipe_of
+from everstep.trainer.script.tracebacks import UserError
+
+REMEDY = "Fix the callback, or catch the exception in it, and resume"
+
+
+class Callbacks:
+    """The callback of a job, if it has one. `has_failed`: it raised here after the newest step."""
+
+    def __init__(self, config: RunConfig, worker: Worker, data: DataThread) -> None:
+        script = config.script.called
+        self._on_step = recipe_of(script)[0].on_step if script else None
+        self._timeout_seconds = config.health.callback_timeout_seconds
+        self._worker, self._data = worker, data
+        self._newest: dict[str, Any] = {}
+        self._printed: list[str] = []
+        self.has_failed = False
+
+    def after(self, step: int, figures: StepFigures, is_first_rank: bool) -> UserError | None:
+        """`step` is applied."""
+        if self._on_step is None:
+            return None
+        self._newest = {"step": step, **asdict(figures), "metrics": dict(figures.metrics)}
+        failure = self.repeat(step) if is_first_rank else None
+        self.has_failed = failure is not None
+        return failure
+
+    def repeat(self, step: int) -> UserError | None:
+        """Call it with the metrics of `step`, unless this worker joined the job after that step."""
+        if self._on_step is None or self._newest.get("step") != step:
+            return None
+        # The callback may use the data set, or the random generators that are seeded for it.
+        self._data.await_idle()
+        with self._worker.in_user_code(Activity.CALLBACK):
+            printed, failure = call(self._on_step, dict(self._newest), self._timeout_seconds)
+        self._printed += [printed] if printed else []
+        return failure
+
+    def take_printed(self) -> str:
+        """What the calls printed since this was called last."""
+        printed, self._printed = self._printed, []
+        return "\n".join(printed)

@@ -1,0 +1,90 @@
+"""Where injected faults strike in a step, and in the adoption of a plan."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from functools import partial
+from typing import cast
+
+from torch import Tensor, nn
+
+from everstep.elastic.faults.in_worker import FaultHook
+from everstep.elastic.faults.schema import RECOVERY_PHASES, Fault, FaultInjection, FaultPhase
+from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.store.job_clock import JobClock
+from everstep.elastic.worker.runtime import Worker
+from everstep.ntp.model.slot import Slot
+from everstep.trainer.step.train_state import TrainState
+from everstep.trainer.step.wrong_numbers import WrongNumbers
+
+
+class StepFaults:
+    """The faults of `hook`, for a worker whose state `current` returns.
+
+    `run` counts the runs of the step in flight; there are several if its numbers are wrong.
+    """
+
+    def __init__(
+        self, hook: FaultHook, worker: Worker, clock: JobClock, current: Callable[[], TrainState]
+    ) -> None:
+        self.hook, self.run = hook, 1
+        self.wrong_numbers = WrongNumbers(self._due)
+        self._worker, self._clock, self._current = worker, clock, current
+
+    def strike(self, phase: FaultPhase) -> None:
+        """Carry out the injected fault that is due in this phase, if any."""
+        if self.hook.is_empty:
+            return
+        worker = self._worker.machine
+        if phase in RECOVERY_PHASES:
+            plan = worker.plan
+            assert plan is not None, "there is a plan to recover with"
+            step = plan.resume_step
+        else:
+            plan, step = self._current().plan, worker.session.step
+        if self._had_predecessor(plan, step):
+            return
+        self.hook.forget(worker.struck)
+        run = 1 if phase in RECOVERY_PHASES else self.run
+        fault = self.hook.strike(worker.coordinate, step, phase, self._clock.now(), run=run)
+        if fault is not None and fault.kind is FaultInjection.SKIP_COLLECTIVE:
+            self._worker.groups.trail.skips = True
+
+    def _due(self, kinds: Collection[FaultInjection]) -> Fault | None:
+        machine, plan = self._worker.machine, self._current().plan
+        step = machine.session.step
+        if self._had_predecessor(plan, step):
+            return None
+        self.hook.forget(machine.struck)
+        return self.hook.take(kinds, machine.coordinate, step, self._clock.now())
+
+    def _had_predecessor(self, plan: Plan, step: int) -> bool:
+        """Whether another worker had this place before in `step`: it had the faults due there."""
+        redone = plan.redone and step == plan.resume_step
+        return redone and plan.came_anew(self._worker.machine.member)
+
+    def arm(self) -> None:
+        """Make faults of the forward and backward phases strike in the middle of the model."""
+        model = self._current().chunks[0]
+        is_sound = self.hook.is_empty and not self.wrong_numbers.is_persistent
+        slot = cast(Slot, model.slot)
+        for link, phase in ((slot.dispatch, FaultPhase.DISPATCH), (slot.context, FaultPhase.KEYS)):
+            if link is not None and not is_sound:
+                link.partners.midway = partial(self.strike, phase)
+        if is_sound or getattr(model, "faults_armed", False):
+            return
+        layers = model.decoder.layers  # type: ignore[union-attr]
+        middle: nn.Module = layers[len(layers) // 2]  # type: ignore[index, arg-type, assignment]
+
+        def in_forward(
+            module: nn.Module, _inputs: object, outputs: tuple[Tensor, object]
+        ) -> tuple[Tensor, object]:
+            if not module.training:
+                return outputs
+            self.strike(FaultPhase.FORWARD)
+            hidden = self.wrong_numbers.spoil(outputs[0])
+            hidden.register_hook(lambda _gradient: self.strike(FaultPhase.BACKWARD))
+            return hidden, outputs[1]
+
+        middle.register_forward_hook(in_forward)
+        model.faults_armed = True  # type: ignore[assignment]
