@@ -91,7 +91,7 @@ def versions(steps):
     return {value for step in steps for value in dict(step["metrics"]).values()}
 
 
-def script_job(tmp_path, script, replicas, **sections):
+def script_job(tmp_path, script, replicas, /, **sections):
     """A job file for the script, with one worker on each node, that trains until it is ended."""
     settings = {
         "script": {"path": str(script)},
@@ -128,7 +128,7 @@ def test_a_replacement_runs_the_old_code_and_a_resumed_run_the_new(tmp_path, scr
 def test_a_replacement_builds_the_model_of_the_old_provider(tmp_path):
     (tmp_path / "mine.py").write_text(PROVIDER)
     (sizes := tmp_path / "sizes.py").write_text("HIDDEN = 16")
-    model = {"provider": "mine:model", "vocab_size": 50, "check": False}
+    model = {"provider": "mine:model", "vocab_size": 256, "check": False}
     job = script_job(tmp_path, "", 2, script={}, model=model, data={"kind": "mock"})
     with chdir(tmp_path), launch(["run", *job.words]) as launcher:
         job.trains_on(0, 1)
