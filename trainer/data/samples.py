@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 import msgspec
 
+from everstep.elastic.config.limits import LimitExceeded, read_limited
 from everstep.elastic.config.paths import located
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.ramp import samples_before
@@ -171,8 +172,8 @@ def check_vocabulary(data: DataConfig, vocabulary: int) -> None:
 def read_record(prefix: str) -> SetRecord | None:
     """What is written beside a data set; None if nothing that this version can read is."""
     try:
-        return msgspec.json.decode(located(f"{prefix}.json").read_bytes(), type=SetRecord)
-    except (OSError, msgspec.DecodeError):
+        return msgspec.json.decode(read_limited(located(f"{prefix}.json")), type=SetRecord)
+    except (OSError, LimitExceeded, RecursionError, msgspec.DecodeError):
         return None
 
 

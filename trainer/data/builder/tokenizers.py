@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
+from everstep.elastic.config.limits import MOST_INDEX_BYTES, LimitExceeded, read_json, read_limited
 from everstep.elastic.config.paths import located
 from everstep.trainer.data.errors import DataError
 
@@ -87,6 +88,8 @@ def _open(name: str) -> Tokenizer:
         raise DataError(f"tokenizer {name!r}: write byte, tiktoken:FILE or hf:tokenizer.json")
     try:
         return (Ranks if kind == "tiktoken" else HuggingFace)(located(path))
+    except LimitExceeded as error:
+        raise DataError(str(error)) from None
     except ImportError as error:
         raise DataError(f"tokenizer {name!r}: {error}; pip install 'everstep[data]'") from None
     except Exception as error:
@@ -98,7 +101,7 @@ def digest_of(name: str) -> str:
     """A digest of a tokenizer's name and file."""
     found = hashlib.blake2b(name.partition(":")[0].encode(), digest_size=8)
     if path := name.partition(":")[2]:
-        found.update(located(path).read_bytes())
+        found.update(read_limited(located(path), MOST_INDEX_BYTES))
     return found.hexdigest()
 
 
@@ -125,7 +128,7 @@ class Ranks:
     def __init__(self, path: Path) -> None:
         import tiktoken
 
-        content = path.read_bytes().removeprefix(codecs.BOM_UTF8)
+        content = read_limited(path, MOST_INDEX_BYTES).removeprefix(codecs.BOM_UTF8)
         lines = (line.split() for line in content.splitlines() if line)
         ranks = {base64.b64decode(token, validate=True): int(rank) for token, rank in lines}
         last = max(ranks.values())
@@ -158,7 +161,7 @@ class HuggingFace:
         import tokenizers
 
         # What it was last used with would cut documents, pad them, or draw their tokens.
-        saved = json.loads(path.read_bytes()) | {"truncation": None, "padding": None}
+        saved = read_json(path, MOST_INDEX_BYTES) | {"truncation": None, "padding": None}
         if "dropout" in saved["model"]:
             saved["model"]["dropout"] = None
         loaded: Any = tokenizers.Tokenizer.from_str(json.dumps(saved, ensure_ascii=False))
@@ -168,7 +171,7 @@ class HuggingFace:
         self.vocabulary = max(ids.values()) + 1
         self.named: Mapping[str, int] = ids
         beside = path.with_name("tokenizer_config.json")
-        own: Any = json.loads(beside.read_bytes()).get("eos_token") if beside.exists() else None
+        own: Any = read_json(beside, MOST_INDEX_BYTES).get("eos_token") if beside.exists() else None
         ends = (own["content"] if isinstance(own, dict) else own, *ENDS)
         self.end_of_document: int | None = next((ids[end] for end in ends if end in ids), None)
 
