@@ -26,7 +26,7 @@ class SlowUserCode:
     @property
     def reason(self) -> str | None:
         """Who holds the job up, and with what."""
-        return _described(self._newest) if self._newest else None
+        return described(self._newest) if self._newest else None
 
     def record(self, slow: UserCodeSlow) -> list[Effect]:
         """A worker reports that it still waits."""
@@ -41,7 +41,7 @@ class SlowUserCode:
             "activity": slow.activity,
             "began_at": slow.at - slow.seconds,
             "limit_seconds": limit.seconds,
-            "reason": f"{_described(slow)}; {limit.basis} allows {duration(limit.seconds)}",
+            "reason": f"{described(slow)}; {limit.basis} allows {duration(limit.seconds)}",
         }
         return [JournalEntry("user_code_slow", fields)]
 
@@ -54,6 +54,7 @@ class SlowUserCode:
         return [JournalEntry("user_code_returned", {"step": slow.step, "ended_at": slow.at})]
 
 
-def _described(slow: UserCodeSlow) -> str:
+def described(slow: UserCodeSlow) -> str:
+    """A report as a sentence."""
     doing = "waiting for the data" if slow.activity is Activity.DATA else "running the callback"
     return f"{slow.member.device} has been {doing} of step {slow.step} for {duration(slow.seconds)}"

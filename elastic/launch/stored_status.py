@@ -8,12 +8,13 @@ from __future__ import annotations
 
 from operator import attrgetter
 
+from everstep.elastic.controller.slow_user_code import described
 from everstep.elastic.controller.takeover import JobSnapshot, read_snapshot
 from everstep.elastic.launch.stored_job import NoJob
 from everstep.elastic.protocol.keys import controller_key, decode, job_prefix, leader_key
-from everstep.elastic.protocol.messages import NodeProgress, RecoveryPhase, StepDone
+from everstep.elastic.protocol.messages import NodeProgress, RecoveryPhase, StepDone, UserCodeSlow
 from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.run_files.job_figures import Condition
+from everstep.elastic.run_files.job_figures import ENDED, Condition
 from everstep.elastic.run_files.ledger import FULL
 from everstep.elastic.run_files.status import (
     SHOWN_FAILURES,
@@ -38,15 +39,15 @@ async def stored_status(store: Store, job: str, now: float) -> JobStatus:
     ]
     snapshot = read_snapshot(messages)
     plan = snapshot.plans[max(snapshot.plans)] if snapshot.plans else None
-    steps = [
-        report
-        for message in messages
-        if isinstance(message, NodeProgress)
-        for report in message.reports
-        if isinstance(report, StepDone)
-    ]
-    last = max(steps, key=attrgetter("at"), default=None)
+    progress = (each for each in messages if isinstance(each, NodeProgress))
+    reports = [report for each in progress for report in each.reports]
+    at = attrgetter("at")
+    last = max((each for each in reports if isinstance(each, StepDone)), key=at, default=None)
+    slow = max((each for each in reports if isinstance(each, UserCodeSlow)), key=at, default=None)
     condition, reason = _condition(snapshot, plan, leader is not None, last, now)
+    is_slow = slow and now - slow.at < SILENT_SECONDS and (last is None or last.at < slow.at)
+    if slow and is_slow and condition not in ENDED:
+        condition, reason = Condition(slow.activity), described(slow)
     placed = {each.member for each in plan.placement} if plan is not None else set()
     return JobStatus(
         job=job,

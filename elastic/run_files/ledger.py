@@ -175,7 +175,8 @@ class Ledger:
                 if fields["fault_at"] is not None:
                     self._marks.append(_Mark(fields["fault_at"], State.DETECT))
                 self._marks.append(_Mark(fields["detected_at"], State.QUIESCE))
-            case "quiesce":
+            case "quiesce" if not self._is_in_user_code:
+                # Otherwise the workers cannot stop before the slow one has returned.
                 self._marks.append(_Mark(fields["at"], State.QUIESCE))
             case "phase_done":
                 self._marks.append(_Mark(fields["done_at"], _AFTER_PHASE[fields["phase"]]))
