@@ -7,14 +7,11 @@ import shutil
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
 from uuid import uuid4
 
 from everstep.elastic.protocol.keys import settings_key
+from everstep.elastic.run_files.run_dir import CODE_FILE
 from everstep.elastic.store.port import Store
-
-CODE_FILE: Final = "code.zip"
-"""The archive in a run's directory, from which processes that join later take the job's code."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,12 +17,13 @@ from uuid import uuid4
 
 from everstep.elastic.checkpoint.owner import Owner
 from everstep.elastic.config.differences import differing
-from everstep.elastic.launch.code import CODE_FILE, code_key
+from everstep.elastic.launch.code import code_key
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.launch.stored_job import Notify, OtherJob
 from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.keys import folder_key, key_of, settings_key
 from everstep.elastic.protocol.messages import Stop
+from everstep.elastic.run_files.run_dir import CODE_FILE
 from everstep.elastic.store.port import AlreadyExists, Store
 
 IF_WRONG = "If the process that came first is the wrong one, end the job with everstep stop"

@@ -23,7 +23,9 @@ JOURNAL, STEPS = "journal.jsonl", "steps.jsonl"
 SUMMARY, CHECKPOINTS = "summary.json", "checkpoints"
 RECORDS = (JOURNAL, STEPS, SUMMARY)
 FIGURES = "figures.cache"
-PARTS = (*RECORDS, FIGURES, *INPUTS, "logs", "injected")
+CODE_FILE = "code.zip"
+"""The snapshot of the user's code, which processes that join the job later run."""
+PARTS = (*RECORDS, FIGURES, CODE_FILE, *INPUTS, "logs", "injected")
 LOCK = "launcher.lock"
 
 

@@ -10,9 +10,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from everstep.elastic.launch.code import CODE_FILE, Code
+from everstep.elastic.launch.code import Code
 from everstep.elastic.launch.same_job import check_code
 from everstep.elastic.launch.stored_job import OtherJob
+from everstep.elastic.run_files.run_dir import CODE_FILE
 from everstep.elastic.store.memory import MemoryStore
 from everstep.trainer.script import snapshot, user_files
 

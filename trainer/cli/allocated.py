@@ -57,6 +57,7 @@ from everstep.elastic.store.private_etcd import PrivateEtcd, find_etcd
 from everstep.health.node_signals import NodeState
 from everstep.trainer.cli.console import console
 from everstep.trainer.cli.exit_codes import ExitCode
+from everstep.trainer.cli.job_code import join_allocation
 from everstep.trainer.cli.launch import PASSWORD, all_settings, checked_run, going_on
 from everstep.trainer.cli.live import view
 from everstep.trainer.cli.needs import Start, missing
@@ -177,6 +178,8 @@ def _check(allocation: Allocation, read_job: ReadJob, run_dir: Path) -> tuple[Ca
     try:
         if allocation.problem:
             raise ValueError(allocation.problem)
+        # Reading the job may run the user's script.
+        join_allocation(run_dir)
         config, faults = read_job()
         endpoints = config.store.endpoints
         peer = endpoints[0].rpartition(":")[0] if endpoints else allocation.peer

@@ -16,8 +16,9 @@ from pathlib import Path
 
 from everstep.elastic.allocation.roll import Roll
 from everstep.elastic.allocation.roll_call import current_start
-from everstep.elastic.launch.code import CODE_FILE, Code, stored_digests
+from everstep.elastic.launch.code import Code, stored_digests
 from everstep.elastic.planning.explain import few
+from everstep.elastic.run_files.run_dir import CODE_FILE
 from everstep.elastic.store.open import open_store
 from everstep.elastic.store.port import StoreRefused, StoreUnavailable
 from everstep.trainer.config.run import RunConfig

@@ -28,7 +28,6 @@ from everstep.elastic.config.metrics import MetricsConfig
 from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.faults.network import Network, NetworkRefused
 from everstep.elastic.faults.schema import Fault, dump_faults
-from everstep.elastic.launch.code import CODE_FILE
 from everstep.elastic.launch.local import RunResult, run_local
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.launch.signals import outlive_terminal
@@ -40,6 +39,7 @@ from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.lines import read_summary
 from everstep.elastic.run_files.output import log_error
 from everstep.elastic.run_files.run_dir import (
+    CODE_FILE,
     RunDirTaken,
     claim,
     clear,
@@ -52,7 +52,7 @@ from everstep.elastic.store.port import StoreRefused, StoreUnavailable
 from everstep.elastic.store.private_etcd import EtcdMissing
 from everstep.trainer.cli.console import console
 from everstep.trainer.cli.exit_codes import ExitCode
-from everstep.trainer.cli.job_code import final_code, join_allocation, keep_code
+from everstep.trainer.cli.job_code import final_code, keep_code
 from everstep.trainer.cli.needs import Start, missing, whole_job
 from everstep.trainer.cli.resume import (
     DRAW,
@@ -211,8 +211,6 @@ def checked_run(start: Start, problems: Sequence[str], found: Resumable = NOTHIN
     """
     problems = list(problems)
     try:
-        if not start.whole and (start.config.script.path or start.config.model.provider):
-            join_allocation(start.run_dir)
         run = _run_spec(start.config, start.faults, start.run_dir)
         problems += hindrances(found, start.config, run.settings, start.run_dir)
         if problem := full_team_problem(run.shape):

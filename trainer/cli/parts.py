@@ -14,11 +14,11 @@ from everstep.elastic.agent.events import Departure
 from everstep.elastic.agent.fork_server import leave_signals_to_parent
 from everstep.elastic.controller.events import Finish
 from everstep.elastic.faults.schema import Fault
-from everstep.elastic.launch.code import CODE_FILE
 from everstep.elastic.launch.signals import outlive_terminal
 from everstep.elastic.launch.stored_job import end_job, request_drain
 from everstep.elastic.linux.system_calls import end_with
 from everstep.elastic.run_files.run_dir import (
+    CODE_FILE,
     read_inputs,
 )
 from everstep.trainer.cli.job_code import join_stored_job
