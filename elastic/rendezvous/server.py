@@ -6,6 +6,9 @@ torch's own TCPStore does the same, but in a worker it would end with the worker
 torch into the process that serves it, and it looks up the names of its peers' addresses, which
 takes seconds where no name server answers. This one is a dictionary behind a few message kinds.
 
+A generation's keys are needed only while its workers build their groups, and they stay connected
+for that long. So when a new generation begins, those without a connected client are deleted.
+
 `elastic.wire.server` has the protocol, and whom it refuses.
 """
 
@@ -13,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
+from dataclasses import dataclass, field
 
 import msgspec
 
@@ -57,18 +61,48 @@ class Value(msgspec.Struct, frozen=True, tag=True):
 Request = Put | Add | Await | Has
 
 
+@dataclass(slots=True)
+class _Generation:
+    """The keys under one generation's prefix, and the connections that have used them."""
+
+    keys: set[str] = field(default_factory=set)
+    clients: set[asyncio.StreamReader] = field(default_factory=set)
+
+    @property
+    def is_in_use(self) -> bool:
+        return not all(each.at_eof() or each.exception() for each in self.clients)
+
+
 class RendezvousServer(MessageServer[Request]):
     """The store of one agent, served by its event loop to processes that have the `token`."""
 
     def __init__(self, token: str) -> None:
         self._values: dict[str, bytes] = {}
         self._written: defaultdict[str, asyncio.Event] = defaultdict(asyncio.Event)
+        self._generations: dict[str, _Generation] = {}
         super().__init__(token, Request, MOST_BYTES, self._serve)
 
     async def _serve(self, request: Request, reader: asyncio.StreamReader) -> Value:
+        self._note_use(request.key, reader)
         if isinstance(request, Await):
             await self._until_written(request.key, reader)
         return Value(self._answer(request))
+
+    def _note_use(self, key: str, reader: asyncio.StreamReader) -> None:
+        prefix = key.partition("/")[0]
+        if not prefix.isdigit():
+            return
+        if prefix not in self._generations:
+            self._delete_unused_generations()
+            self._generations[prefix] = _Generation()
+        self._generations[prefix].keys.add(key)
+        self._generations[prefix].clients.add(reader)
+
+    def _delete_unused_generations(self) -> None:
+        for prefix in [prefix for prefix, each in self._generations.items() if not each.is_in_use]:
+            for key in self._generations.pop(prefix).keys:
+                self._values.pop(key, None)
+                self._written.pop(key, None)
 
     async def _until_written(self, key: str, reader: asyncio.StreamReader) -> None:
         """Return once `key` exists. Raises ConnectionError when the client is gone before that."""
