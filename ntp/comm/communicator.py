@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from threading import Thread
 from typing import Any, ClassVar, Final
+from weakref import WeakSet
 
 import torch
 from torch import Tensor
@@ -48,6 +49,19 @@ class GroupSettings:
     device: torch.device = CPU
 
 
+class WorkHandle:
+    """The only reference to one of torch's Work objects; `work` is None once its group is closed.
+
+    A Work keeps its group's sockets, its I/O thread and its tensors alive. Pending sends are held
+    until the next exchange, by objects that may outlive the group, so they hold this instead.
+    """
+
+    __slots__ = ("__weakref__", "work")
+
+    def __init__(self, work: Any) -> None:
+        self.work = work
+
+
 class Communicator(ABC):
     """One live process `group` of `members`, named in the order of their ranks.
 
@@ -69,15 +83,29 @@ class Communicator(ABC):
         self.confirmed = 0
         self.name = ""
         self.begun: dict[tuple[int, int] | None, int] = {None: 0}
+        # Weak, because dropping a Work is how its owner cancels it.
+        self._handles: WeakSet[WorkHandle] = WeakSet()
+
+    def track(self, work: Any) -> WorkHandle:
+        """Wrap a Work of this group in a handle that `close` empties."""
+        handle = WorkHandle(work)
+        self._handles.add(handle)
+        return handle
 
     @abstractmethod
     def end(self) -> None:
         """End all operations, here and, sooner or later, on peers that wait for this rank.
         Idempotent; raises nothing. To be called by `sever`."""
 
-    @abstractmethod
     def close(self) -> None:
-        """Let go of the group and all that belongs to it."""
+        """Release the group's sockets, threads and buffers, whoever still holds its operations."""
+        self._close_group()
+        for handle in self._handles:
+            handle.work = None
+
+    @abstractmethod
+    def _close_group(self) -> None:
+        """End the group's operations and drop the group."""
 
     def takes_at_once(self, tensor: Tensor) -> bool:
         """Whether `reduce_at_once` is the faster way to reduce `tensor`."""

@@ -63,8 +63,7 @@ class GlooCommunicator(Communicator):
                 # The peer closed first: there is nothing left to wake.
                 continue
 
-    def close(self) -> None:
-        """End everything, and let go of the group and its descriptors."""
+    def _close_group(self) -> None:
         self.severed = True
         self.end()
         self.group = None

@@ -82,8 +82,7 @@ class NcclCommunicator(Communicator):
                 # The device does not let go. This worker will not go on, and its agent kills it.
                 traceback.print_exc()
 
-    def close(self) -> None:
-        """Let go of the group, once its operations have ended."""
+    def _close_group(self) -> None:
         if self.severed:
             self.end()
         with self._ending:

@@ -66,14 +66,21 @@ class _ObservedWork:
     """Work whose wait the observer of `group` sees.
 
     `timeout` bounds the wait for one of gloo's messages, which by itself lasts as long as the group
-    was given to build; None leaves it to the backend.
+    was given to build; None leaves it to the backend. Its methods raise GroupSevered once the
+    communicator that started it is closed.
     """
 
     def __init__(self, work: Any, group: StableGroup, timeout: timedelta | None = None) -> None:
-        self._work = work
+        self._handle = group._serving.track(work)
         self._group = group
         self._timeout = timeout
         self._operation = group._newest
+
+    @property
+    def _work(self) -> Any:
+        if self._handle.work is None:
+            raise GroupSevered(f"the {self._group.axis} group of this operation was closed")
+        return self._handle.work
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         """Wait until the work is done."""

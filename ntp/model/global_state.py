@@ -3,17 +3,19 @@
 All three keep process-wide state about groups, and assume that a group is created once, by
 `new_group`. Ours are created directly, and change their size (`ntp.comm.stable_group`). None of
 them has a public interface for that, so the private names that it takes are collected here.
+They also assume that a model is built once, and so their caches keep replaced models alive.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import cache
 from typing import Any, Final
 
 import torch.distributed as dist
+from torch import nn
 
 _TENSOR_GROUPS: Final = (
     "_TENSOR_MODEL_PARALLEL_GROUP",
@@ -67,6 +69,20 @@ def forget_group_sizes() -> None:
     if (engine := sys.modules.get("transformer_engine.pytorch.distributed")) is not None:
         engine.get_distributed_world_size.cache_clear()
         engine.get_distributed_rank.cache_clear()
+
+
+def clear_method_caches(chunks: Iterable[nn.Module]) -> None:
+    """Clear the `lru_cache` of every method of these models' modules, so that they can be freed.
+
+    Such a cache belongs to the class and has the module in its keys. That of megatron-core's
+    `RotaryEmbedding.forward` would keep 32 replaced modules, with their hooks and their tables on
+    the GPU.
+    """
+    classes = {type(module) for chunk in chunks for module in chunk.modules()}
+    for base in {base for each in classes for base in each.__mro__}:
+        for method in vars(base).values():
+            if hasattr(method, "cache_clear"):
+                method.cache_clear()
 
 
 class _GroupRanks(Mapping[int, int]):

@@ -11,6 +11,9 @@ import importlib
 import sys
 from pathlib import Path
 
+# Context parallelism imports it in the first step, which takes each rank over a second.
+import torch.nn.attention.bias
+
 import everstep.trainer.step.preload
 from everstep.trainer.examination.model import reply
 from everstep.trainer.model import apart
@@ -26,4 +29,4 @@ for path in sorted(HERE.glob("*.py")):
 apart._ask = reply
 
 
-__all__ = ["everstep"]
+__all__ = ["everstep", "torch"]

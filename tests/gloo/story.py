@@ -76,9 +76,17 @@ def story(
 
 
 def story_of(
-    config: RunConfig, turns: Sequence[Turn], split: tuple[int, ...] | None = None
+    config: RunConfig,
+    turns: Sequence[Turn],
+    split: tuple[int, ...] | None = None,
+    *,
+    new_processes: bool = True,
 ) -> list[Chapter]:
-    """Plans of a run that takes these turns, the first at step 0; see `story`."""
+    """Plans of a run that takes these turns, the first at step 0; see `story`.
+
+    Without `new_processes`, a lost worker closes its connections and drops its state, and the same
+    process returns later. That saves a second of CPU time for each return.
+    """
     job = job_shape(config)
     grid = [
         Coordinate(replica, stage, slot)
@@ -95,7 +103,7 @@ def story_of(
         workers = {}
         for number, place in enumerate(grid):
             if place not in turn.absent:
-                incarnations[place] += place not in before
+                incarnations[place] += place not in before if new_processes else generation == 1
                 workers[place] = Member(DeviceId(0, number), incarnations[place])
         gone = {place: member for place, member in before.items() if place not in workers}
         lost.append(tuple(gone.values()) if turn.inside else ())

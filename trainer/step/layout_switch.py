@@ -10,6 +10,7 @@ runs the steps on it.
 
 from __future__ import annotations
 
+import gc
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -37,7 +38,7 @@ from everstep.ntp.layout.stages import (
 from everstep.ntp.layout.sync_plan import plan_sync
 from everstep.ntp.model.binding import bind_counters, bind_parameters
 from everstep.ntp.model.definition import ModelNumerics
-from everstep.ntp.model.global_state import forget_group_sizes
+from everstep.ntp.model.global_state import clear_method_caches, forget_group_sizes
 from everstep.ntp.model.layers import build_chunk
 from everstep.ntp.model.local_shards import LocalShards
 from everstep.ntp.model.pipeline import ForwardBackward
@@ -281,6 +282,8 @@ class LayoutSwitch:
             before = {each.part: each.state for each in present.held}
             kept = {e.part: e for e in present.held if following.parts.get(e.part) is e.state}
         is_bound = present is not None and present.chunks is following.chunks
+        if present is not None and not is_bound:
+            clear_method_caches(present.chunks)
         had = present.experts.held if present and present.experts else ()
         del present
         states: dict[Part | None, ShardState] = {}
@@ -321,7 +324,13 @@ class LayoutSwitch:
 
     def release(self) -> None:
         """Drop all state: others go on without this worker."""
-        self._current = self._next = None
+        self._next = None
+        if self._current is not None:
+            clear_method_caches(self._current.chunks)
+            self._current = None
+            # A model with recomputation is a reference cycle, and holds all parameters and
+            # gradients. A restore from a checkpoint needs their memory at once.
+            gc.collect()
 
     def _accumulated(self, name: str) -> None:
         """Called when a backward pass has added to the gradient of a tensor."""
