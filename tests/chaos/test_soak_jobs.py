@@ -67,12 +67,17 @@ def test_50_kills_leak_nothing(tmp_path, name):
         kill | {"at_step": STEPS_PER_FAILURE * number + 1, "phase": phases[number % len(phases)]}
         for number in range(FAILURES)
     ]
+    # Both measurements follow the same kind of recovery, so that the same lazy caches are filled.
+    for number in (WARM_UP_FAILURES, FAILURES):
+        faults[number - 1]["phase"] = "forward"
     train = job.train | {"steps": STEPS_PER_FAILURE * FAILURES + 1, "seq_length": 8}
     settings = [
         *shape(**job.parallel),
         f"model={json.dumps(job.model)}",
         *(f"train.{key}={json.dumps(value)}" for key, value in train.items()),
         *SHORT_QUARANTINE,
+        # The saver holds state too. It has saved before the first measurement.
+        f"checkpoint.every_steps={STEPS_PER_FAILURE}",
         "health.burn_in='off'",
         f"health.progress_floor_seconds={PATIENCE_SECONDS}",
     ]
