@@ -58,7 +58,7 @@ class HealthConfig(Settings):
     """Seconds a worker may wait for the samples of a step. Then the read counts as an exception of
     the data set (docs/user-code.md)."""
     callback_timeout_seconds: Seconds = 600.0
-    """Seconds a script's callback may take. Then it is interrupted with a TimeoutError."""
+    """Seconds a script's callback may take. Then it is interrupted by an exception."""
     spawn_attempts: int = Field(default=3, ge=1, le=1000)
     """Processes in a row that may fail on a device before they are ready; then the device is given
     up for the run."""
@@ -137,6 +137,12 @@ class HealthConfig(Settings):
         has to know before any deadline of the other workers passes."""
         others = min(self.collective_timeout_seconds, self.quiesce_timeout_seconds)
         return min(self.progress_floor_seconds, others / 3)
+
+    @property
+    def data_retry_seconds(self) -> float:
+        """For so long a worker retries a read that raises OSError. Its peers wait in a collective
+        meanwhile, which must not time out."""
+        return self.collective_timeout_seconds * 2 / 3
 
     @model_validator(mode="after")
     def _deadlines_fit_together(self) -> Self:

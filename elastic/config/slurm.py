@@ -12,7 +12,7 @@ class SlurmConfig(Settings):
     fault_words: tuple[Text, ...] = (
         *("NHC", "health check", "healthcheck", "unhealthy", "Xid", "SXid", "ECC"),
         *("bad", "broken", "error", "errors", "failed", "failing", "failure", "fault", "faulty"),
-        *("fallen off the bus", "link down", "overheating"),
+        *("count reported lower", "fallen off the bus", "link down", "overheating"),
     )
     """Whole words, in upper or lower case, that mark a drain reason as a fault. The job leaves such
     a node even without a spare, and continues with fewer workers."""

@@ -205,8 +205,8 @@ class Controller:
         is_real = involved and job.plans and event.fault is None
         if is_real and job.same_error.is_hopeless(event.failure, step, max(job.plans)):
             return result + job.halt(
-                f"{ATTEMPTS} attempts of step {step} crashed with the same error, so it is a bug "
-                "of the job and not a hardware failure"
+                f"{ATTEMPTS} attempts of step {step} crashed with the same error, so replacing "
+                "workers does not help"
             )
         if is_new:
             result += job.quarantine.record_failure(event.failure, now)

@@ -124,7 +124,7 @@ class Job:
         self.slow = SlowDevices(shape, limits.straggler_seconds)
         self.slow_user_code = SlowUserCode(limits)
         self.skipped = SkippedUpdates()
-        self.same_error = SameError(shape.workers)
+        self.same_error = SameError(shape.workers, len({device.node for device in devices}))
         self.anomalies = Anomalies(reruns)
         self.doubts = Doubts(shape, plan)
         self.quarantine = DeviceQuarantine(limits)

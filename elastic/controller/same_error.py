@@ -13,35 +13,42 @@ from collections import defaultdict
 from signal import SIGSEGV
 
 from everstep.health.classify import RAISED, describe_exit
-from everstep.health.events import DeviceId, FailureEvent
+from everstep.health.events import DeviceId, FailureEvent, Severity
 
 ATTEMPTS = 3
 """Two GPUs may well fail in a row, for example in a rack that overheats."""
 
 _SEGMENTATION_FAULT = describe_exit(-SIGSEGV)
+_OF_HARDWARE = re.compile(r"\b(ECC|NVLink|Xid)\b", re.IGNORECASE)
 
 
 class SameError:
-    """Counts the crashes of a job with so many `workers`."""
+    """Counts the crashes of a job with so many `workers`, on so many `nodes`."""
 
-    def __init__(self, workers: int) -> None:
-        self._workers = workers
+    def __init__(self, workers: int, nodes: int) -> None:
+        self._workers, self._nodes = workers, nodes
         # By step and error, the devices that crashed in each generation.
         self._crashes: defaultdict[tuple[int, str], dict[int, set[DeviceId]]] = defaultdict(dict)
 
     def is_hopeless(self, failure: FailureEvent, step: int, generation: int) -> bool:
         """Count a failure; returns whether it has now ended `ATTEMPTS` attempts of its step.
 
-        A GPU that crashed in all of them may be the cause, unless all others crashed as well.
+        A node that had a crash in all of them may be the cause, or in a job on one node such a
+        GPU, unless all other workers crashed as well.
         """
         error = re.sub(r"\d+", "", failure.evidence.partition(RAISED)[2])
         if failure.evidence.startswith(_SEGMENTATION_FAULT):
             error = _SEGMENTATION_FAULT
-        if not error:
+        if not error or failure.severity is Severity.FATAL or _OF_HARDWARE.search(error):
             return False
         attempts = self._crashes[step, error]
         attempts.setdefault(generation, set()).add(failure.device)
         if len(attempts) < ATTEMPTS:
             return False
-        always, ever = set.intersection(*attempts.values()), set.union(*attempts.values())
-        return not always or len(ever) >= self._workers
+        suspects = (
+            {device.node if self._nodes > 1 else device.index for device in devices}
+            for devices in attempts.values()
+        )
+        return (
+            not set.intersection(*suspects) or len(set.union(*attempts.values())) >= self._workers
+        )

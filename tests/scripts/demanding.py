@@ -8,8 +8,10 @@ Its data set seeks in one file for training and validation, crops at random, and
 import logging
 import os
 import random
+import signal
 import sys
 import threading
+from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
@@ -55,18 +57,20 @@ class Records:
         return self.count
 
     def __getitem__(self, index):
-        assert threading.get_ident() == self.thread, "as sqlite3 demands"
+        assert threading.get_ident() == self.thread or "signal-handler" in QUIRKS, "as in sqlite3"
         number = self.first + index
         if has("sample-raises", number == BAD) or has("validation-raises", number == 35):
             raise ValueError(f"record {number} cannot be parsed")
         if has("hiccup", number == 9 and not (FOLDER / "hiccup").exists()):
-            raise ConnectionError("the object store timed out")
+            raise RuntimeError("the object store timed out")
         if has("stale-file", number == BAD) and strikes("stale-file")[0] == os.getpid():
             raise OSError("Stale file handle")
         if has("slow-shard", number == 13):
             await_journal("waiting_for_data")
         if has("stuck-shard", number == BAD):
             threading.Event().wait()
+        if "seeded-loss" in QUIRKS:
+            print("read", number, file=sys.stderr, flush=True)
         self.file.seek(RECORD * number)
         record = torch.tensor(list(self.file.read(RECORD)))
         first = random.randrange(3) + np.random.randint(3) + int(torch.randint(3, ()))
@@ -81,6 +85,8 @@ class Records:
 
 
 def records(first, count, files=[]):  # noqa: B006 (training and validation share the file)
+    if "signal-handler" in QUIRKS:
+        signal.signal(signal.SIGALRM, print)
     files[:] = files or [(FOLDER / "records.bin").open("rb")]
     return Records(files[0], first, count)
 
@@ -101,6 +107,10 @@ def loss(model, batch):
         losses = model(tokens, labels=labels)
     if has("loss-raises", BAD in batch["number"]):
         raise ZeroDivisionError("no token counts")
+    if "seeded-loss" in QUIRKS:
+        with torch.random.fork_rng():
+            torch.manual_seed(model.step)
+            losses = losses * torch.rand(())
     return losses.sum(), (labels != -100).sum()
 
 
@@ -110,8 +120,9 @@ def on_step(figures):
     logging.warning("step %d", step)
     if has("slow-callback", step == 4):
         await_journal("running the callback of step 4")
-    if has("stuck-callback", step == 4):
-        threading.Event().wait()
+    while has("stuck-callback", step == 4):
+        with suppress(Exception):
+            threading.Event().wait()
     if has("callback-raises", step >= 4) or (
         has("callback-hiccup", step == 1) and len(strikes("callback-hiccup")) == 1
     ):

@@ -29,10 +29,14 @@ def warn_at_once():
     HealthConfig.slow_user_code_seconds = 0.0
 
 
+def retry_once():
+    HealthConfig.data_retry_seconds = 0.0
+
+
 def check_halted(run, checkpoint, *words):
     """The job has saved and halted, says these words, and blames no device."""
     assert (run.exit_code, run.summary["outcome"]) == (3, "halted"), run.output
-    for each in ("a bug of the job", *words):
+    for each in ("the job's code or data, and not a GPU", *words):
         assert each in run.output, run.output
     assert "everstep/trainer" not in run.output and "concurrent/futures" not in run.output
     assert not entries(run, "failure") and not entries(run, "quarantined")
@@ -102,6 +106,7 @@ RARER_BUGS = [
     ("loss-raises-early", "--set parallel.pipeline=2", [4], "KeyError: 'position_ids'"),
     ("loss-raises-early torch-loss", "--set parallel.tensor=2", [4], "data.leave_out=[5]"),
     ("loss-raises", "--set parallel.context=2", [4], "ZeroDivisionError"),
+    ("sample-raises", "--set parallel.replicas=4 --set parallel.context=2", [4], "another replica"),
     ("sample-raises", "--set train.shard_optimizer=true", [4], "record 21"),
     ("bad-label", "--set parallel.pipeline=2", [4], "sample 21 has label -1"),
     ("validation-raises", "", [], "train.valid_every=null"),
@@ -120,8 +125,16 @@ def test_a_bug_halts_the_job_with_a_checkpoint(tmp_path, quirk, options, checkpo
 
 
 def test_a_worker_that_alone_cannot_read_is_replaced(tmp_path, oracle):
-    run = run_with(tmp_path, "stale-file")
+    run = run_with(tmp_path, "stale-file", patches=[retry_once])
     check_survived(run, oracle, tolerance=1e-9, failures=1)
     (failure,) = entries(run, "failure")
     assert (failure["device"], failure["severity"]) == ("node0/0", "transient")
     assert "Stale file handle" in failure["evidence"]
+
+
+def test_nothing_is_read_beside_a_loss_that_seeds_the_global_generators(tmp_path):
+    run = run_with(tmp_path, "seeded-loss signal-handler", f"{ONE} --set train.steps=3")
+    assert run.exit_code == 0 and "so no data is read ahead" in run.output, run.output
+    (log,) = (run.directory / "logs").glob("node0-0*.log")
+    after_step_0 = log.read_text().partition("logged: step 0")[2]
+    assert re.findall(r"read (\d+)", after_step_0)[:4] == ["4", "5", "6", "7"]

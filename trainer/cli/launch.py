@@ -244,10 +244,10 @@ def _run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path) -> Ru
         ["everstep.trainer.step.preload", "everstep.trainer.cli.main"],
         tuple[str, ...](),
     )
-    imported, search_path = tuple[str, ...](), tuple(sys.path)
+    imported, search_path, reads_ahead = tuple[str, ...](), tuple(sys.path), True
     if config.script.path:
         found = tried(config, checked)
-        corpus, metrics = found.data, found.metrics
+        corpus, metrics, reads_ahead = found.data, found.metrics, not found.loss_draws
         imported, search_path = found.files, found.search_path
         copies = {"data.valid": found.valid} if found.valid else {}
         preload.append("everstep.trainer.step.script_preload")
@@ -279,7 +279,12 @@ def _run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path) -> Ru
         worker_main=main,
         preload=tuple(preload),
         payload=Payload(
-            config=sent, corpus=corpus, copies=copies, model=model_digest(model), metrics=metrics
+            config=sent,
+            corpus=corpus,
+            copies=copies,
+            model=model_digest(model),
+            metrics=metrics,
+            reads_ahead=reads_ahead,
         ).model_dump_json(),
         checkpoint=checkpoint,
         rerun=config.rerun,

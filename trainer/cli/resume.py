@@ -33,6 +33,7 @@ from everstep.elastic.run_files.earlier_run import EarlierRun, read_earlier
 from everstep.elastic.run_files.run_dir import RunDirTaken, check_free
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.cli.plan_words import counted
+from everstep.trainer.config.ramp import samples_before
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.described import described
 from everstep.trainer.model.mathematics import LEAVE_OUT, RATES, changes_within, mathematics
@@ -222,7 +223,8 @@ def hindrances(
     steps = earlier.committed_steps if earlier else 0
     if found.is_chosen and found.newest is not None:
         steps = found.newest.step + 1
-    if earlier is not None and (lines := _changed(_last_settings(earlier), settings, steps)):
+    lag = _lag(found.checkpoints[0], config) if found.checkpoints else 0
+    if earlier is not None and (lines := _changed(_last_settings(earlier), settings, steps, lag)):
         yield "\n".join(
             [f"{run_dir} has a run with other settings; choose another --run-dir, or:", *lines]
         )
@@ -363,7 +365,7 @@ def _foreign(
         what, remedy = "a run with other settings", "or:"
         # A branch of another job's run would remove the checkpoints that this one goes on from.
         steps = manifest.step + 1 if manifest.job == config.job else config.train.steps
-        lines = _changed(manifest.settings, settings, steps)
+        lines = _changed(manifest.settings, settings, steps, _lag(checkpoint, config))
     if lines:
         head = f"checkpoint.location: {checkpoint.folder} is of {what}; choose another location, "
         yield "\n".join([head + remedy, *lines])
@@ -383,11 +385,20 @@ def _last_settings(earlier: EarlierRun) -> Mapping[str, Any]:
     return {**earlier.settings, **{name: last[name] for name in last.keys() & {*RATES, LEAVE_OUT}}}
 
 
-def _changed(before: Mapping[str, Any], now: Mapping[str, Any], steps: int) -> list[str]:
+def _lag(checkpoint: Checkpoint, config: RunConfig) -> int:
+    """By how many batches, rounded up, the data lags behind the steps of a checkpoint."""
+    manifest, train = checkpoint.manifest, config.train
+    if not isinstance(manifest.next_sample, int):
+        return 0
+    left = samples_before(train, manifest.step + 1) - manifest.next_sample
+    return -(-left // train.global_batch_size)
+
+
+def _changed(before: Mapping[str, Any], now: Mapping[str, Any], steps: int, lag: int) -> list[str]:
     """What to do about each setting that differs and would have changed the first `steps`, with
     both values."""
     lines = []
-    for setting, (there, here) in changes_within(before, now, steps).items():
+    for setting, (there, here) in changes_within(before, now, steps, lag).items():
         if setting == SCHEDULE and there is not None:
             lines.append(
                 f"  set {SCHEDULE} to {there}: the learning rate fell over so many steps, and "

@@ -32,7 +32,8 @@ class Read(msgspec.Struct, frozen=True):
 
 class Tried(msgspec.Struct, frozen=True):
     """Fingerprints of the data, names of the metrics, and settings of the model. `files` are those
-    of the modules that the script imported, and `search_path` is `sys.path` as it left it."""
+    of the modules that the script imported, and `search_path` is `sys.path` as it left it.
+    `loss_draws`: its loss function uses the global random generators."""
 
     data: str
     valid: str | None
@@ -40,6 +41,7 @@ class Tried(msgspec.Struct, frozen=True):
     model: dict[str, str]
     files: tuple[str, ...]
     search_path: tuple[str, ...]
+    loss_draws: bool
 
 
 def job_of(script: Script, nodes: int) -> Read:
@@ -63,6 +65,12 @@ def tried(config: RunConfig, checked: bool) -> Tried:
     """Try the data and the loss of a job's script. Raises ModelRefused."""
     question = config.model_dump_json(include={"script", "model", "train", "data", "parallel"})
     found = apart(f"{READING}:trial", question.encode(), Tried, "opening the script's data")
+    if found.loss_draws:
+        print(
+            "WARNING: the loss function uses the global random generators, which everstep seeds "
+            "for each sample, so no data is read ahead; give it a torch.Generator of its own",
+            file=sys.stderr,
+        )
     # A script may make its model of what the cache cannot see, such as the environment.
     if found.model != described(config, checked=checked).settings:
         examine(config, checked)

@@ -14,7 +14,8 @@ class Payload(Settings):
     `corpus` is the fingerprint of the data that the launcher read: a worker that reads other data,
     because files changed meanwhile, must not take part. `copies` has a closer digest of each file
     of tokens, and of the validation text; no run stores it. `model` is the digest of the model, and
-    `metrics` name those of a script.
+    `metrics` name those of a script. `reads_ahead` is false if its loss function uses the global
+    random generators, which reading a sample seeds.
     """
 
     config: RunConfig
@@ -22,3 +23,4 @@ class Payload(Settings):
     copies: dict[str, str] = Field(default_factory=dict)
     model: str | None = None
     metrics: tuple[str, ...] = ()
+    reads_ahead: bool = True

@@ -19,6 +19,7 @@ from everstep.health.words import duration
 from everstep.trainer.data.samples import Samples
 from everstep.trainer.data.token_file import Tokens
 
+FIRST_RETRY_SECONDS = 0.5
 Result = TypeVar("Result")
 Request = tuple[int, tuple[int, ...]]
 """A data step, and the indices of samples in its batch."""
@@ -47,6 +48,16 @@ class DataThread:
         self._newest = self._executor.submit(function, *arguments)
         return self._newest
 
+    def open(self, function: Callable[[], Result]) -> Result:
+        """Call what opens the data sets in this thread, as SQLite needs. If it installs a signal
+        handler, which Python allows only in the main thread, it is called there instead."""
+        try:
+            return self.submit(function).result()
+        except ValueError as error:
+            if "only works in main thread" not in str(error):
+                raise
+        return function()
+
     def result(self, future: Future[Result]) -> Result:
         """Wait for a result. Raises what the function raised, or a TimeoutError whose traceback
         shows where the thread is stuck."""
@@ -60,7 +71,8 @@ class DataThread:
 
     def await_idle(self) -> None:
         """Wait until nothing is being read, unless the thread is stuck."""
-        self._await(self._newest)
+        # What was submitted before a cancelled call may still run.
+        self._await(self.submit(int) if self._newest.cancelled() else self._newest)
 
     def take_seconds(self) -> float:
         """How long the training thread has waited since this was called last."""
@@ -87,11 +99,15 @@ class DataThread:
 
 
 class ReadAhead:
-    """Reads from `samples`, in the data `thread`, what the training thread will ask for next."""
+    """Reads from `samples`, in the data `thread`, what the training thread will ask for next.
 
-    def __init__(self, samples: Samples, thread: DataThread) -> None:
+    A read that raises OSError is retried for `retry_seconds`, since shared storage has short
+    outages, and these hit all replicas at once.
+    """
+
+    def __init__(self, samples: Samples, thread: DataThread, retry_seconds: float = 0.0) -> None:
         self.fingerprint = samples.fingerprint
-        self._samples, self._thread = samples, thread
+        self._samples, self._thread, self._retry_seconds = samples, thread, retry_seconds
         self._reads: dict[Request, Future[dict[int, Tokens]]] = {}
         self._asked: set[Request] = set()
 
@@ -99,7 +115,14 @@ class ReadAhead:
         """As `Samples.read`. Raises what `DataThread.result` does."""
         request = step, tuple(indices)
         self._asked.add(request)
-        return self._thread.result(self._started(request))
+        future = self._started(request)
+        try:
+            return self._thread.result(future)
+        except OSError:
+            if not future.done():
+                raise
+        self._reads[request] = self._thread.submit(self._retried, request)
+        return self._thread.result(self._reads[request])
 
     def expect(self, requests: Iterable[Request]) -> None:
         """Begin to read these, and drop all others but those that `read` returned since the last
@@ -114,6 +137,18 @@ class ReadAhead:
         """Drop what is still being read, or everything, so that it is read anew when needed."""
         self._asked = set()
         self._drop([key for key, each in self._reads.items() if finished_too or not each.done()])
+
+    def _retried(self, request: Request) -> dict[int, Tokens]:
+        delay, deadline = FIRST_RETRY_SECONDS, time.monotonic() + self._retry_seconds
+        while True:
+            try:
+                return self._samples.read(*request)
+            except OSError as error:
+                if (left := deadline - time.monotonic()) <= 0:
+                    raise
+                print(f"reading data step {request[0]} is retried after {error!r}", file=sys.stderr)
+            time.sleep(min(delay, left))
+            delay *= 2
 
     def _started(self, request: Request) -> Future[dict[int, Tokens]]:
         if request not in self._reads:

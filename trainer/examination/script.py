@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import pickle
+import random
 import sys
 from fnmatch import fnmatchcase
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock, patch
 
 import msgspec
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -65,7 +69,11 @@ def trial(question: bytes) -> Tried:
     chunk, length = _Blank(config.vocabulary), config.train.seq_length
     passes = ScriptPasses(recipe.loss, model.config, length, (), [chunk], Pretended(), None, CPU)
     batches = [MicroBatch([sample], None)]
-    losses = {repr(float(passes.run(batches.__iter__, [1], length))) for _ in range(2)}
+    random_state = _random_state()
+    # torch.manual_seed goes through this name, also where fork_rng restores the state afterwards.
+    with patch("torch.random.default_generator", Mock(wraps=torch.default_generator)) as generator:
+        losses = {repr(float(passes.run(batches.__iter__, [1], length))) for _ in range(2)}
+    loss_draws = bool(generator.method_calls) or _random_state() != random_state
     if failure := passes.take_failure() or passes.wrong_id():
         raise failure.error or ModelRefused(f"{failure.what}; set that to what the tokenizer has")
     if len(losses) > 1:
@@ -87,7 +95,12 @@ def trial(question: bytes) -> Tried:
         settings_of(model),
         tuple(path for each in new if isinstance(path := each.get("__file__"), str)),
         tuple(map(str, sys.path)),
+        loss_draws,
     )
+
+
+def _random_state() -> bytes:
+    return pickle.dumps((random.getstate(), np.random.get_state(), torch.get_rng_state().tolist()))
 
 
 class _Blank:

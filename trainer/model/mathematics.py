@@ -122,9 +122,12 @@ def changes(
 
 
 def changes_within(
-    before: Mapping[str, Any], now: Mapping[str, Any], steps: int
+    before: Mapping[str, Any], now: Mapping[str, Any], steps: int, lag: int = 0
 ) -> dict[str, tuple[Value, Value]]:
-    """Those `changes` with which the first `steps` would have been other ones."""
+    """Those `changes` with which the first `steps` would have been other ones.
+
+    With `train.batch_tolerance`, these steps have used up `lag` batches of the data fewer.
+    """
     found, unused = changes(before, now), set[str]()
     if found.keys() & RATES:
         then, later = _schedule({**now, **before}), _schedule({**before, **now})
@@ -133,7 +136,7 @@ def changes_within(
     if LEAVE_OUT in found:
         old, new = ({*map(int, str(each).split(","))} for each in found[LEAVE_OUT])
         first = min(old ^ new)
-        if first - sum(each < first for each in old) >= steps:
+        if first - sum(each < first for each in old) >= steps - lag:
             unused.add(LEAVE_OUT)
     if now.get("train.dtype") != "float16":
         unused.update(f"train.{name}" for name in _LOSS_SCALE)

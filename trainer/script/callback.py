@@ -21,6 +21,10 @@ INTERRUPT = signal.SIGRTMIN
 """Not SIGALRM, which the script may use itself."""
 
 
+class CallbackTimeout(BaseException):
+    """Interrupts a callback. It is no Exception, which a loop of retries would swallow."""
+
+
 class Outcome(NamedTuple):
     """What a call wrote to stdout and stderr, and how it failed if it did."""
 
@@ -38,7 +42,7 @@ def call(
     try:
         with _deadline(timeout_seconds):
             on_step(figures)
-    except USER_ERRORS as error:
+    except (*USER_ERRORS, CallbackTimeout) as error:
         if is_device_error(error):
             raise
         failure = UserError("the callback", error)
@@ -47,12 +51,12 @@ def call(
 
 @contextmanager
 def _deadline(seconds: float) -> Iterator[None]:
-    """Raise TimeoutError within the block, wherever it is after so long."""
+    """Raise CallbackTimeout within the block, wherever it is after so long."""
     is_running = True
 
     def interrupt(*_: object) -> None:
         if is_running:
-            raise TimeoutError(
+            raise CallbackTimeout(
                 f"the callback did not return within {duration(seconds)}; if it needs longer, "
                 "raise health.callback_timeout_seconds"
             )

@@ -18,11 +18,12 @@ _OF_A_DEVICE: Final = re.compile(
 
 class UserError(NamedTuple):
     """`what` raised the `error`; without an error, `what` is the whole description. `data_steps`
-    are the steps of the data order that have its samples."""
+    are the steps of the data order that have its samples. `is_reading`: these could not be read."""
 
     what: str
     error: BaseException | None
     data_steps: tuple[int, ...] = ()
+    is_reading: bool = False
 
 
 def is_device_error(error: BaseException) -> bool:

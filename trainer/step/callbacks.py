@@ -24,7 +24,8 @@ REMEDY = "Fix the callback, or catch the exception in it, and resume"
 
 
 class Callbacks:
-    """The callback of a job, if it has one. `has_failed`: it raised here after the newest step."""
+    """The callback of a job, if it has one. `errors` counts the newest steps in a row after
+    which it raised on this rank."""
 
     def __init__(self, config: RunConfig, worker: Worker, data: DataThread) -> None:
         script = config.script.called
@@ -33,7 +34,7 @@ class Callbacks:
         self._worker, self._data = worker, data
         self._newest: dict[str, Any] = {}
         self._printed: list[str] = []
-        self.has_failed = False
+        self.errors = 0
 
     def after(self, step: int, figures: StepFigures, is_first_rank: bool) -> UserError | None:
         """`step` is applied."""
@@ -41,7 +42,7 @@ class Callbacks:
             return None
         self._newest = {"step": step, **asdict(figures), "metrics": dict(figures.metrics)}
         failure = self.repeat(step) if is_first_rank else None
-        self.has_failed = failure is not None
+        self.errors = self.errors + 1 if failure else 0
         return failure
 
     def repeat(self, step: int) -> UserError | None:

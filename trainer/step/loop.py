@@ -33,6 +33,7 @@ from everstep.trainer.data.step_samples import StepSamples
 from everstep.trainer.rerun import user_errors
 from everstep.trainer.rerun.machine import Finding, Next, Ruling
 from everstep.trainer.rerun.results import ShareResult, StepResult
+from everstep.trainer.rerun.user_errors import BatchGroup
 from everstep.trainer.script.passes import ScriptPasses
 from everstep.trainer.step import callbacks
 from everstep.trainer.step.step_data import VALIDATION_REMEDY, StepData
@@ -57,6 +58,7 @@ class StepLoop:
         faults: FaultHook,
         saver: Saver | None,
         metrics: tuple[str, ...] = (),
+        reads_ahead: bool = True,
     ) -> None:
         train = config.train
         self._train, self._rerun, self._sdc = train, config.rerun, config.sdc
@@ -66,6 +68,7 @@ class StepLoop:
         # How many numbers a script counts with its loss.
         self._counted = 2 + 2 * len(metrics) if config.script.called else 0
         self._metric_sums: list[float] = []
+        self._steps_ahead = READ_AHEAD_STEPS if reads_ahead else 0
         self._user_code = UserCode(worker.groups, device, config.data.leave_out)
         waiting = partial(worker.in_user_code, Activity.DATA)
         thread = DataThread(config.health.data_timeout_seconds, waiting)
@@ -125,7 +128,7 @@ class StepLoop:
         Raises UserCodeFailed, on all ranks alike.
         """
         worker = self._worker
-        self._validate(self.training.current.team)
+        self._validate()
         vote, ruling = self._run_share(again)
         is_corrupt = self.training.current.check.is_violated
         if is_corrupt and not self._continues_after(self._corruption()):
@@ -142,7 +145,7 @@ class StepLoop:
             worker.give_up_step(self._anomaly(ruling))
             return
         self._report(ruling)
-        if vote.callback_errors and (anomaly := self._repeat_callback()):
+        if vote.callback_errors and (anomaly := self._repeat_callback(int(vote.callback_errors))):
             worker.give_up_step(anomaly)
             return
         if ruling.next is Next.SKIP:
@@ -150,11 +153,12 @@ class StepLoop:
         numbers = (*vote, *self._metric_sums)
         worker.commit(numbers, pause=vote.pause > 0, save=vote.saves, writing=int(vote.writing))
 
-    def _validate(self, team: int, thorough: bool = False) -> None:
-        """Begin an attempt with the validation slices of `team`. Their loss travels in the vote.
+    def _validate(self, suspect: BatchGroup | None = None) -> None:
+        """Begin an attempt with validation, if that is due. Its loss travels in the vote.
 
         Validation may take many times as long as a step, so it ends between two slices if others
-        are to stop. `thorough`: wait for the GPU, to find ids outside the vocabulary.
+        are to stop. With a `suspect`, every replica takes that one's samples, and searches them for
+        ids outside the vocabulary.
         """
         began, valid, current = self._clock.now(), self.data.valid, self.training.current
         self._user_code.begin()
@@ -162,10 +166,12 @@ class StepLoop:
         self._valid_counts: Tensor | float = 0.0
         self._valid_tokens = 0.0
         step = self._worker.machine.session.step
+        team = suspect.team if suspect else current.team
         for part in validation_slices(self._train, current.plan, step, team) if valid else ():
             assert valid is not None
             self._worker.begin_validation()
-            shares = dealt([part], len(current.plan.context_groups(current.team)))
+            shares = dealt([part], len(current.plan.context_groups(team)))
+            shares = self._for_all_groups(shares[suspect.number]) if suspect else shares
             batch = self._batch_of(valid, shares, 0, lambda _step, _samples: {})
             valid.ahead.expect(())
             with self._worker.groups.launching():
@@ -174,7 +180,7 @@ class StepLoop:
                 )
             self._valid_tokens += batch.tokens
             self._valid_counts += current.passes.counts
-            self._note_loss_errors(thorough, VALIDATION_REMEDY)
+            self._note_loss_errors(suspect is not None, VALIDATION_REMEDY)
         self._worker.begin_computing(self._clock.now() - began if self._valid_tokens else 0.0)
 
     def _batch_of(
@@ -195,7 +201,7 @@ class StepLoop:
     def _read_ahead(self, samples: StepSamples, step: int) -> None:
         """Have the samples of the steps behind `step` read, as this plan shares them."""
         current, requests = self.training.current, []
-        for later in range(step + 1, min(step + 1 + READ_AHEAD_STEPS, self._train.steps)):
+        for later in range(step + 1, min(step + 1 + self._steps_ahead, self._train.steps)):
             number = data_step(later, current.plan.left_out)
             share = thinned(current.share(later), self._train, number)
             requests += samples.requests(later, indices_of(share))
@@ -252,20 +258,26 @@ class StepLoop:
     def _run_share_before(self) -> Ruling:
         """Compute the share of the team before this one, with which no gradient is synced."""
         worker, current = self._worker, self.training.current
-        teams = list(current.plan.by_team)
-        numbers = self._compute_for(teams[teams.index(current.team) - 1])
+        plan, teams = current.plan, list(current.plan.by_team)
+        before = teams[teams.index(current.team) - 1]
+        team = [each.anew for each in plan.team_shares(worker.machine.session.step, before)]
+        if len(team) != (groups := len(plan.context_groups(current.team))):
+            team = dealt(StepShare.of_all(team).fresh, groups)
+        numbers = self._compute_unsynced(team)
         self._faults.strike(FaultPhase.VOTE)
-        if self._user_code.compare(current).has_failed:
+        if self._user_code.compare(current).failed:
             raise UserCodeFailed
         dist.all_reduce(numbers, group=worker.groups.world)
         return current.reruns.compare(share_results(worker.groups.world.read_together(numbers)))
 
-    def _compute_for(self, other: int) -> Tensor:
-        """Compute the share of the team `other`, and sync no gradients; returns `_numbers`."""
+    def _for_all_groups(self, share: StepShare) -> list[StepShare]:
+        """The same share for each context group of this rank's team."""
+        current = self.training.current
+        return [share.anew] * len(current.plan.context_groups(current.team))
+
+    def _compute_unsynced(self, team: Sequence[StepShare]) -> Tensor:
+        """Compute these shares without a gradient all-reduce; returns `_numbers`."""
         worker, current = self._worker, self.training.current
-        team = [each.anew for each in current.plan.team_shares(worker.machine.session.step, other)]
-        if len(team) != (groups := len(current.plan.context_groups(current.team))):
-            team = dealt(StepShare.of_all(team).fresh, groups)
         self._compute(team, again=True)
         numbers = self._numbers()
         worker.reach_boundary(unmixed=False)
@@ -274,7 +286,7 @@ class StepLoop:
         return numbers
 
     def _user_code_anomaly(self, round_: int) -> Anomaly:
-        """Find out why user code failed: all teams repeat the work of the first that failed."""
+        """Find out why user code failed: all replicas repeat the first one that failed."""
         current, step = self.training.current, self._worker.machine.session.step
         self._note_loss_errors(thorough=True)
         # Only their count is left of ids in validation data, or in gradients that were kept.
@@ -283,8 +295,10 @@ class StepLoop:
         first = self._user_code.compare(current, has_bad_ids)
         self._worker.repeat_step()
         self._start_over()
-        self._validate(first.team(current.plan), thorough=True)
-        self._compute_for(first.team(current.plan))
+        suspect = first.first_group(current.plan)
+        self._validate(suspect)
+        share = current.plan.team_shares(step, suspect.team)[suspect.number]
+        self._compute_unsynced(self._for_all_groups(share))
         self._note_loss_errors(thorough=True)
         second = self._user_code.compare(current)
         self._start_over()
@@ -308,16 +322,14 @@ class StepLoop:
             self._worker.report(self._reported(warning, ()))
         return self._callbacks.take_printed()
 
-    def _repeat_callback(self) -> Anomaly | None:
-        """Have the last rank repeat the callback of the step before; an anomaly if it fails too."""
+    def _repeat_callback(self, errors: int) -> Anomaly | None:
+        """Have the last rank repeat the callback of the step before; None if the job continues."""
         current, step = self.training.current, self._worker.machine.session.step - 1
         if current.place == current.plan.placement[-1].coordinate:
             self._user_code.record(self._callbacks.repeat(step), callbacks.REMEDY)
-        second = self._user_code.compare(current)
-        if not second.raised:
-            return None
-        how = "again on another worker" if len(current.plan.placement) > 1 else "twice"
-        return self._reported(user_errors.halt(f"the callback of step {step}", how, second), ())
+        repeated = self._user_code.compare(current)
+        verdict = user_errors.judge_callback(current.plan, step, repeated, errors)
+        return self._reported(*verdict) if verdict else None
 
     def _compute(self, team: Sequence[StepShare], again: bool) -> ReplicaBatch:
         """Forward and backward for this replica's share, of those of its team's context groups.
@@ -416,7 +428,7 @@ class StepLoop:
             valid_tokens=self._valid_tokens if has_batch else 0.0,
             user_errors=float(self._user_code.has_failed),
             batch_balance=self._user_code.balance(current),
-            callback_errors=float(self._callbacks.has_failed),
+            callback_errors=float(self._callbacks.errors),
         )
         if numbers is None:
             numbers = self._numbers(with_norm=False)

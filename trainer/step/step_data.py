@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -40,7 +41,7 @@ class GuardedSamples:
         try:
             return self.ahead.read(step, indices)
         except USER_ERRORS as error:
-            self.failed(UserError(f"reading the {self.name}", error, (step,)))
+            self.failed(UserError(f"reading the {self.name}", error, (step,), is_reading=True))
             return dict.fromkeys(indices, self.placeholder)
 
 
@@ -65,8 +66,9 @@ class StepData:
         train: Samples
         valid: Samples | None
         if script := config.script.called:
-            opening = thread.submit(open_script_data, recipe_of(script)[0], config.train)
-            train, valid = opening.result()
+            train, valid = thread.open(
+                partial(open_script_data, recipe_of(script)[0], config.train)
+            )
         else:
             train, valid = open_samples(config), open_validation(config)
         self.batch = ScriptBatch if script else ReplicaBatch
@@ -76,7 +78,7 @@ class StepData:
             # Equal tokens would all go to the same experts. Every vocabulary has the bytes.
             tokens = np.arange(config.train.seq_length + 1).astype(np.uint8)
             placeholder = samples.first if isinstance(samples, ScriptSamples) else tokens
-            ahead = ReadAhead(samples, thread)
+            ahead = ReadAhead(samples, thread, config.health.data_retry_seconds)
             return GuardedSamples(ahead, placeholder, lambda error: failed(error, remedy), name)
 
         self.train = guarded(train, "training data", "")

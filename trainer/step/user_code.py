@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import traceback
 from collections.abc import Collection
+from itertools import compress
 
 import msgspec
 import torch
@@ -15,11 +16,9 @@ import torch.distributed as dist
 from torch import Tensor
 
 from everstep.elastic.planning.explain import few
-from everstep.elastic.protocol.plan import Plan
 from everstep.ntp.comm.process_groups import ProcessGroups
-from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.data.replica_batch import ReplicaBatch
-from everstep.trainer.rerun.user_errors import Attempt
+from everstep.trainer.rerun.user_errors import Attempt, batch_groups
 from everstep.trainer.script.tracebacks import UserError, users_traceback
 from everstep.trainer.step.train_state import TrainState
 
@@ -43,6 +42,7 @@ class UserCode:
     def begin(self) -> None:
         """Another attempt of a step begins."""
         self._problem: tuple[str, str] | None = None
+        self._is_unreadable = False
         self._digest = 0
 
     @property
@@ -56,8 +56,13 @@ class UserCode:
         if failure is None or self._problem is not None:
             return
         steps = ",".join(map(str, sorted({*self._left_out, *failure.data_steps})))
-        skip = f"Fix it, or skip this batch by resuming with --set 'data.leave_out=[{steps}]'"
-        self._problem = describe(failure), remedy or skip
+        skip = (
+            f"Fix it, or skip this batch: resume with --set 'data.leave_out=[{steps}]' (before the "
+            "name of a script)"
+        )
+        if failure.is_reading and isinstance(failure.error, OSError):
+            skip = f"If the storage is down, resume when it is back. {skip}"
+        self._problem, self._is_unreadable = (describe(failure), remedy or skip), failure.is_reading
 
     def add_batch(self, batch: ReplicaBatch) -> None:
         """This rank computes with these samples."""
@@ -77,22 +82,24 @@ class UserCode:
         """What failed on any rank in this attempt. All ranks call it."""
         plan = current.plan
         places = [place for place, _ in plan.placement]
-        table = torch.zeros(len(places), 2, dtype=torch.float64)
-        own = [self.has_failed or has_bad_ids, self._digest]
-        table[places.index(current.place)] = torch.tensor(own, dtype=torch.float64)
-        rows = dict(zip(places, self._sum(table).tolist(), strict=True))
-        raised = tuple(place for place in places if rows[place][0])
-        if raised:
-            problem = self._problem if current.place == raised[0] else None
-            return Attempt(raised, (), *self._broadcast(problem))
-        differing = _differing(plan, {place: digest for place, (_, digest) in rows.items()})
+        own = [self.has_failed or has_bad_ids, self._is_unreadable, self._digest]
+        table = torch.zeros(len(own), len(places), dtype=torch.float64)
+        table[:, places.index(current.place)] = torch.tensor(own, dtype=torch.float64)
+        failures, read_errors, digests = self._sum(table).tolist()
+        if raised := list(compress(places, failures)):
+            what, remedy = self._broadcast(self._problem if current.place == raised[0] else None)
+            unreadable = frozenset(compress(places, read_errors))
+            return Attempt(frozenset(raised), unreadable, what=what, remedy=remedy)
+        digest_of = dict(zip(places, digests, strict=True))
+        groups = (each.places for each in batch_groups(plan))
+        differing = next((each for each in groups if len({digest_of[p] for p in each}) > 1), ())
         devices = few([str(each.device) for place, each in plan.placement if place in differing])
         return Attempt(
-            (),
-            differing,
-            f"{', '.join(devices)} must train on the same samples, but read different ones",
-            "Make each sample a function of its index: use the global generators of random, NumPy "
-            "or torch, which everstep seeds for each sample, and give all nodes the same files",
+            differing=frozenset(differing),
+            what=f"{', '.join(devices)} must train on the same samples, but read different ones",
+            remedy="Make each sample a function of its index: use the global generators of random, "
+            "NumPy or torch, which everstep seeds for each sample, and give all nodes the same "
+            "files",
         )
 
     def _broadcast(self, problem: tuple[str, str] | None) -> tuple[str, str]:
@@ -116,13 +123,3 @@ def describe(failure: UserError) -> str:
         return failure.what
     traceback.print_exception(failure.error)
     return f"{failure.what} raised:\n{users_traceback(failure.error)[:MOST_CHARACTERS]}"
-
-
-def _differing(plan: Plan, digests: dict[Coordinate, float]) -> tuple[Coordinate, ...]:
-    """The ranks of the first group that must share a batch and does not."""
-    for team in plan.by_team:
-        for group in plan.context_groups(team):
-            places = tuple(place for each in group for place, _ in plan.rows[each.replica])
-            if len({digests[place] for place in places}) > 1:
-                return places
-    return ()

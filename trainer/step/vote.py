@@ -27,7 +27,8 @@ class Vote(NamedTuple):
 
     `user_errors` counts exceptions of the data set or the loss function, and token ids outside the
     vocabulary. `batch_balance` is 0 unless ranks that must share a batch have different ones
-    (`trainer.step.user_code`). `callback_errors`: the callback raised after the step before.
+    (`trainer.step.user_code`). `callback_errors`: the callback raised after so many steps
+    right before this one.
     """
 
     square_norm: float

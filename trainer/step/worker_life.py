@@ -89,7 +89,9 @@ def run_worker(connection: Connection, spec: WorkerSpec) -> None:
         job = SavedJob(config, payload.corpus)
         strikes = SaveStrikes(faults, worker.machine, spec.clock)
         saver = Saver(job, writer, spec.member, agent.send, strikes)
-    steps = StepLoop(config, worker, spec, device, faults, saver, payload.metrics)
+    steps = StepLoop(
+        config, worker, spec, device, faults, saver, payload.metrics, payload.reads_ahead
+    )
     if steps.data.fingerprint != payload.corpus:
         raise DataChanged(
             f"the data is now {steps.data.fingerprint}, but was {payload.corpus} when the job "

@@ -19,6 +19,7 @@ def workers(*nodes, devices=2, incarnation=1):
         ("draining|NHC: check_hw_ib: no IB port is ACTIVE", True),
         ("draining|gpu3_xid79", True),
         ("draining@|GPU has fallen off the bus", True),
+        ("draining|gres/gpu count reported lower than configured (7 < 8)", True),
         ("failing|ticket 4711", True),
         ("draining|kernel update", False),
         ("draining@|Reboot ASAP", False),

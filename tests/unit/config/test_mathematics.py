@@ -10,7 +10,7 @@ from builders import DEMO
 from everstep.trainer.config.file import load
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.schema import all_settings
-from everstep.trainer.model.mathematics import changes, mathematics, settings_digest
+from everstep.trainer.model.mathematics import changes, changes_within, mathematics, settings_digest
 
 
 def settings(*overrides: str) -> dict[str, object]:
@@ -92,3 +92,9 @@ def test_more_steps_change_the_schedule_unless_it_has_a_length_of_its_own() -> N
 def test_a_setting_that_one_side_does_not_know_is_no_change() -> None:
     known = settings()
     assert changes(known, known | {"train.new": 3}) == changes(known | {"old": 3}, known) == {}
+
+
+def test_a_batch_that_is_not_used_up_may_still_be_left_out():
+    before, now = {"data.leave_out": "5"}, {"data.leave_out": "5, 100"}
+    assert changes_within(before, now, steps=100)
+    assert not changes_within(before, now, steps=100, lag=1)

@@ -18,9 +18,9 @@ def crash(index, raised="IndexError", status=1, node=0):
     return classify(exited, device_healthy=True, now=0)
 
 
-def verdicts(*attempts, workers=8, steps=(5,) * 9):
+def verdicts(*attempts, workers=8, nodes=1, steps=(5,) * 9):
     """After each attempt, which is a list of the crashes in one generation."""
-    errors = SameError(workers)
+    errors = SameError(workers, nodes)
     return [
         [errors.is_hopeless(each, steps[generation], generation) for each in crashes][-1]
         for generation, crashes in enumerate(attempts)
@@ -31,6 +31,13 @@ def test_the_third_attempt_is_the_last_whatever_the_numbers_in_the_error():
     attempts = [[crash(index, f"OutOfMemoryError: GPU {index}")] for index in (0, 1, 0)]
     assert verdicts(*attempts) == [False, False, True]
     assert verdicts(*([crash(index, "", -SIGSEGV)] for index in range(3)))[-1]
+
+
+def test_gpus_that_fail_in_turn_are_not_taken_for_a_bug():
+    assert not any(verdicts(*([crash(index)] for index in range(3)), nodes=2))
+    assert verdicts(*([crash(0, node=node)] for node in (0, 0, 1)), nodes=2)[-1]
+    ecc = "AcceleratorError: CUDA error: uncorrectable ECC error encountered"
+    assert not any(verdicts(*([crash(0, ecc, node=node)] for node in range(3)), nodes=3))
 
 
 def test_many_gpus_that_fail_at_once_are_one_attempt():

@@ -93,3 +93,20 @@ def test_a_stuck_data_set_is_waited_for_once_and_shown_where_it_stands():
     gate.set()
     thread.submit(int).result()
     assert ahead.read(1, [0])[0].number == 5
+
+
+def test_a_short_outage_of_the_storage_is_waited_out(monkeypatch):
+    samples, delays = samples_of(Noise()), []
+    read = samples.read
+
+    def flaky(*request):
+        if len(delays) < 3:
+            raise ConnectionError("the object store does not answer")
+        return read(*request)
+
+    samples.read = flaky
+    with pytest.raises(ConnectionError):
+        ReadAhead(samples, DataThread(), retry_seconds=0.0).read(0, [1])
+    monkeypatch.setattr("everstep.trainer.data.read_ahead.time.sleep", delays.append)
+    assert ReadAhead(samples, DataThread(), retry_seconds=600.0).read(0, [1])[1].number == 1
+    assert delays == [0.5, 1.0, 2.0]
