@@ -37,6 +37,7 @@ class Room(NamedTuple):
 ROOMS: Mapping[str, Room] = {
     "trainer.cli": Room(0.9, 0, "commands, live view"),
     "trainer.examination": Room(2.7, 0, "checks of a model"),
+    "trainer.launch": Room(0.4, 1, "preparing a run"),
     "trainer.step": Room(1.8, 1, "one training step"),
     "trainer.rerun": Room(0.4, 2, "wrong numbers"),
     "trainer.weights": Room(1.8, 2, "weights in and out"),

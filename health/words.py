@@ -1,4 +1,4 @@
-"""How durations and the errors of other programs are put into sentences. Pure."""
+"""How durations, counts and the errors of other programs are put into sentences. Pure."""
 
 from __future__ import annotations
 
@@ -21,6 +21,11 @@ def duration(seconds: float) -> str:
     (name, size), (below, part) = _UNITS[number : number + 2]
     whole, rest = divmod(round(left / part) * part, size)
     return f"{whole} {name}" + (f" {rest // part} {below}" if rest else "")
+
+
+def counted(count: int, noun: str) -> str:
+    """A number of things: 1 slot, 2 slots."""
+    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
 def gist(error: str) -> str:

@@ -26,7 +26,7 @@ from rich.text import Text
 from benchmarks.common import ROOT, progress, run_main
 from benchmarks.gpu_check.session import Row, Session, Verdict, is_emulated
 from benchmarks.ranks import rank_server
-from everstep.trainer.cli.needs import count_accelerators
+from everstep.trainer.launch.preflight import count_accelerators
 
 LIMIT_SECONDS = 470.0
 NO_GPU = "torch finds no NVIDIA GPU here. Use --cpu to run the checks on emulated GPUs."

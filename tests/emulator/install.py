@@ -18,7 +18,7 @@ def install():
     """Give this process the GPUs that its environment asks for, once it imports torch."""
     for module, part in PARTS:
         after_import(module, lambda _, part=part: _part(part).install())
-    after_import("everstep.trainer.cli.needs", _count_gpus)
+    after_import("everstep.trainer.launch.preflight", _count_gpus)
     after_import("everstep.trainer.step.preload", _import_compiler)
     if os.environ.get("EMULATED_TRANSFORMER_ENGINE"):
         _part("engine").install()

@@ -57,13 +57,18 @@ from everstep.elastic.store.private_etcd import PrivateEtcd, find_etcd
 from everstep.health.node_signals import NodeState
 from everstep.trainer.cli.console import console
 from everstep.trainer.cli.exit_codes import ExitCode
-from everstep.trainer.cli.job_code import join_allocation
 from everstep.trainer.cli.launch import PASSWORD, all_settings, checked_run, going_on
 from everstep.trainer.cli.live import view
-from everstep.trainer.cli.needs import Start, missing
 from everstep.trainer.cli.parts import KUBE_NODE
-from everstep.trainer.cli.resume import Resumable, look_at_newest, look_beside_job, padded_as_before
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.launch.job_code import join_allocation
+from everstep.trainer.launch.preflight import Start, missing
+from everstep.trainer.launch.resume import (
+    Resumable,
+    look_at_newest,
+    look_beside_job,
+    padded_as_before,
+)
 
 END_FILE = "EVERSTEP_END_FILE"
 """Environment variable with a file that gets the job's exit code, and `again` if it is to be queued

@@ -52,9 +52,12 @@ from everstep.elastic.store.port import StoreRefused, StoreUnavailable
 from everstep.elastic.store.private_etcd import EtcdMissing
 from everstep.trainer.cli.console import console
 from everstep.trainer.cli.exit_codes import ExitCode
-from everstep.trainer.cli.job_code import final_code, keep_code
-from everstep.trainer.cli.needs import Start, missing, whole_job
-from everstep.trainer.cli.resume import (
+from everstep.trainer.config.payload import Payload
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.data.samples import check_vocabulary, copies_of, open_samples, open_validation
+from everstep.trainer.launch.job_code import final_code, keep_code
+from everstep.trainer.launch.preflight import Start, missing, whole_job
+from everstep.trainer.launch.resume import (
     DRAW,
     NotResumable,
     Resumable,
@@ -63,11 +66,8 @@ from everstep.trainer.cli.resume import (
     look,
     padded_as_before,
 )
-from everstep.trainer.cli.script_job import tried
-from everstep.trainer.cli.stored_text import as_trained
-from everstep.trainer.config.payload import Payload
-from everstep.trainer.config.run import RunConfig
-from everstep.trainer.data.samples import check_vocabulary, copies_of, open_samples, open_validation
+from everstep.trainer.launch.script_job import tried
+from everstep.trainer.launch.stored_text import as_trained
 from everstep.trainer.model.apart import apart
 from everstep.trainer.model.described import described, model_digest, provider_files
 from everstep.trainer.model.job_shape import flops_per_token, job_shape

@@ -27,9 +27,8 @@ from everstep.elastic.config.cluster import ParallelConfig
 from everstep.elastic.protocol.anomalies import AnomalyKind, Remedy
 from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.progress import RecentSteps
-from everstep.health.words import duration, gist
+from everstep.health.words import counted, duration, gist
 from everstep.ntp.layout.groups import Coordinate
-from everstep.trainer.cli.plan_words import counted
 from everstep.trainer.cli.progress_words import delays_of, figures_of, line_of
 
 PLAIN_EVERY_STEPS = 10

@@ -178,8 +178,8 @@ def megatron(
     `--master-addr` on each, or use `srun everstep megatron --slurm ...` or `torchrun OPTIONS -m
     everstep megatron ...`. Exit codes: those of run.
     """
-    from everstep.trainer.cli.needs import count_accelerators
     from everstep.trainer.cli.script import job_file, read_fitted
+    from everstep.trainer.launch.preflight import count_accelerators
 
     torchrun: TorchrunOptions = context.meta[GIVEN]
     with refusing(ValueError):
@@ -416,7 +416,7 @@ def check_model(config: ConfigFile, overrides: Overrides = None) -> None:
     losses and gradients must agree. Exit codes: 0 they do, 1 they do not, 2 refused.
     """
     from everstep.trainer.cli.model import tensors_by_axis, verdict
-    from everstep.trainer.cli.script_job import tried
+    from everstep.trainer.launch.script_job import tried
     from everstep.trainer.model.described import examine
     from everstep.trainer.model.fit import misfits
 

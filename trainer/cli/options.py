@@ -51,8 +51,8 @@ def read_job(
     """The job of these options, and its faults. Raises ValueError."""
     from everstep.elastic.faults.checks import check_allowed, check_faults
     from everstep.elastic.faults.schema import load_faults
-    from everstep.trainer.cli.script_job import use_checkout
     from everstep.trainer.config.file import load
+    from everstep.trainer.launch.script_job import use_checkout
 
     loaded = load(config, overrides, allocation)
     if loaded.script.path:
@@ -88,7 +88,7 @@ def own_allocation(*, slurm: bool, torchrun: bool = False) -> Allocation | None:
         return None
     from everstep.elastic.allocation.slurm import forget_pty_port, slurm_allocation
     from everstep.elastic.allocation.torchrun import torchrun_allocation
-    from everstep.trainer.cli.needs import count_accelerators
+    from everstep.trainer.launch.preflight import count_accelerators
 
     if slurm and (torchrun or TORCHRUN in os.environ):
         refuse("--slurm needs no torchrun; leave one of them out")

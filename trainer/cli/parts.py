@@ -21,16 +21,16 @@ from everstep.elastic.run_files.run_dir import (
     CODE_FILE,
     read_inputs,
 )
-from everstep.trainer.cli.job_code import join_stored_job
 from everstep.trainer.cli.launch import checked_run, going_on
-from everstep.trainer.cli.needs import Start, missing
-from everstep.trainer.cli.resume import (
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.launch.job_code import join_stored_job
+from everstep.trainer.launch.preflight import Start, missing
+from everstep.trainer.launch.resume import (
     Resumable,
     look_at_newest,
     look_beside_job,
     padded_as_before,
 )
-from everstep.trainer.config.run import RunConfig
 
 NODE_VARIABLES = ("EVERSTEP_NODE", "JOB_COMPLETION_INDEX")
 """Environment variables that may have the number of an agent's node."""

@@ -14,9 +14,10 @@ from rich.text import Text
 from everstep.elastic.planning.forecast import Plans, absorbing_batch, plans_after, slot_bytes
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.protocol.plan import NoPlan
+from everstep.health.words import counted
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.cli.plan_text import MODEL, figure_table
-from everstep.trainer.cli.plan_words import amount, counted
+from everstep.trainer.cli.plan_words import amount
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.described import sharded
 from everstep.trainer.model.job_shape import cluster_devices, element_bytes, job_shape

@@ -14,13 +14,13 @@ from dataclasses import dataclass
 from textwrap import wrap
 
 from everstep.elastic.planning.forecast import ElementBytes, Forecast, ReplicasAlike, stage_moves
+from everstep.health.words import counted
 from everstep.ntp.layout.geometry import ShardMap, SlotRef
 from everstep.ntp.layout.ranges import cut
 from everstep.trainer.cli.plan_words import (
     alike_title,
     amount,
     axis_name,
-    counted,
     failure_title,
     owned_ranges,
 )

@@ -13,7 +13,8 @@ from everstep.elastic.planning.memory import adoption_problem
 from everstep.elastic.planning.mirror_ring import on_one_node, with_mirrors_apart
 from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.health.events import DeviceId
-from everstep.trainer.cli.plan_words import axis_name, counted, numbers
+from everstep.health.words import counted
+from everstep.trainer.cli.plan_words import axis_name, numbers
 
 
 def team_figures(

@@ -24,13 +24,13 @@ from everstep.elastic.planning.forecast import (
     slot_bytes,
 )
 from everstep.elastic.planning.pace import slot_work
+from everstep.health.words import counted
 from everstep.ntp.layout.atoms import AtomSizes
 from everstep.ntp.layout.geometry import ShardMap, SlotRef
 from everstep.trainer.cli.plan_words import (
     alike_title,
     amount,
     axis_name,
-    counted,
     failure_title,
     owned_ranges,
 )

@@ -7,6 +7,7 @@ from itertools import groupby
 
 from everstep.elastic.planning.explain import slot_name
 from everstep.elastic.planning.forecast import Forecast, ReplicasAlike
+from everstep.health.words import counted
 from everstep.ntp.layout.atoms import Axis
 from everstep.ntp.layout.ranges import Range
 from everstep.ntp.reshard.senders import atom_name
@@ -45,11 +46,6 @@ def numbers(values: Sequence[int]) -> str:
         else:
             runs.append((value, value))
     return ", ".join(f"{first}-{last}" if first < last else f"{first}" for first, last in runs)
-
-
-def counted(count: int, noun: str) -> str:
-    """A number of things: 1 slot, 2 slots."""
-    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
 def failure_title(forecast: Forecast) -> str:

@@ -13,12 +13,12 @@ import yaml
 
 from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.faults.schema import Fault
-from everstep.trainer.cli.needs import count_accelerators
 from everstep.trainer.cli.options import read_job
-from everstep.trainer.cli.script_job import job_of
 from everstep.trainer.config.file import ConfigError, load
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script
+from everstep.trainer.launch.preflight import count_accelerators
+from everstep.trainer.launch.script_job import job_of
 
 ARGUMENTS = {
     "train.steps": "--train-iters",

@@ -1,4 +1,4 @@
-"""What runs a script for the launcher, in a process of its own (`trainer.cli.script_job`)."""
+"""What runs a script for the launcher, in a process of its own (`trainer.launch.script_job`)."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ from everstep.ntp.model.layers import build_chunk
 from everstep.ntp.model.measure import EXACT, Pretended, whole_slot
 from everstep.ntp.model.pipeline import MicroBatch
 from everstep.ntp.model.slot import Slot
-from everstep.trainer.cli.script_job import Read, Tried
 from everstep.trainer.config.run import USUALLY_UNDECAYED, RunConfig
 from everstep.trainer.config.script import SCRIPT_MODEL, Script
+from everstep.trainer.launch.script_job import Read, Tried
 from everstep.trainer.model.provider import definition_of, settings_of
 from everstep.trainer.model.request import Request, request_of
 from everstep.trainer.script.passes import ScriptPasses

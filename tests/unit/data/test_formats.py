@@ -15,7 +15,6 @@ import pytest
 from builders import DEMO
 from data_sets import write_set
 
-from everstep.trainer.cli.stored_text import as_trained
 from everstep.trainer.config.file import load
 from everstep.trainer.data.builder import encoding
 from everstep.trainer.data.builder.part import Rules, Texts, build_part, plan_parts
@@ -24,6 +23,7 @@ from everstep.trainer.data.corpus import ByteCorpus, load_corpus
 from everstep.trainer.data.errors import DataError
 from everstep.trainer.data.formats import PACKERS
 from everstep.trainer.data.samples import open_samples
+from everstep.trainer.launch.stored_text import as_trained
 
 TEXTS = ['né, "so"', "two\nlines"]
 RECORDS = [{"id": 1, "text": text} for text in TEXTS]

@@ -13,9 +13,9 @@ from typing import Any
 import msgspec
 
 from everstep.ntp.layout.description import ModelRefused
-from everstep.trainer.cli.job_code import keep_script
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import SCRIPT_MODEL, Script
+from everstep.trainer.launch.job_code import keep_script
 from everstep.trainer.model.apart import apart
 from everstep.trainer.model.described import described, examine
 from everstep.trainer.script import snapshot

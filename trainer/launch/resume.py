@@ -31,8 +31,8 @@ from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.protocol.data_order import merged
 from everstep.elastic.run_files.earlier_run import EarlierRun, read_earlier
 from everstep.elastic.run_files.run_dir import RunDirTaken, check_free
+from everstep.health.words import counted
 from everstep.ntp.layout.ranges import Range
-from everstep.trainer.cli.plan_words import counted
 from everstep.trainer.config.ramp import samples_before
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.described import described

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from everstep.trainer.cli.resume import look_at_newest
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.data.corpus import is_plain
 from everstep.trainer.data.samples import open_samples, open_validation
+from everstep.trainer.launch.resume import look_at_newest
 
 
 def as_trained(config: RunConfig, run_dir: Path) -> RunConfig:

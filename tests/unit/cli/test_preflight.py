@@ -12,10 +12,10 @@ import pytest
 from builders import DEMO
 from typer.testing import CliRunner
 
-from everstep.trainer.cli import needs
 from everstep.trainer.cli.main import app
-from everstep.trainer.cli.needs import Start, count_accelerators, missing, whole_job
 from everstep.trainer.config.file import load
+from everstep.trainer.launch import preflight
+from everstep.trainer.launch.preflight import Start, count_accelerators, missing, whole_job
 
 ENGINE = "model.transformer_impl=transformer_engine"
 
@@ -36,8 +36,10 @@ def gpus(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
         for number in range(count):
             (tmp_path / f"nvidia{number}").touch()
         (tmp_path / "nvidiactl").touch()
-        monkeypatch.setattr(needs, "DEVICES", tmp_path)
-        monkeypatch.setattr(needs.runpy, "run_path", lambda _path: {"cuda": "13.0", "hip": None})
+        monkeypatch.setattr(preflight, "DEVICES", tmp_path)
+        monkeypatch.setattr(
+            preflight.runpy, "run_path", lambda _path: {"cuda": "13.0", "hip": None}
+        )
         monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
 
     return have
@@ -63,7 +65,7 @@ def test_all_that_is_missing_is_refused_at_once_and_nothing_starts(tmp_path: Pat
 
 def test_looking_loads_no_torch() -> None:
     code = (
-        "import sys; from pathlib import Path; from everstep.trainer.cli.needs import *;"
+        "import sys; from pathlib import Path; from everstep.trainer.launch.preflight import *;"
         "from everstep.trainer.config.file import load;"
         f"missing(whole_job(load(Path({str(DEMO)!r})), (), Path('x')));"
         "assert 'torch' not in sys.modules"
@@ -120,12 +122,12 @@ def test_the_limit_of_open_files_is_raised_or_refused(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     limits: list[tuple[int, int]] = []
-    monkeypatch.setattr(needs.resource, "setrlimit", lambda _kind, both: limits.append(both))
+    monkeypatch.setattr(preflight.resource, "setrlimit", lambda _kind, both: limits.append(both))
     for hard, raised in ((4096, 4096), (resource.RLIM_INFINITY, 1 << 17), (1 << 20, 1 << 17)):
-        monkeypatch.setattr(needs.resource, "getrlimit", lambda _kind, hard=hard: (32, hard))
+        monkeypatch.setattr(preflight.resource, "getrlimit", lambda _kind, hard=hard: (32, hard))
         assert missing(job(tmp_path / "run")) == []
         assert limits.pop() == (raised, hard)
-    monkeypatch.setattr(needs.resource, "getrlimit", lambda _kind: (32, 48))
+    monkeypatch.setattr(preflight.resource, "getrlimit", lambda _kind: (32, 48))
     (problem,) = missing(job(tmp_path / "run"))
     assert "needs about 72 open files, and may have 48; raise the hard limit" in problem
     assert limits == []
@@ -140,7 +142,7 @@ def test_directories_that_cannot_be_used_are_named(
     (problem,) = missing(job(Path("/proc/run")))
     assert "nothing can be written to /proc (" in problem
     long = str(tmp_path / ("a" * 100))
-    monkeypatch.setattr(needs.multiprocessing.util, "get_temp_dir", lambda: long)
+    monkeypatch.setattr(preflight.multiprocessing.util, "get_temp_dir", lambda: long)
     (problem,) = missing(job(tmp_path / "run"))
     assert problem.startswith("TMPDIR is too long")
 
