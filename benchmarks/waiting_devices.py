@@ -11,8 +11,8 @@ from typing import Any
 from unittest.mock import patch
 
 from everstep.elastic.agent.processes import WorkerSpec
-from everstep.trainer.cli import launch
 from everstep.trainer.cli import main as commands
+from everstep.trainer.launch import run_spec
 from everstep.trainer.step.worker_entry import worker_main
 
 SAMPLE_SECONDS = 0.04
@@ -24,7 +24,7 @@ WEIGHT_SECONDS = 6e-6
 def main(in_layers: bool = False) -> None:
     """Carry the command line out. `in_layers`: each product waits by its size, so that slots wait
     for each other and pipelines fill."""
-    with patch.object(launch, "worker_main", _in_layers if in_layers else _worker):
+    with patch.object(run_spec, "worker_main", _in_layers if in_layers else _worker):
         commands.main()
 
 

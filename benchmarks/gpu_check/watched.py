@@ -16,9 +16,9 @@ from unittest.mock import patch
 from benchmarks.common import run_main
 from benchmarks.gpu_check.session import is_emulated
 from everstep.elastic.agent.processes import WorkerSpec
-from everstep.trainer.cli import launch
 from everstep.trainer.cli import main as commands
 from everstep.trainer.config.payload import Payload
+from everstep.trainer.launch import run_spec
 from everstep.trainer.step.worker_entry import worker_main
 
 ROUND = 6
@@ -31,7 +31,7 @@ SEEN = "seen.json"
 
 def main() -> None:
     """Carry the command line out."""
-    with patch.object(launch, "worker_main", _worker):
+    with patch.object(run_spec, "worker_main", _worker):
         commands.main()
 
 

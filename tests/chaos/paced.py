@@ -14,8 +14,8 @@ from pathlib import Path
 from unittest.mock import patch
 
 from everstep.elastic.agent.processes import WorkerSpec
-from everstep.trainer.cli import launch
 from everstep.trainer.cli import main as commands
+from everstep.trainer.launch import run_spec
 from everstep.trainer.step.worker_entry import worker_main
 
 DEVICE_SECONDS = 0.2
@@ -29,7 +29,7 @@ PACED = (
 
 def main() -> None:
     """Carry the command line out."""
-    with patch.object(launch, "worker_main", _worker):
+    with patch.object(run_spec, "worker_main", _worker):
         commands.main()
 
 

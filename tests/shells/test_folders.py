@@ -19,12 +19,12 @@ from everstep.elastic.leader.checkpoint_location import FolderLocation
 from everstep.elastic.run_files.lines import LineFile
 from everstep.elastic.run_files.moved_dir import FollowedDir
 from everstep.elastic.store.memory import MemoryStore
-from everstep.trainer.cli.launch import _run_spec
 from everstep.trainer.config.file import load
+from everstep.trainer.launch.run_spec import run_spec
 
 
 def spec(run_dir, *settings):
-    return _run_spec(load(DEMO_CONFIG, ["data.kind=mock", *settings]), (), run_dir)
+    return run_spec(load(DEMO_CONFIG, ["data.kind=mock", *settings]), (), run_dir)
 
 
 @pytest.mark.parametrize("scheme", ["", "memory://"])

@@ -13,7 +13,6 @@ import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
@@ -41,7 +40,6 @@ from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.faults.schema import Fault, dump_faults
 from everstep.elastic.launch.addresses import interfaces, own_address
 from everstep.elastic.launch.process_keeper import ProcessRefused
-from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.launch.signals import outlive_terminal
 from everstep.elastic.launch.stored_job import ASKED
 from everstep.elastic.linux.system_calls import as_child
@@ -57,17 +55,14 @@ from everstep.elastic.store.private_etcd import PrivateEtcd, find_etcd
 from everstep.health.node_signals import NodeState
 from everstep.trainer.cli.console import console
 from everstep.trainer.cli.exit_codes import ExitCode
-from everstep.trainer.cli.launch import PASSWORD, all_settings, checked_run, going_on
+from everstep.trainer.cli.launch import PASSWORD
 from everstep.trainer.cli.live import view
 from everstep.trainer.cli.parts import KUBE_NODE
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.job_code import join_allocation
-from everstep.trainer.launch.preflight import Start, missing
+from everstep.trainer.launch.prepare import Prepared, Role, all_settings, prepare
 from everstep.trainer.launch.resume import (
-    Resumable,
     look_at_newest,
-    look_beside_job,
-    padded_as_before,
 )
 
 END_FILE = "EVERSTEP_END_FILE"
@@ -76,13 +71,6 @@ again: the exit code of srun is that of its worst task, such as one that was los
 FINAL = (ExitCode.COMPLETED, ExitCode.REFUSED, ExitCode.FAILED_ON_RESULT_VALIDATION)
 
 ReadJob = Callable[[], tuple[RunConfig, tuple[Fault, ...]]]
-
-
-@dataclass(frozen=True, slots=True)
-class _Job:
-    config: RunConfig
-    run: RunSpec
-    found: Resumable
 
 
 class _NodeLeft(End, frozen=True):
@@ -146,7 +134,7 @@ def _take_part(allocation: Allocation, read_job: ReadJob, run_dir: Path) -> tupl
     return _serve(_work(allocation, job, folder, roll, host, is_late=own is None), job)
 
 
-def _serve(work: NodeWork, job: _Job) -> tuple[End, bool]:
+def _serve(work: NodeWork, job: Prepared) -> tuple[End, bool]:
     name, is_first = work.allocation.node_name, not work.allocation.node
     before = _steps_bytes(job)
     try:
@@ -170,13 +158,15 @@ def _serve(work: NodeWork, job: _Job) -> tuple[End, bool]:
     return end, tells
 
 
-def _steps_bytes(job: _Job) -> int:
+def _steps_bytes(job: Prepared) -> int:
     with suppress(OSError):
         return (job.run.run_dir / STEPS).stat().st_size
     return 0
 
 
-def _check(allocation: Allocation, read_job: ReadJob, run_dir: Path) -> tuple[Card, _Job | None]:
+def _check(
+    allocation: Allocation, read_job: ReadJob, run_dir: Path
+) -> tuple[Card, Prepared | None]:
     """This node's card, and the job unless it has a problem."""
     node = allocation.node
     card = Card(node, allocation.node_name, f"{everstep.__version__} (protocol {PROTOCOL})")
@@ -189,15 +179,11 @@ def _check(allocation: Allocation, read_job: ReadJob, run_dir: Path) -> tuple[Ca
         endpoints = config.store.endpoints
         peer = endpoints[0].rpartition(":")[0] if endpoints else allocation.peer
         host = allocation.host or own_address(config.cluster.network, peer)
-        is_server = node < SERVERS
-        # Not by each of thousands.
         may_be_done = read_summary(run_dir).get("outcome") == "completed"
-        looks = is_server or may_be_done or config.model.make_vocab_size_divisible_by
-        found = look_beside_job(config, run_dir) if looks else Resumable()
-        config = padded_as_before(config, Resumable(None, found.checkpoints))
-        start = Start(config, faults, run_dir, range(node, node + 1), host)
-        problems = missing(start) + (missing(replace(start, nodes=range(0))) if is_server else [])
-        run = going_on(checked_run(start, list(dict.fromkeys(problems)), found), config, found)
+        role = Role(
+            range(node, node + 1), host, has_controller=node < SERVERS, reads_run=may_be_done
+        )
+        job = prepare(config, faults, run_dir, role)
         if not endpoints:
             find_etcd()
             check_programs()
@@ -207,16 +193,20 @@ def _check(allocation: Allocation, read_job: ReadJob, run_dir: Path) -> tuple[Ca
             host=address,
             addresses=tuple(interfaces()),
             ports=(reserved_port(address), reserved_port(address)),
-            saved=found.newest.step if found.newest else -1,
-            settings=xxh3_64_hexdigest(run.payload.encode()),
+            saved=job.found.newest.step if job.found.newest else -1,
+            settings=xxh3_64_hexdigest(job.run.payload.encode()),
         )
     except (ValueError, OSError) as error:
         return msgspec.structs.replace(card, problem=str(error)), None
-    return card, _Job(config, run, found)
+    return card, job
 
 
 def _call(
-    allocation: Allocation, job: _Job | None, folder: StartFolder, where: str, cards: Sequence[Card]
+    allocation: Allocation,
+    job: Prepared | None,
+    folder: StartFolder,
+    where: str,
+    cards: Sequence[Card],
 ) -> Roll:
     """The roll of these cards, and the certificate of its etcd."""
     needed = None
@@ -241,7 +231,13 @@ def _members(folder: StartFolder, roll: Roll) -> EtcdMembers:
 
 
 def _work(
-    allocation: Allocation, job: _Job, folder: StartFolder, roll: Roll, host: str, *, is_late: bool
+    allocation: Allocation,
+    job: Prepared,
+    folder: StartFolder,
+    roll: Roll,
+    host: str,
+    *,
+    is_late: bool,
 ) -> NodeWork:
     node, run, members = allocation.node, job.run, _members(folder, roll)
     is_private = not job.config.store.endpoints
@@ -266,7 +262,7 @@ def _work(
     )
 
 
-def _controller(job: _Job, store: StoreConfig, path: Path) -> tuple[str, ...]:
+def _controller(job: Prepared, store: StoreConfig, path: Path) -> tuple[str, ...]:
     """The command of a controller, whose configuration is written to `path`."""
     if store.password is not None:
         os.environ[PASSWORD] = store.password.get_secret_value()
@@ -279,7 +275,7 @@ def _controller(job: _Job, store: StoreConfig, path: Path) -> tuple[str, ...]:
     return as_child(sys.executable, "-m", "everstep", *words, is_deaf=True)
 
 
-def _judged(result: Stop | End, job: _Job, work: NodeWork, *, has_trained: bool) -> End:
+def _judged(result: Stop | End, job: Prepared, work: NodeWork, *, has_trained: bool) -> End:
     """The end of the job. It is to go on only if this allocation brought it further or lost nodes:
     nothing else would be different next time."""
     if isinstance(result, End):
@@ -301,7 +297,7 @@ def _judged(result: Stop | End, job: _Job, work: NodeWork, *, has_trained: bool)
 
 
 @contextmanager
-def _shown(job: _Job) -> Iterator[None]:
+def _shown(job: Prepared) -> Iterator[None]:
     """Show what the files of the run record, within the block."""
     config, run_dir, over = job.config, job.run.run_dir, threading.Event()
     if sentence := job.found.describe(run_dir):

@@ -112,8 +112,9 @@ def run(
     terminal does not end it. Exit codes: 0 completed, 2 refused, 3 halted, 4 failed, 18 saved
     before the end, 130 interrupted without that.
     """
-    from everstep.trainer.cli.launch import Existing, RunRefused, run_job
+    from everstep.trainer.cli.launch import run_job
     from everstep.trainer.cli.script import with_arguments
+    from everstep.trainer.launch.prepare import Existing, RunRefused
 
     back = [] if from_step is None else [f"checkpoint.from_step={from_step}"]
     loaded, injected = load_job(config, [*(overrides or []), *back], faults)
@@ -334,7 +335,7 @@ def demo(
 ) -> None:
     """Kill a worker in the middle of a job, return its device, and compare with a run without."""
     from everstep.trainer.cli.demo import run_demo
-    from everstep.trainer.cli.launch import RunRefused
+    from everstep.trainer.launch.prepare import RunRefused
 
     loaded, injected = load_job(config, overrides or [], faults)
     with refusing(RunRefused):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import os
 import re
 import socket
@@ -17,20 +16,9 @@ from everstep.elastic.faults.schema import Fault
 from everstep.elastic.launch.signals import outlive_terminal
 from everstep.elastic.launch.stored_job import end_job, request_drain
 from everstep.elastic.linux.system_calls import end_with
-from everstep.elastic.run_files.run_dir import (
-    CODE_FILE,
-    read_inputs,
-)
-from everstep.trainer.cli.launch import checked_run, going_on
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.job_code import join_stored_job
-from everstep.trainer.launch.preflight import Start, missing
-from everstep.trainer.launch.resume import (
-    Resumable,
-    look_at_newest,
-    look_beside_job,
-    padded_as_before,
-)
+from everstep.trainer.launch.prepare import Role, prepare
 
 NODE_VARIABLES = ("EVERSTEP_NODE", "JOB_COMPLETION_INDEX")
 """Environment variables that may have the number of an agent's node."""
@@ -54,26 +42,10 @@ def run_controller(
     outlive_terminal()
     _check_endpoints(config, "controller")
     join_stored_job(config, run_dir)
-    start = Start(config, faults, run_dir, nodes=range(0))
     if is_launched:
         leave_signals_to_parent()
-        # The launcher has looked at what is there, and written what the run begins with. It
-        # writes the curves too.
-        run = checked_run(start, missing(start))
-        found = look_at_newest(config, run_dir)
-        code = {CODE_FILE: Path(run.code.archive).read_bytes()} if run.code else {}
-        run = dataclasses.replace(
-            run,
-            shape=found.shaped(run.shape),
-            inputs=read_inputs(run_dir) | code,
-            curves=(),
-            is_launched=True,
-        )
-    else:
-        found = look_beside_job(config, run_dir)
-        config = padded_as_before(config, Resumable(None, found.checkpoints))
-        start = dataclasses.replace(start, config=config)
-        run = going_on(checked_run(start, missing(start), found), config, found)
+    role = Role(has_controller=True, is_launched=is_launched)
+    run = prepare(config, faults, run_dir, role).run
     own = name or f"{socket.gethostname()}-{os.getpid()}"
     ended = asyncio.run(serve_controller(run, config.store, own, notify, lingers=lingers))
     return ended if isinstance(ended, Finish) else None
@@ -101,11 +73,8 @@ def run_agent(
     _check_endpoints(config, "agent")
     _check_node(config, node)
     join_stored_job(config, run_dir)
-    if config.model.make_vocab_size_divisible_by and not is_launched:
-        found = look_beside_job(config, run_dir)
-        config = padded_as_before(config, Resumable(None, found.checkpoints))
-    start = Start(config, faults, run_dir, nodes=range(node, node + 1), host=host)
-    run = dataclasses.replace(checked_run(start, missing(start)), is_launched=is_launched)
+    role = Role(range(node, node + 1), host, is_launched=is_launched)
+    run = prepare(config, faults, run_dir, role).run
     own = host or own_address(config.cluster.network, config.store.endpoints[0].rpartition(":")[0])
     kube_node = os.environ.get(KUBE_NODE, "")
     ended = asyncio.run(

@@ -62,11 +62,6 @@ class Start:
     whole: bool = False
 
 
-def whole_job(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path) -> Start:
-    """`everstep run`: everything on this machine."""
-    return Start(config, faults, run_dir, range(config.cluster.nodes), LOOPBACK, whole=True)
-
-
 def missing(start: Start) -> list[str]:
     """What this machine lacks for `start`, each with its remedy; empty if it may start."""
     return [problem for check in CHECKS for problem in check(start)]

@@ -15,13 +15,14 @@ from typer.testing import CliRunner
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.file import load
 from everstep.trainer.launch import preflight
-from everstep.trainer.launch.preflight import Start, count_accelerators, missing, whole_job
+from everstep.trainer.launch.preflight import LOOPBACK, Start, count_accelerators, missing
 
 ENGINE = "model.transformer_impl=transformer_engine"
 
 
 def job(run_dir: Path, *overrides: str) -> Start:
-    return whole_job(load(DEMO, overrides), (), run_dir)
+    config = load(DEMO, overrides)
+    return Start(config, (), run_dir, range(config.cluster.nodes), LOOPBACK, whole=True)
 
 
 def node(run_dir: Path, *overrides: str, host: str | None = None) -> Start:
@@ -67,7 +68,7 @@ def test_looking_loads_no_torch() -> None:
     code = (
         "import sys; from pathlib import Path; from everstep.trainer.launch.preflight import *;"
         "from everstep.trainer.config.file import load;"
-        f"missing(whole_job(load(Path({str(DEMO)!r})), (), Path('x')));"
+        f"missing(Start(load(Path({str(DEMO)!r})), (), Path('x'), range(2), LOOPBACK, True));"
         "assert 'torch' not in sys.modules"
     )
     subprocess.run([sys.executable, "-c", code], check=True)

@@ -33,6 +33,7 @@ from everstep.trainer.cli.exit_codes import ExitCode
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.file import load
 from everstep.trainer.data.corpus import load_corpus
+from everstep.trainer.launch import prepare
 from everstep.trainer.model.mathematics import mathematics
 
 CONFIG = load(DEMO, ["model.num_layers=1", "model.hidden_size=64", "model.ffn_hidden_size=8"])
@@ -390,7 +391,7 @@ def everstep_controller(run_dir: Path, monkeypatch: pytest.MonkeyPatch) -> Calla
         candidate._open_recorder(controller).write()
 
     monkeypatch.setattr(serve_module, "serve_controller", serve)
-    monkeypatch.setattr(launch, "missing", lambda _start: [])
+    monkeypatch.setattr(prepare, "missing", lambda _start: [])
 
     def start(*overrides: str) -> Result:
         etcd = ("store.kind=etcd", "store.endpoints=[10.0.0.1:2379]")

@@ -1,0 +1,203 @@
+"""Prepares a run: checks the machine, finds what to resume, and makes the `RunSpec` or refuses.
+
+Every process that takes part in a job does this with `prepare`, and they differ only in their
+`Role`. All problems are found before any worker starts, and are reported together.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+import yaml
+
+from everstep.elastic.checkpoint.folder import list_checkpoints
+from everstep.elastic.faults.schema import Fault, dump_faults
+from everstep.elastic.launch.run_spec import RunSpec
+from everstep.elastic.planning.explain import few
+from everstep.elastic.planning.memory import adoption_problem, full_team_problem
+from everstep.elastic.run_files.run_dir import (
+    CODE_FILE,
+    read_inputs,
+)
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.launch.preflight import LOOPBACK, Start, missing
+from everstep.trainer.launch.resume import (
+    NotResumable,
+    Resumable,
+    Unreadable,
+    hindrances,
+    look,
+    look_at_newest,
+    look_beside_job,
+    padded_as_before,
+)
+from everstep.trainer.launch.run_spec import run_spec
+from everstep.trainer.model.apart import apart
+from everstep.trainer.model.described import described
+
+
+class Existing(Enum):
+    """What becomes of a run that is in the directory of a new one."""
+
+    GO_ON = auto()
+    REFUSE = auto()
+    REPLACE = auto()
+
+
+class RunRefused(ValueError):
+    """A run cannot start as it was asked for; the message gives the reason and the remedy."""
+
+
+@dataclass(frozen=True, slots=True)
+class Role:
+    """The part of a job that a process runs."""
+
+    nodes: range = range(0)
+    """The nodes whose workers run on this machine."""
+    host: str | None = None
+    """The address at which other nodes reach these workers, if it is given."""
+    has_controller: bool = False
+    """Whether a controller runs on this machine."""
+    existing: Existing | None = None
+    """For the launcher of a whole job, what becomes of a run in its directory. None for a process
+    of a job on many hosts, which may be running already."""
+    is_launched: bool = False
+    """Whether such a launcher started this process, and so has checked and written the run."""
+    reads_run: bool = False
+    """Whether it reads the earlier run although it has no controller. Thousands of agents should
+    not all do so."""
+
+    @classmethod
+    def launcher(cls, config: RunConfig, existing: Existing) -> Role:
+        """The role of `everstep run`, which has all nodes and controllers on this machine."""
+        return cls(range(config.cluster.nodes), LOOPBACK, has_controller=True, existing=existing)
+
+
+class Prepared(NamedTuple):
+    """A run that may start: its `config` with the vocabulary that it was padded to, what all of its
+    processes get, and what was `found` to resume from."""
+
+    config: RunConfig
+    run: RunSpec
+    found: Resumable
+
+
+def prepare(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path, role: Role) -> Prepared:
+    """Prepare this process's part of a run. Raises RunRefused."""
+    problems, found = _preflight(config, faults, run_dir, role), Resumable()
+    try:
+        found = _look(config, run_dir, role)
+    except Unreadable as error:
+        # The preflight checks have mostly said the same, as it cannot be written to either.
+        problems = problems or [str(error)]
+    except NotResumable as error:
+        problems.append(str(error))
+    # For a launched process, the launcher has compared the job with what was found.
+    compared = Resumable() if role.is_launched else found
+    config = padded_as_before(
+        config, compared if role.existing else replace(compared, earlier=None)
+    )
+    try:
+        run = run_spec(config, faults, run_dir)
+        problems += hindrances(compared, config, run.settings, run_dir)
+        problems += _memory_problems(run)
+        if config.checkpoint.initial and not problems:
+            _check_initial(config, run, compared)
+    except (ValueError, OSError) as error:
+        problems.append(str(error))
+    if problems:
+        raise RunRefused("\n".join(problems))
+    run = replace(run, shape=found.shaped(run.shape))
+    run = _as_launched(run, role) if role.is_launched else _resumed(run, config, found)
+    return Prepared(config, run, found)
+
+
+def _preflight(
+    config: RunConfig, faults: tuple[Fault, ...], run_dir: Path, role: Role
+) -> list[str]:
+    is_whole = role.existing is not None
+    start = Start(config, faults, run_dir, role.nodes, role.host, is_whole)
+    problems = missing(start)
+    if role.has_controller and role.nodes and not is_whole:
+        problems += missing(replace(start, nodes=range(0)))
+    return list(dict.fromkeys(problems))
+
+
+def _look(config: RunConfig, run_dir: Path, role: Role) -> Resumable:
+    """Find the run and the checkpoints, if this role needs them. Raises NotResumable."""
+    if role.existing is Existing.REPLACE:
+        return Resumable()
+    if role.existing is not None:
+        return look(config, run_dir, new=role.existing is Existing.REFUSE)
+    if role.is_launched:
+        return look_at_newest(config, run_dir) if role.has_controller else Resumable()
+    if role.has_controller or role.reads_run or config.model.make_vocab_size_divisible_by:
+        return look_beside_job(config, run_dir)
+    return Resumable()
+
+
+def _memory_problems(run: RunSpec) -> Iterator[str]:
+    if problem := full_team_problem(run.shape):
+        yield f"parallel.expert: {problem}; set it, or parallel.pipeline, to more"
+    elif problem := adoption_problem(run.shape):
+        print(f"WARNING: {problem}", file=sys.stderr)
+
+
+def _check_initial(config: RunConfig, run: RunSpec, found: Resumable) -> None:
+    """Raises ModelRefused if the run needs its initial weights, and cannot use them."""
+    if found.newest or list_checkpoints(run.checkpoint.location):
+        return
+    question = msgspec.json.encode((config.model_dump_json(), described(config).tensors))
+    function = "everstep.trainer.weights.initial:examined"
+    apart(function, question, type(None), f"fetching and checking {config.checkpoint.initial}")
+
+
+def _resumed(run: RunSpec, config: RunConfig, found: Resumable) -> RunSpec:
+    """The run with what it resumes from, and with the files that it keeps in its directory."""
+    if found.ignored:
+        ignore = config.checkpoint.model_copy(update={"ignore": found.ignored})
+        config = config.model_copy(update={"checkpoint": ignore})
+        run = replace(run, checkpoint=ignore.under(run.run_dir))
+    if (changed := found.changed_code(run.code)) and not found.is_done(config):
+        print(
+            f"WARNING: the code changed since this run last started: {', '.join(few(changed))}. "
+            "It resumes with the new code.",
+            file=sys.stderr,
+        )
+    settings = all_settings(config)
+    inputs = _inputs(settings, run.faults) | {"model.json": msgspec.json.encode(described(config))}
+    return replace(run, inputs=inputs, restart=found.restart(settings, run.code))
+
+
+def _as_launched(run: RunSpec, role: Role) -> RunSpec:
+    """The run for a process of a launcher, which logs to TensorBoard and W&B itself. A controller
+    keeps the launcher's files, to write them again should they be lost."""
+    run = replace(run, curves=(), is_launched=True)
+    if not role.has_controller:
+        return run
+    code = {CODE_FILE: Path(run.code.archive).read_bytes()} if run.code else {}
+    return replace(run, inputs=read_inputs(run.run_dir) | code)
+
+
+def all_settings(config: RunConfig) -> dict[str, Any]:
+    """All settings but a password, by section."""
+    dumped = config.model_dump(mode="json")
+    dumped["store"].pop("password")
+    return dumped
+
+
+def _inputs(settings: Mapping[str, Any], faults: tuple[Fault, ...]) -> dict[str, bytes]:
+    """The configuration and the faults, as files of the run's directory.
+
+    There the processes of the run read them, whatever becomes of the files that the user gave.
+    """
+    inputs = {"config.yaml": yaml.safe_dump(dict(settings), sort_keys=False).encode()}
+    if faults:
+        inputs["faults.yaml"] = dump_faults(faults).encode()
+    return inputs
