@@ -5,41 +5,18 @@ survive accumulate no descriptors, threads or memory, and their agent no descrip
 import json
 import os
 import pickle
-import threading
 from functools import partial
 
 import pytest
 from soak import FAILURES, JOBS, WARM_UP_FAILURES, check_flat, descriptors_and_threads, usage
 
-from everstep.elastic.worker.machine import WorkerMachine
 from everstep.elastic.worker.runtime import Worker
-from everstep.trainer.step.loop import StepLoop
 from tests.chaos.launcher import SHORT_QUARANTINE, run_job, shape
+from tests.chaos.replacements import wait_for_replacements
 
 STEPS_PER_FAILURE = 3
 """One with all workers, one with the kill, and one that may still lack the worker."""
 PATIENCE_SECONDS = 120
-
-
-def wait_for_replacements():
-    """A patch: a job that lacks a worker waits for it, so that the next kill has its target."""
-    take_step, receive = StepLoop._step, WorkerMachine.receive
-    received = threading.Condition()
-
-    def notifying(machine, message):
-        effects = receive(machine, message)
-        with received:
-            received.notify_all()
-        return effects
-
-    def step(loop):
-        machine, training = loop._worker.machine, loop.training
-        if len(training.current.plan.placement) < training._config.parallel.devices:
-            with received:
-                received.wait_for(lambda: machine.wants_pause, PATIENCE_SECONDS / 2)
-        take_step(loop)
-
-    StepLoop._step, WorkerMachine.receive = step, notifying
 
 
 def record_usage(folder):

@@ -1,13 +1,10 @@
 """A job that loses a worker on emulated GPUs and gets it back, beside the same job on one CPU."""
 
-import threading
-
 import pytest
 
-from everstep.elastic.worker.machine import WorkerMachine
-from everstep.trainer.step.loop import StepLoop
 from tests.chaos.checks import check_survived
 from tests.chaos.launcher import ONE_PIECE, SHORT_QUARANTINE, run_job, shape
+from tests.chaos.replacements import wait_for_replacements
 from tests.chaos.test_kills import PHASES
 from tests.emulator.environment import emulated_gpus
 
@@ -86,24 +83,10 @@ def check_lost_and_returned(run):
 
 
 def wait_for_lost_workers():
-    """A patch: step `BACK_AFTER` waits until a lost worker is ready to join. A job this short would
-    otherwise be over before that."""
-    take_step, receive = StepLoop._step, WorkerMachine.receive
-    received = threading.Condition()
+    """A patch: step `BACK_AFTER` waits until a lost worker is ready to join."""
 
-    def notifying(machine, message):
-        effects = receive(machine, message)
-        with received:
-            received.notify_all()
-        return effects
-
-    def step(loop):
+    def is_due(loop):
         assert loop._device.type == "cuda"
-        machine, training = loop._worker.machine, loop.training
-        is_short = len(training.current.plan.placement) < training._config.parallel.devices
-        if machine.session.step == BACK_AFTER and is_short:
-            with received:
-                received.wait_for(lambda: machine.wants_pause, PATIENCE_SECONDS / 2)
-        take_step(loop)
+        return loop._worker.machine.session.step == BACK_AFTER
 
-    StepLoop._step, WorkerMachine.receive = step, notifying
+    wait_for_replacements(is_due)
