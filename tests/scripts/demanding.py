@@ -60,7 +60,7 @@ class Records:
         assert threading.get_ident() == self.thread or "signal-handler" in QUIRKS, "as in sqlite3"
         number = self.first + index
         if has("sample-raises", number == BAD) or has("validation-raises", number == 35):
-            raise ValueError(f"record {number} cannot be parsed")
+            raise ValueError(f"record {number} cannot be parsed: " + "\udc80" * 5000)
         if has("hiccup", number == 9 and not (FOLDER / "hiccup").exists()):
             raise RuntimeError("the object store timed out")
         if has("stale-file", number == BAD) and strikes("stale-file")[0] == os.getpid():

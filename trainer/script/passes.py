@@ -88,11 +88,9 @@ class ScriptPasses(ForwardBackward):
             is_from_model = self.model.calls and self.model.output is None
             if is_from_model or is_device_error(error):
                 raise
-            what, steps = (
-                f"the loss function, given {_named(samples)},",
-                (s.data_step for s in samples),
-            )
-            self._failure = self._failure or UserError(what, error, tuple(steps))
+            what = f"the loss function, given {_named(samples)},"
+            steps = tuple(each.data_step for each in samples)
+            self._failure = self._failure or UserError(what, error, steps)
         finally:
             if self.model.ids:
                 self._gives_labels = len(self.model.ids) > 1

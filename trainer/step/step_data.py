@@ -59,7 +59,6 @@ class StepData:
         thread: DataThread,
         failed: Callable[[UserError, str], None],
     ) -> None:
-        self.thread = thread
         if device.type == "cuda":
             # Each thread has its own current GPU.
             thread.submit(torch.cuda.set_device, device).result()

@@ -122,4 +122,8 @@ def describe(failure: UserError) -> str:
     if failure.error is None:
         return failure.what
     traceback.print_exception(failure.error)
-    return f"{failure.what} raised:\n{users_traceback(failure.error)[:MOST_CHARACTERS]}"
+    # A message may quote a whole record that is not valid Unicode. The sample is named at the end.
+    text = users_traceback(failure.error).encode(errors="replace").decode()
+    if len(text) > MOST_CHARACTERS:
+        text = f"{text[: MOST_CHARACTERS // 2]} ... {text[-MOST_CHARACTERS // 2 :]}"
+    return f"{failure.what} raised:\n{text}"
