@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pickle
 import random
 import sys
 from fnmatch import fnmatchcase
@@ -99,8 +98,9 @@ def trial(question: bytes) -> Tried:
     )
 
 
-def _random_state() -> bytes:
-    return pickle.dumps((random.getstate(), np.random.get_state(), torch.get_rng_state().tolist()))
+def _random_state() -> list[Any]:
+    numpy = [np.asarray(part).tolist() for part in np.random.get_state()]
+    return [random.getstate(), numpy, torch.get_rng_state().tolist()]
 
 
 class _Blank:
