@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from everstep.elastic.config.health import HealthConfig
 from tests.chaos.checks import check_survived
 from tests.scripts.command import kill, run_script
+from tests.scripts.impatient import retry_once, warn_at_once
 
 SCRIPT = Path(__file__).with_name("demanding.py")
 ONE = "--set parallel.replicas=1"
@@ -23,14 +23,6 @@ def run_with(folder, quirks, options="", **more):
 
 def entries(run, event):
     return [each for each in run.journal if each["event"] == event]
-
-
-def warn_at_once():
-    HealthConfig.slow_user_code_seconds = 0.0
-
-
-def retry_once():
-    HealthConfig.data_retry_seconds = 0.0
 
 
 def check_halted(run, checkpoint, *words):
