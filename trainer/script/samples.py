@@ -62,8 +62,9 @@ class ScriptSamples:
         self._data, self._before, self._seed = data, before, seed
         some = [len(data) * number // LOOKED_AT for number in range(LOOKED_AT)]
         with _keeping_random_state():
-            self.first = self._sample(0)
-            once, again = ([self._sample(number).digest for number in some] for _ in range(2))
+            samples = [self._sample(number) for number in some]
+            again = [self._sample(number).digest for number in some]
+        self.first, once = samples[0], [sample.digest for sample in samples]
         if once != again:
             raise ModelRefused(
                 "the script's data set gives another sample each time for the same index; use the "

@@ -98,11 +98,10 @@ class LayoutSwitch:
         self._definition = definition_of(request_of(config))
         self._numerics = model_numerics(config)
         self._metrics = metrics
-        self._recipe = recipe_of(script)[0] if (script := config.script.called) else None
         self._passes: Callable[..., ForwardBackward] = ForwardBackward
-        if self._recipe is not None:
+        if script := config.script.called:
             whole, length = self._definition.config, config.train.seq_length
-            self._passes = partial(ScriptPasses, self._recipe.loss, whole, length, metrics)
+            self._passes = partial(ScriptPasses, recipe_of(script)[0].loss, whole, length, metrics)
         self._resharding = Resharding(
             groups,
             TransferLimits(
