@@ -588,7 +588,7 @@ class Job:
         return self.ending.advance(self.saves, self.commits.newest, running, timeout, now)
 
     def record_anomaly(self, anomaly: Anomaly, now: float) -> list[Effect]:
-        """A step had wrong numbers or an error in user code, and the workers agreed on why."""
+        """A step had a NaN, a spike, corrupted state or an error in user code; all agree on why."""
         result = self.anomalies.record(anomaly)
         is_current = anomaly.generation == self.generation and self._announced is None
         if not result or not is_current:

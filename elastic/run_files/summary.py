@@ -12,8 +12,8 @@ Pure: it reads the entries of the two files and nothing else, which shows that t
 - ``redone_steps`` counts steps on which work had begun when a failure dropped it;
   ``redone_samples`` counts the samples of these that no replica kept.
 - ``skipped_updates`` counts steps without an update, as loss or gradients were not finite.
-- ``anomalies`` are steps with wrong numbers, whose fault it was, and what was done; ``seconds`` is
-  the time from the step's begin until that was known.
+- ``anomalies`` are steps with a NaN, a spike, corrupted state or an error in user code, with the
+  cause and what was done; ``seconds`` is the time from the step's begin until that was known.
 - ``determinism`` is there where each step ran twice: how many steps did, how many gave the same to
   the last bit, and the relative differences of the others.
 - ``failures`` have one entry for each, however many processes and probes told of it. What was said
