@@ -71,10 +71,13 @@ from everstep.elastic.protocol.messages import (
     SaveFailed,
     SaveRequested,
     SaveSkipped,
+    ScriptEnded,
+    ScriptRaised,
     Seal,
     Sealed,
     ShareWritten,
     SignsDropped,
+    SnapshotInterval,
     StepDone,
     Stop,
     StopRequested,
@@ -84,6 +87,7 @@ from everstep.elastic.protocol.messages import (
     WholePlan,
     WorkerHeartbeat,
     WorkerMessage,
+    WriteSnapshot,
 )
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import PlanHistory, generation_of, history_of
@@ -346,7 +350,7 @@ class AgentMachine:
                 return self._timer_expired(timer)
             case WholePlan() | StopRequested() | DrainRequested() | ComponentFault() | NewFault():
                 return []
-            case AgentRecord() | Failed() | NodeAlive() | NodeReport():
+            case AgentRecord() | Failed() | NodeAlive() | NodeReport() | WriteSnapshot():
                 return []
         assert_never(event)
 
@@ -555,6 +559,8 @@ class AgentMachine:
                 effects = [events.Write(Struck(message.fault)), *self._add_report(member, message)]
                 return [*effects, *self._inject(member.device, fault, message)]
             case PhaseDone() | ConnectionLost() | StepDone() | Anomaly() | UserCodeSlow():
+                return self._add_report(member, message)
+            case ScriptEnded() | ScriptRaised() | SnapshotInterval():
                 return self._add_report(member, message)
             case Sealed(tier=Tier.LOCAL):
                 return [events.LookAtDisk()]

@@ -22,6 +22,9 @@ from everstep.elastic.protocol.messages import (
     PhaseDone,
     RecoveryPhase,
     SaveReport,
+    ScriptEnded,
+    ScriptRaised,
+    ScriptReport,
     ShareWritten,
     StepDone,
     UserCodeSlow,
@@ -32,7 +35,14 @@ from everstep.health.brakes import Brakes
 from everstep.health.liveness import Stalled
 
 WorkerReport: TypeAlias = (
-    PhaseDone | ConnectionLost | StepDone | FaultFired | SaveReport | Anomaly | UserCodeSlow
+    PhaseDone
+    | ConnectionLost
+    | StepDone
+    | FaultFired
+    | SaveReport
+    | Anomaly
+    | UserCodeSlow
+    | ScriptReport
 )
 """A worker's message that the controller or the journal needs."""
 
@@ -113,6 +123,8 @@ def updated_status(status: WorkerStatus, report: WorkerReport) -> WorkerStatus:
             return replace(status, written=(*others, report))
         case CheckpointRefused():
             return replace(status, refused=report)
+        case ScriptEnded() | ScriptRaised():
+            return replace(status, script=report)
         case Anomaly(needs_controller=True):
             return replace(status, anomaly=report)
         case _:

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
 from everstep.elastic.checkpoint.manifest import Unsettled
+from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import AtomCounts, AtomSizes
 from everstep.ntp.layout.groups import Coordinate
@@ -47,6 +48,26 @@ class PlacementRules:
 
 
 @dataclass(frozen=True, slots=True)
+class MegatronRules:
+    """What the planner must know of a job that runs Megatron's own loop."""
+
+    replicas_together: int = 1
+    """The job shrinks and grows by so many replicas at a time: those that share sequences (context
+    parallelism) or experts."""
+    fewest_replicas: int = 1
+    """The job cannot run with fewer, for the reason `why_not_fewer`."""
+    why_not_fewer: str = ""
+    adjacent_replicas: int = 0
+    """As in `elastic.protocol.snapshots.SnapshotPlan`."""
+    first_step: int = 0
+    """The step with which this start of the job begins, which is the iteration that it loads."""
+    resumes: bool = False
+    """Whether it loads that from the run's own --save, and not as the script's flags say."""
+    snapshot_on_disk: SnapshotId | None = None
+    """What it loads instead, if agents wrote a snapshot that is newer than every checkpoint."""
+
+
+@dataclass(frozen=True, slots=True)
 class JobShape:
     """The model in atoms, the grid, the batch, the job's length, and the rules of placement.
 
@@ -64,7 +85,8 @@ class JobShape:
     an atom. `calibration` has degrees, each with its measured pace over the one that follows from
     these. `batch_tolerance`: the share of its samples that a step may leave to the next one.
     `ramp`: the steps with smaller batches that the job begins with, and all their samples.
-    Experts that `teams` own are in `sizes` and `works`, and not in `counts`.
+    Experts that `teams` own are in `sizes` and `works`, and not in `counts`. `megatron` is set if
+    the job runs Megatron's own loop.
     """
 
     counts: AtomCounts
@@ -91,6 +113,7 @@ class JobShape:
     batch_tolerance: float = 0.0
     ramp: tuple[int, int] = (0, 0)
     teams: Teams | None = None
+    megatron: MegatronRules | None = None
 
     @property
     def workers(self) -> int:

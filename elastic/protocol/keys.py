@@ -36,6 +36,7 @@ from everstep.elastic.protocol.messages import (
     StoreMessage,
     Struck,
     WholePlan,
+    WriteSnapshot,
 )
 from everstep.elastic.protocol.plan_delta import PlanChange
 
@@ -50,6 +51,7 @@ _PATHS: Mapping[type[StoreMessage], str] = {
     SaveRequested: "commands/save/{0.tier}",
     Seal: "commands/seal/{0.tier}",
     RemoveOld: "commands/remove",
+    WriteSnapshot: "commands/write-snapshot",
     Stop: "commands/stop",
     StopRequested: "requests/stop",
     DrainRequested: "requests/drain/{0.node}",

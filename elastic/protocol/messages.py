@@ -28,6 +28,7 @@ from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.session import Standing
+from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId, FailureEvent, FaultKind
 from everstep.health.hangs import Hang
@@ -147,6 +148,15 @@ class RemoveOld(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
     kept: tuple[CheckpointId, ...]
     before: CheckpointId
+
+
+class WriteSnapshot(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """Controller: write a snapshot into `folder`, as too few GPUs are left for Megatron to save a
+    checkpoint. `writers` has a node for each rank. Key ``commands/write-snapshot``."""
+
+    snapshot: SnapshotId
+    writers: tuple[int, ...]
+    folder: str
 
 
 class StopRequested(msgspec.Struct, frozen=True, tag=True, array_like=True):
@@ -279,7 +289,32 @@ class Hung(msgspec.Struct, frozen=True, tag=True, array_like=True):
     hang: Hang
 
 
-NodeNotice = ForkServerLost | ForkServerReady | DeviceNotice | ProbeChanged | SignsDropped | Hung
+class SnapshotDamaged(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """Agent: its copy of a rank's share does not match its checksums, and is dropped."""
+
+    node: int
+    snapshot: SnapshotId
+    rank: int
+
+
+class SnapshotWritten(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """Agent: it did its part of a WriteSnapshot, unless there is a `problem`."""
+
+    node: int
+    snapshot: SnapshotId
+    problem: str = ""
+
+
+NodeNotice = (
+    ForkServerLost
+    | ForkServerReady
+    | DeviceNotice
+    | ProbeChanged
+    | SignsDropped
+    | Hung
+    | SnapshotDamaged
+    | SnapshotWritten
+)
 """What an agent reports that no worker does."""
 
 
@@ -357,6 +392,42 @@ class UserCodeSlow(msgspec.Struct, frozen=True, tag=True, array_like=True):
     activity: Activity
     seconds: float
     at: float
+
+
+class ScriptEnded(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """Worker of Megatron's loop: the script has ended well on all ranks, after `step`. The first
+    and the last rank report it. `is_early`: Megatron exited before its last step, as it does for
+    --exit-interval."""
+
+    generation: int
+    member: Member
+    step: int
+    is_early: bool = False
+
+
+class ScriptRaised(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """Worker of Megatron's loop: the script raised `error`, or exited with a code, in `step`, and
+    nothing suggests the GPU or a lost peer. The worker is ready for another plan."""
+
+    generation: int
+    member: Member
+    step: int
+    error: str
+    traceback: str
+
+
+class SnapshotInterval(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """First rank of Megatron's loop: as of `step`, a snapshot is taken every so many `steps` on
+    average. Above 1, the copies to the buddy nodes do not keep up. Sent when that changes."""
+
+    generation: int
+    member: Member
+    step: int
+    steps: float
+
+
+ScriptReport = ScriptEnded | ScriptRaised | SnapshotInterval
+"""What only workers of Megatron's loop report."""
 
 
 class ShareWritten(msgspec.Struct, frozen=True, tag=True, array_like=True):
@@ -494,7 +565,8 @@ class AgentRecord(msgspec.Struct, frozen=True, tag=True, array_like=True):
     devices, so others are to be used if there are any.
     `parts` are what the node's disk has of checkpoints, which the agent serves at the address
     `files` (`elastic.checkpoint.served_files`). `kube_node` is the Kubernetes node on which it
-    runs, if that is known.
+    runs, if that is known. `snapshots` is host:port of its snapshot memory, if the job has
+    snapshots, and `rack` names the nodes that may fail with it, if that is known.
     """
 
     node: int
@@ -508,6 +580,8 @@ class AgentRecord(msgspec.Struct, frozen=True, tag=True, array_like=True):
     parts: tuple[Part, ...] = ()
     degraded: tuple[DeviceId, ...] = ()
     kube_node: str = ""
+    snapshots: str = ""
+    rack: str = ""
 
 
 class Failed(msgspec.Struct, frozen=True, tag=True, array_like=True):
@@ -551,11 +625,13 @@ class NodeAlive(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 class NodeReport(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Agent: its workers' answers to a quiesce. Key ``reports/<node>``."""
+    """Agent: its workers' answers to a quiesce, and the `snapshots` in its memory, to which no
+    earlier generation can add any more. Key ``reports/<node>``."""
 
     generation: int
     node: int
     workers: tuple[Quiesced, ...]
+    snapshots: tuple[HeldSnapshot, ...] = ()
 
 
 class WorkerStatus(msgspec.Struct, frozen=True, array_like=True):
@@ -565,6 +641,7 @@ class WorkerStatus(msgspec.Struct, frozen=True, array_like=True):
     a connection in that generation. `committed` is the last step that it reported (-1: none), of
     generation `committed_in`; `written` its newest share in each tier of checkpoints, `refused` the
     checkpoint that it could not go on from last, and `anomaly` what it gave a step up for last.
+    `script` is how its script ended last, under Megatron's loop.
     """
 
     member: Member
@@ -576,6 +653,7 @@ class WorkerStatus(msgspec.Struct, frozen=True, array_like=True):
     written: tuple[ShareWritten, ...] = ()
     refused: CheckpointRefused | None = None
     anomaly: Anomaly | None = None
+    script: ScriptEnded | ScriptRaised | None = None
 
 
 class NodeProgress(msgspec.Struct, frozen=True, tag=True, array_like=True):
@@ -595,7 +673,8 @@ class NodeProgress(msgspec.Struct, frozen=True, tag=True, array_like=True):
         | NodeNotice
         | SaveReport
         | Anomaly
-        | UserCodeSlow,
+        | UserCodeSlow
+        | ScriptReport,
         ...,
     ]
     statuses: tuple[WorkerStatus, ...] = ()
@@ -620,6 +699,7 @@ WorkerMessage = (
     | SaveReport
     | Anomaly
     | UserCodeSlow
+    | ScriptReport
 )
 AgentMessage = Quiesce | Adopt | PlanChange | SaveRequested | Seal | Stop | Struck | NewFault
 Order = (
@@ -632,6 +712,7 @@ Order = (
     | SaveRequested
     | Seal
     | RemoveOld
+    | WriteSnapshot
     | Stop
 )
 """What the controller writes."""

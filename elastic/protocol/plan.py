@@ -27,6 +27,7 @@ from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.checkpoint.parts import Source
 from everstep.elastic.protocol.anomalies import AnomalyKind
 from everstep.elastic.protocol.salvage import Salvage, StepShare
+from everstep.elastic.protocol.snapshots import SnapshotPlan
 from everstep.elastic.protocol.topology import Assignment, Member
 from everstep.ntp.layout.geometry import AxisShards, ParallelLayout, ReplicaLayout, SlotRef
 from everstep.ntp.layout.groups import Coordinate, GroupSpec, groups_of
@@ -183,6 +184,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
     `first_sample` is the number of the first sample of `resume_step` in the order of all; None as
     long as no step leaves any to the next one (`elastic.protocol.data_order`). `teams` are those of
     the job, if it has any: a context group then computes the shares of all its replicas together.
+    Only plans for Megatron's own loop have `snapshots`. Nothing moves between their workers.
 
     Processes of two versions work together while a new one is rolled out, and fields are known by
     their places. So none is removed; a new one comes last, here and in
@@ -202,6 +204,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
     draws_by_counters: bool = False
     first_sample: int | None = None
     teams: Teams | None = None
+    snapshots: SnapshotPlan | None = None
 
     def __post_init__(self) -> None:
         # A job may have a hundred thousand places, so the loops over them are left to C.
@@ -272,6 +275,8 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
             del encoded["first_sample"]
         if self.teams is None:
             del encoded["teams"]
+        if self.snapshots is None:
+            del encoded["snapshots"]
         encoded["layout"] = _brief(self.layout)
         encoded["source_layout"] = _brief(self.source_layout, self.layout)
         # The places follow from the layout.
@@ -314,6 +319,14 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         """Whether this worker reports its steps at once. Two ranks do, which are on two nodes if
         there are several; their reports suffice for the line of a step."""
         return member in (self.placement[0].member, self.placement[-1].member)
+
+    def megatron_rank(self, place: Coordinate) -> int:
+        """The rank of a place under Megatron's own loop, which numbers ranks in another order."""
+        assert self.snapshots is not None
+        adjacent = self.snapshots.adjacent_replicas or len(self.rows)
+        block, within = divmod(list(self.rows).index(place.replica), adjacent)
+        row = (block * self.stages + place.stage) * adjacent + within
+        return row * self.layout.tp_base + place.slot
 
     def groups_of(self, rank: int) -> tuple[GroupSpec, ...]:
         """The communicators of rank `rank` of the meeting, in the order of their creation."""

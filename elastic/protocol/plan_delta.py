@@ -20,6 +20,7 @@ import msgspec
 
 from everstep.elastic.protocol.plan import Decision, Plan
 from everstep.elastic.protocol.salvage import Kept, Salvage
+from everstep.elastic.protocol.snapshots import SnapshotPlan
 from everstep.elastic.protocol.topology import Assignment
 from everstep.ntp.layout.geometry import ParallelLayout, ReplicaLayout
 from everstep.ntp.layout.ranges import merged
@@ -59,6 +60,7 @@ class PlanChange(Decision, frozen=True, tag=True, array_like=True, kw_only=True)
     salvage: SalvageChange | None
     draws_by_counters: bool = False
     first_sample: int | None = None
+    snapshots: SnapshotPlan | None = None
 
 
 def difference(base: Plan, plan: Plan) -> PlanChange | None:
@@ -82,6 +84,7 @@ def difference(base: Plan, plan: Plan) -> PlanChange | None:
         salvage=_salvage_change(base, plan),
         draws_by_counters=plan.draws_by_counters,
         first_sample=plan.first_sample,
+        snapshots=plan.snapshots,
     )
 
 
@@ -109,6 +112,7 @@ def changed(base: Plan, change: PlanChange) -> Plan:
         draws_by_counters=change.draws_by_counters,
         first_sample=change.first_sample,
         teams=base.teams,
+        snapshots=change.snapshots,
     )
     if plan.digest != change.digest:
         raise ValueError(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, Literal
 
 from pydantic import Field
 
@@ -32,6 +32,9 @@ class ScriptConfig(Settings):
     """Its command line."""
     world_size: int = Field(default=0, ge=0, le=MOST_DEVICES)
     """Workers that it checks its arguments against; 0: one replica."""
+    loop: Literal["everstep", "megatron"] = "everstep"
+    """Whose training loop runs. megatron: the script's own call of pretrain, with a snapshot of
+    every step in host memory. everstep: everstep's loop with the script's model, data and loss."""
 
     @property
     def called(self) -> Script | None:

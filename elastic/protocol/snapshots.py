@@ -1,0 +1,51 @@
+"""What agents, controller and workers tell each other about snapshots of the training state.
+
+Pure. Under Megatron's own loop no process survives a failure. Instead, each rank copies its share
+of the state after every step into memory that its agent owns, and the agent copies that to a buddy
+node (`elastic.snapshots`). A plan says which snapshot the new processes load, and where it is.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import msgspec
+
+
+class SnapshotId(NamedTuple):
+    """The state after `step`, as the ranks of `generation` divided it. Newer ones are greater."""
+
+    generation: int
+    step: int
+
+    @property
+    def folder(self) -> str:
+        """The name of its folder, if agents write it to disk."""
+        return f"snapshot-{self.step:09}-g{self.generation}"
+
+
+class HeldSnapshot(msgspec.Struct, frozen=True, array_like=True):
+    """The `ranks` whose shares of a snapshot a node has whole, of `world_size` in all."""
+
+    snapshot: SnapshotId
+    world_size: int
+    ranks: tuple[int, ...]
+
+
+class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """What a plan says beyond placement, where the workers run Megatron's own loop."""
+
+    servers: dict[int, str]
+    """host:port of the snapshot memory of each node that has ranks, or is among the `holders`."""
+    buddies: dict[int, int]
+    """The node that gets the second copy of each node's snapshots. Empty with a single node."""
+    restore: SnapshotId | None = None
+    """The snapshot to load. None: the plan's checkpoint, or else what the script's flags say."""
+    holders: tuple[tuple[int, ...], ...] = ()
+    """For each rank that wrote `restore`, the nodes that have its share."""
+    folder: str = ""
+    """The folder of `restore`, if it is read from disk. Then there are no `holders`."""
+    saves_first: bool = False
+    """The job is to end: the ranks save a checkpoint of what they loaded, and train nothing."""
+    adjacent_replicas: int = 0
+    """Megatron numbers a pipeline stage of so many replicas before their next stage; 0: of all."""
