@@ -152,6 +152,8 @@ def make_candidate(
         return recorder
 
     lease_seconds = run.health.leader_lease_seconds
+    # Megatron's checkpoints are the user's: the leader neither lists nor removes them.
+    keeps_checkpoints = checkpoint.is_on and run.shape.megatron is None
     return Candidate(
         store,
         run.job,
@@ -160,6 +162,6 @@ def make_candidate(
         make_controller,
         open_recorder,
         clock,
-        checkpoints=FolderLocation(checkpoint.location) if checkpoint.is_on else None,
+        checkpoints=FolderLocation(checkpoint.location) if keeps_checkpoints else None,
         faults=frozenset(fault.id for fault in run.faults),
     )

@@ -65,6 +65,8 @@ class MegatronRules:
     """Whether it loads that from the run's own --save, and not as the script's flags say."""
     snapshot_on_disk: SnapshotId | None = None
     """What it loads instead, if agents wrote a snapshot that is newer than every checkpoint."""
+    context: int = 1
+    """The context-parallel size: so many replicas compute the same samples."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,6 +156,39 @@ class JobShape:
         return steps + (sample - samples) // self.global_batch_size
 
 
+def megatron_shape(
+    tensor: int,
+    stages: int,
+    replicas: int,
+    global_batch_size: int,
+    micro_batch_size: int,
+    steps: int,
+    rules: PlacementRules,
+    megatron: MegatronRules,
+    start_seconds: float | None,
+    return_seconds: float | None,
+) -> JobShape:
+    """The shape of a job that runs Megatron's own loop; `replicas` is DP x CP.
+
+    Megatron shards the model itself, so each tensor-parallel rank counts as one atom here.
+    """
+    return JobShape(
+        counts=AtomCounts(kv_groups=tensor, mlp_columns=0, vocab_rows=0),
+        sizes=(AtomSizes(kv_group=1, mlp_column=0, vocab_row=0, replicated=0),) * stages,
+        tensor=tensor,
+        stages=stages,
+        replicas=replicas,
+        global_batch_size=global_batch_size,
+        micro_batch_size=micro_batch_size,
+        steps=steps,
+        split_batch_by=SplitBatchBy.EQUAL,
+        rules=rules,
+        start_seconds=start_seconds,
+        return_seconds=return_seconds,
+        megatron=megatron,
+    )
+
+
 def held_share(parts: int, copies: int, replicas: int) -> float:
     """The largest share of the optimizer's state that one of `replicas` holds, if it is divided in
     `parts` that are held `copies` times each."""
@@ -170,7 +205,8 @@ def cluster_devices(nodes: int, devices_per_node: int) -> tuple[DeviceId, ...]:
 def home_devices(shape: JobShape, devices: Sequence[DeviceId]) -> dict[Coordinate, DeviceId]:
     """The device that each place prefers, over `devices` in order: replica by replica, stage by
     stage, so that the slots of a stage, and a replica's stages, lie next to each other. Where teams
-    are packed, a stage of all replicas of a team comes before their next one.
+    are packed, a stage of all replicas of a team comes before their next one. Under Megatron's own
+    loop, rank r is on device r, as under torchrun.
 
     Devices beyond the grid are spares.
     """
@@ -180,8 +216,11 @@ def home_devices(shape: JobShape, devices: Sequence[DeviceId]) -> dict[Coordinat
         for stage in range(shape.stages)
         for slot in range(shape.tensor)
     ]
-    if shape.teams is None or not shape.rules.packs_teams:
+    if shape.megatron is not None:
+        size = shape.megatron.adjacent_replicas or shape.replicas
+    elif shape.teams is not None and shape.rules.packs_teams:
+        size = shape.teams.size
+    else:
         return dict(zip(grid, devices, strict=False))
-    size = shape.teams.size
     packed = sorted(grid, key=lambda place: (place.replica // size, place.stage))
     return dict(sorted(zip(packed, devices, strict=False)))
