@@ -1,0 +1,75 @@
+"""Which jobs cannot run on fewer data-parallel replicas. This file only reads Megatron's flags."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from collections.abc import Iterator
+from typing import Any
+
+PRIVATE: tuple[str, ...] = ()
+
+_PACKS = "distributes sequences by the number of replicas"
+_SHARDS = "shards the model over the replicas"
+_PADDING = "would count the microbatches that pad a step"
+_RANKS = "writes files that only the same number of ranks can read"
+
+# An argument that stands in the way whenever it is set, and why. Not every version has them all.
+_FLAGS = {
+    "yaml_cfg": "bypasses the arguments in which the data-parallel size is kept",
+    "perform_rl_step": "distributes its rollouts by the number of replicas",
+    "vision_pretraining": "has data sets and losses that depend on the replicas",
+    "sequence_packing_scheduler": _PACKS,
+    "dynamic_context_parallel": _PACKS,
+    "hybrid_context_parallel": _PACKS,
+    "use_varlen_dataset": _PACKS,
+    "full_validation": "distributes the validation set by the number of replicas",
+    "decrease_batch_size_if_needed": "makes the global batch depend on the number of replicas",
+    "data_parallel_random_init": "gives each replica random states of its own",
+    "use_megatron_fsdp": _SHARDS,
+    "use_torch_fsdp2": _SHARDS,
+    "logits_save_dir": "stores logits by replica and microbatch",
+    "logits_load_dir": "reads logits by replica and microbatch",
+    "moe_expert_rank_capacity_factor": _PADDING,
+    "moe_paged_stash": "plans its buffers for a fixed number of microbatches",
+    "moe_enable_routing_replay": _PADDING,
+    "mtp_loss_early_backward": _PADDING,
+    "dsa_indexer_loss_coeff": _PADDING,
+    "ckpt_pg_tensors_cache_path": _RANKS,
+}
+
+
+def why_not(args: Namespace) -> str:
+    """Why the job with Megatron's validated `args` cannot run on fewer replicas, as a clause for a
+    message. It is empty if the job can."""
+    return next(_obstacles(vars(args)), "")
+
+
+def _obstacles(args: dict[str, Any]) -> Iterator[str]:
+    for name, reason in _FLAGS.items():
+        if args.get(name):
+            yield f"--{name.replace('_', '-')} {reason}"
+    if args.get("dataloader_type") == "external":
+        yield "with --dataloader-type external, the script decides which replica gets a sample"
+    if (graphs := args.get("cuda_graph_impl") or "none") != "none":
+        yield f"--cuda-graph-impl {graphs} captures graphs for a fixed sequence of microbatches"
+    if max(args.get(f"{kind}gtp_weight_remat_size") or 1 for kind in ("", "expert_")) > 1:
+        yield f"generalized tensor parallelism {_SHARDS}"
+    if args.get("use_layer_wise_distributed_optimizer"):
+        yield "the layer-wise distributed optimizer lays out its state by the number of replicas"
+    if args.get("non_persistent_ckpt_type") == "local":
+        yield f"--non-persistent-ckpt-type local {_RANKS}"
+    if args.get("num_experts"):
+        yield from _router_obstacles(args.get("moe_router_load_balancing_type") or [])
+
+
+def _router_obstacles(balancing: str | list[str]) -> Iterator[str]:
+    kinds = [balancing] if isinstance(balancing, str) else balancing
+    # A microbatch's loss has the expert counts of all microbatches that the other replicas run at
+    # the same time. Fewer replicas have not yet run some of those when its gradient is needed.
+    if "global_aux_loss" in kinds:
+        yield (
+            "--moe-router-load-balancing-type global_aux_loss gives other gradients with another "
+            "number of replicas"
+        )
+    if "quantile_balancing" in kinds:
+        yield f"--moe-router-load-balancing-type quantile_balancing {_PADDING}"
