@@ -1,0 +1,67 @@
+"""Switches off the flags that would work against everstep's recovery. No other flag is changed, and
+none of these changes what is computed."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from typing import Any, Final
+
+from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+
+PRIVATE = ("megatron.training.arguments:parse_args",)
+
+_SWITCHED_OFF: Final[dict[str, dict[str, Any]]] = {
+    "everstep detects failures and restarts the ranks": {
+        "enable_ft_package": False,
+        "calc_ft_timeouts": False,
+        "inprocess_restart": False,
+        "adlr_autoresume": False,
+    },
+    "everstep handles signals, and has Megatron save a checkpoint before the job ends": {
+        "exit_signal_handler": False,
+        "exit_signal_handler_for_dataloader": False,
+        "exit_signal_handler_for_training": False,
+    },
+    "a recovery from --save needs the whole state": {"no_save_optim": None, "no_save_rng": None},
+    "it would fire again after every recovery; inject failures with --faults": {
+        "fault_injector_ranks": None,
+        "fault_injector_num_ranks": None,
+    },
+}
+"""For each reason, the flags with the values that they have when they are left out."""
+_LOCAL_CHECKPOINTS: Final[dict[str, Any]] = {
+    "non_persistent_ckpt_type": None,
+    "non_persistent_save_interval": None,
+    "replication": False,
+}
+
+
+def install(notes: list[str] | None = None) -> None:
+    """Switch the flags off whenever Megatron parses its command line, and add that to `notes`.
+
+    Validation would be too late: scripts parse once before it, to set up --inprocess-restart.
+    """
+    from megatron.training import arguments
+
+    def parse(call: Call) -> Any:
+        args = call()
+        said = switch_off(args)
+        if notes is not None:
+            notes.extend(said)
+        return args
+
+    around(arguments, "parse_args", parse)
+
+
+def switch_off(args: Namespace) -> list[str]:
+    """Change the parsed flags; returns a note for each group of flags that was on."""
+    groups = dict(_SWITCHED_OFF)
+    if getattr(args, "non_persistent_ckpt_type", None) in ("local", "in_memory"):
+        groups["everstep keeps a snapshot of every step in host memory"] = _LOCAL_CHECKPOINTS
+    notes = []
+    for reason, flags in groups.items():
+        if given := {name: off for name, off in flags.items() if getattr(args, name, None)}:
+            vars(args).update(given)
+            spelled = ", ".join(f"--{name.replace('_', '-')}" for name in given)
+            notes.append(f"{spelled}: switched off, as {reason}")
+    return notes

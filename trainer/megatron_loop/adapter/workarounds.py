@@ -1,0 +1,60 @@
+"""Fixes for what stops stock Megatron in some installations. None changes what is computed."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from importlib.metadata import PackageNotFoundError, distribution
+from pathlib import Path, PosixPath
+
+from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+
+PRIVATE = (
+    "megatron.core.datasets.utils:compile_helpers",
+    "megatron.core.safe_globals:SafeUnpickler._SAFE_CLASSES",
+)
+
+
+def install() -> None:
+    """Apply the fixes to this process, before the script runs."""
+    _find_dataset_helpers()
+    _allow_paths_in_checkpoints()
+
+
+def _find_dataset_helpers() -> None:
+    """Megatron runs `make` for the C++ helpers of its data sets at every start, and exits if that
+    fails. A wheel has them compiled and has no Makefile. A checkout has the Makefile, but its
+    machine may lack a compiler, or the folder may be read-only."""
+    from megatron.core import datasets
+    from megatron.core.datasets import utils
+
+    folder = Path(utils.__file__).parent
+    wheel = _installed_helpers(folder)
+    if wheel is not None and wheel != folder:
+        # It comes last, so a module that was compiled in the checkout is preferred.
+        datasets.__path__.append(str(wheel))
+
+    def compile_helpers(call: Call) -> None:
+        if wheel is None and (folder / "Makefile").exists():
+            call()
+
+    around(utils, "compile_helpers", compile_helpers)
+
+
+def _installed_helpers(folder: Path) -> Path | None:
+    """The folder in which the wheel has the helpers, if it compiled the source in `folder`."""
+    with suppress(PackageNotFoundError, OSError):
+        wheel = Path(str(distribution("megatron-core").locate_file("megatron/core/datasets")))
+        is_same = (wheel / "helpers.cpp").read_bytes() == (folder / "helpers.cpp").read_bytes()
+        if is_same and any(wheel.glob("helpers_cpp*.so")):
+            return wheel
+    return None
+
+
+def _allow_paths_in_checkpoints() -> None:
+    """Megatron allows pathlib.PosixPath in the metadata of a checkpoint, but Python 3.13 writes
+    that class as pathlib._local.PosixPath. Megatron then cannot load its own checkpoints."""
+    from megatron.core import safe_globals
+
+    # Only 0.21 and later restrict what the metadata may contain.
+    if reader := getattr(safe_globals, "SafeDCPUnpickler", None):
+        reader._SAFE_CLASSES |= {(PosixPath.__module__, "PosixPath")}
