@@ -19,6 +19,7 @@ from torch.distributed import TCPStore
 from tests.emulator import reports
 from tests.emulator.build import ROOT
 from tests.emulator.environment import MOST_GPUS, variables
+from tests.stock.rank import WITH_EVERSTEP
 from tests.stock.results import read_run
 
 FOCAL = ROOT / "tests/scripts/pretrain_focal.py"
@@ -39,11 +40,13 @@ def run_stock(
     transformer_engine=False,
     environment=None,
     seconds=LIMIT_SECONDS,
+    with_everstep=False,
 ):
     """Run `script` as torchrun would, in `folder`, and return its `results.Run`.
 
     Each of `flags` may have several words. The ranks get the variables of `environment` after torch
     and Megatron are imported. Raises StockFailed if a rank fails, or has not ended in `seconds`.
+    Only `with_everstep` can the script import everstep, to compare a part of it with a stock run.
     """
     folder = Path(folder).resolve()
     folder.mkdir(parents=True, exist_ok=True)
@@ -58,6 +61,7 @@ def run_stock(
         "MASTER_ADDR": "127.0.0.1",
         "MASTER_PORT": str(store.port),
         "TORCHELASTIC_USE_AGENT_STORE": "True",
+        WITH_EVERSTEP: "1" if with_everstep else "",
         **(environment or {}),
     }
     command = [str(Path(script).resolve()), *words(*flags)]

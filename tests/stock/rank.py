@@ -6,6 +6,7 @@ import sys
 from importlib import import_module
 from pathlib import Path, PosixPath
 
+WITH_EVERSTEP = "STOCK_RANK_WITH_EVERSTEP"
 PRELOAD = (
     "megatron.training",
     "megatron.core.models.gpt",
@@ -47,6 +48,9 @@ def run_script(folder, command):
     from tests.stock.recorder import Recorder
     from tests.stock.results import write_rank
 
+    if with_everstep := os.environ.get(WITH_EVERSTEP):
+        del sys.modules["everstep"]
+        sys.path.insert(0, str(Path(__file__).parents[2] / "src"))
     recorder = Recorder()
     sys.argv = command
     sys.path.insert(0, str(Path(command[0]).parent))
@@ -60,7 +64,7 @@ def run_script(folder, command):
     if torch.cuda.is_initialized():
         torch.cuda.synchronize()
     foreign = [name for name, module in sys.modules.items() if module and "everstep" in name]
-    assert not foreign, f"This is not stock Megatron: the rank has imported {foreign}."
+    assert with_everstep or not foreign, f"This is not stock Megatron: it has imported {foreign}."
     write_rank(folder, int(os.environ["RANK"]), recorder.result())
 
 

@@ -1,9 +1,140 @@
-"""Megatron's own loop on fewer data-parallel replicas, with the same global batch and samples."""
+"""Megatron's own loop on fewer data-parallel replicas, with the same global batch and samples.
+
+Process groups, optimizer shards and checkpoints are those of the real, smaller world. Whatever
+counts samples sees the data-parallel size of the full job, which the script's flags describe. So
+batch sizes, the learning rate schedule and all counters are the full job's. The difference is made
+up in the data loaders (fewer_replicas_data.py) and in the schedule (fewer_replicas_padding.py).
+"""
 
 from __future__ import annotations
 
+import os
+from argparse import Namespace
+from dataclasses import dataclass
+from typing import Any
+
+from everstep.trainer.megatron_loop.adapter.fewer_replicas_batch import Replicas
 from everstep.trainer.megatron_loop.adapter.fewer_replicas_limits import why_not
+from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 
-__all__ = ["PRIVATE", "why_not"]
+__all__ = ["PRIVATE", "install", "why_not"]
 
-PRIVATE: tuple[str, ...] = ()
+PRIVATE = (
+    "megatron.training.arguments:validate_args",
+    "megatron.training.config.container:PretrainConfigContainer",
+    "megatron.training.training:load_checkpoint",
+    "megatron.training.training:mpu",
+    "megatron.training.training:save_checkpoint",
+)
+
+_SIZES = ("data_parallel_size", "batch_parallel_size")
+"""The arguments by which Megatron counts samples. 0.19 has only the first."""
+
+
+def install(full_world_size: int) -> None:
+    """Make the script train as it would on `full_world_size` ranks, on the WORLD_SIZE that it has.
+    Call this before the script is imported, and only for jobs without a `why_not`."""
+    from megatron.core import parallel_state
+    from megatron.training import arguments, training
+    from megatron.training.config.container import PretrainConfigContainer
+
+    from everstep.trainer.megatron_loop.adapter import fewer_replicas_data
+    from everstep.trainer.megatron_loop.adapter.fewer_replicas_padding import Padding
+
+    world = _World(full_world_size, int(os.environ["WORLD_SIZE"]))
+    if not 0 < world.real <= world.full:
+        raise ValueError(f"A job of {world.full} ranks cannot shrink to WORLD_SIZE={world.real}.")
+    around(arguments, "validate_args", world.validate)
+    around(training, "save_checkpoint", world.with_real_sizes)
+    around(training, "load_checkpoint", world.with_real_sizes)
+    training.mpu = _FullParallelState(parallel_state, world)
+    if _has_run_config():
+        around(PretrainConfigContainer, "get_batch_parallel_size", lambda get: world.widen(get()))
+    fewer_replicas_data.install(world.replicas, world.evaluation_count)
+    Padding(world.replicas).install()
+
+
+@dataclass(frozen=True)
+class _World:
+    """The number of ranks in the full job, and now."""
+
+    full: int
+    real: int
+
+    def widen(self, replicas: int) -> int:
+        return replicas * self.full // self.real
+
+    def validate(self, call: Call) -> Any:
+        """Megatron checks the batch sizes, and derives their defaults, from the world size."""
+        args = call.arguments["args"]
+        args.world_size = self.full
+        validated = call()
+        args.world_size = self.real
+        if reason := why_not(args):
+            raise ValueError(
+                f"The job cannot run on {self.real} of its {self.full} GPUs: {reason}. "
+                "Give it spare GPUs, or change that flag."
+            )
+        _pin_bucket_size(args)
+        return validated
+
+    def with_real_sizes(self, call: Call) -> Any:
+        """A checkpoint's arguments say how many replicas wrote it. Megatron compares that with the
+        job that loads it, to decide whether the state of each rank can be used."""
+        from megatron.training import get_args
+
+        args = vars(get_args())
+        full = {name: args[name] for name in _SIZES if name in args}
+        args.update({name: size * self.real // self.full for name, size in full.items()})
+        try:
+            return call()
+        finally:
+            args.update(full)
+
+    def replicas(self) -> Replicas:
+        from megatron.core import parallel_state
+        from megatron.training import get_args, global_vars
+
+        model = global_vars.get_run_config().model.transformer if _has_run_config() else get_args()
+        remaining = parallel_state.get_data_parallel_world_size()
+        stages, interleaved = parallel_state.get_pipeline_model_parallel_world_size(), 0
+        if stages > 1 and parallel_state.get_virtual_pipeline_model_parallel_world_size():
+            interleaved = model.microbatch_group_size_per_vp_stage or stages
+        own = parallel_state.get_data_parallel_rank()
+        return Replicas(self.widen(remaining), remaining, own, stages, interleaved)
+
+    def evaluation_count(self) -> int:
+        from megatron.training import get_args, global_vars
+
+        sizes = global_vars.get_run_config().validation if _has_run_config() else get_args()
+        microbatches: int = sizes.eval_global_batch_size // sizes.eval_micro_batch_size
+        return microbatches // self.replicas().full
+
+
+class _FullParallelState:
+    """`parallel_state` for Megatron's training loop, which asks it for the data-parallel size only
+    to count the samples of a step."""
+
+    def __init__(self, parallel_state: Any, world: _World) -> None:
+        self._parallel_state, self._world = parallel_state, world
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._parallel_state, name)
+
+    def get_data_parallel_world_size(self, *given: Any, **named: Any) -> int:
+        return self._world.widen(self._parallel_state.get_data_parallel_world_size(*given, **named))
+
+
+def _has_run_config() -> bool:
+    """From 0.21 on, Megatron's loop reads its sizes from the run config, not from the arguments."""
+    from megatron.training.config.container import PretrainConfigContainer
+
+    return hasattr(PretrainConfigContainer, "get_batch_parallel_size")
+
+
+def _pin_bucket_size(args: Namespace) -> None:
+    """Megatron's default grows with the replicas, and the distributed optimizer can only load a
+    checkpoint that has the same buckets."""
+    if args.overlap_grad_reduce and args.ddp_bucket_size is None and args.ddp_num_buckets is None:
+        ranks = args.data_parallel_size * args.context_parallel_size
+        args.ddp_bucket_size = max(40_000_000, 1_000_000 * ranks)

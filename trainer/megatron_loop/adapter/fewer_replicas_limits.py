@@ -27,8 +27,7 @@ _FLAGS = {
     "data_parallel_random_init": "gives each replica random states of its own",
     "use_megatron_fsdp": _SHARDS,
     "use_torch_fsdp2": _SHARDS,
-    "logits_save_dir": "stores logits by replica and microbatch",
-    "logits_load_dir": "reads logits by replica and microbatch",
+    "sft": "logs means over microbatches, which would include those that pad a step",
     "moe_expert_rank_capacity_factor": _PADDING,
     "moe_paged_stash": "plans its buffers for a fixed number of microbatches",
     "moe_enable_routing_replay": _PADDING,
@@ -48,18 +47,33 @@ def _obstacles(args: dict[str, Any]) -> Iterator[str]:
     for name, reason in _FLAGS.items():
         if args.get(name):
             yield f"--{name.replace('_', '-')} {reason}"
+    for use in "save", "load":
+        if args.get(f"logits_{use}_dir") or args.get(f"logits_{use}_directory"):
+            yield f"--logits-{use}-dir keeps logits by replica and microbatch"
     if args.get("dataloader_type") == "external":
         yield "with --dataloader-type external, the script decides which replica gets a sample"
     if (graphs := args.get("cuda_graph_impl") or "none") != "none":
         yield f"--cuda-graph-impl {graphs} captures graphs for a fixed sequence of microbatches"
     if max(args.get(f"{kind}gtp_weight_remat_size") or 1 for kind in ("", "expert_")) > 1:
         yield f"generalized tensor parallelism {_SHARDS}"
-    if args.get("use_layer_wise_distributed_optimizer"):
+    if _is_layer_wise(args):
         yield "the layer-wise distributed optimizer lays out its state by the number of replicas"
     if args.get("non_persistent_ckpt_type") == "local":
         yield f"--non-persistent-ckpt-type local {_RANKS}"
+    if args.get("overlap_moe_expert_parallel_comm") and args.get("recompute_granularity") == "full":
+        yield f"--overlap-moe-expert-parallel-comm with full recomputation {_PADDING}"
     if args.get("num_experts"):
         yield from _router_obstacles(args.get("moe_router_load_balancing_type") or [])
+
+
+def _is_layer_wise(args: dict[str, Any]) -> bool:
+    """0.21 no longer says so in its arguments."""
+    optimizer = args.get("optimizer", "adam")
+    return bool(
+        args.get("use_layer_wise_distributed_optimizer")
+        or optimizer == "dist_muon"
+        or (optimizer not in ("adam", "sgd") and args.get("use_distributed_optimizer"))
+    )
 
 
 def _router_obstacles(balancing: str | list[str]) -> Iterator[str]:

@@ -1,0 +1,50 @@
+"""Compares the order of samples with that of Megatron's samplers, over several epochs."""
+
+from itertools import islice, product, repeat
+
+from megatron.training.datasets.data_samplers import (
+    MegatronPretrainingRandomSampler,
+    MegatronPretrainingSampler,
+)
+from megatron.training.training import cyclic_iter
+
+from everstep.trainer.megatron_loop.adapter.fewer_replicas_batch import Replicas
+from everstep.trainer.megatron_loop.adapter.fewer_replicas_data import DealtSampler
+
+FULL, FEWER, STEPS = 4, 3, 9
+
+
+def sampler(sharding, total, consumed, size, replica, replicas):
+    if sharding is None:
+        return MegatronPretrainingSampler(total, consumed, size, replica, replicas)
+    return MegatronPretrainingRandomSampler(
+        None, total, consumed, size, replica, replicas, data_sharding=sharding
+    )
+
+
+def steps(loaders, microbatches):
+    """The microbatches that all of `loaders` give in each step. A last partial step is left out."""
+    drawn = [list(islice(each, STEPS * microbatches)) for each in loaders]
+    return [
+        {tuple(batch) for each in drawn for batch in each[at : at + microbatches]}
+        for at in range(0, len(drawn[0]) - microbatches + 1, microbatches)
+    ]
+
+
+cases = list(product((None, True, False), (15, 31, 32, 45), (1, 2, 3), (0, 1), (1, 2, 3)))
+for case in cases:
+    sharding, total, size, done, microbatches = case
+    start = sharding, total, done * size * FULL, size
+    theirs = [sampler(*start, replica, FULL) for replica in range(FULL)]
+    theirs = theirs if sharding is None else map(cyclic_iter, theirs)
+    ours = [
+        DealtSampler(
+            sampler(*start, own, FEWER),
+            Replicas(FULL, FEWER, own),
+            lambda _, count=microbatches: repeat(count),
+        )
+        for own in range(FEWER)
+    ]
+    padded = Replicas(FULL, FEWER, 0).padded_count(microbatches)
+    assert steps(ours, padded) == steps(theirs, microbatches), case
+print(len(cases), "loaders are the same")

@@ -1,0 +1,18 @@
+"""`on_fewer_replicas.py FULL_WORLD_SIZE SCRIPT FLAGS` runs a script as a job that has shrunk."""
+
+import os
+import runpy
+import sys
+from pathlib import Path
+
+from everstep.trainer.megatron_loop.adapter import fewer_replicas, fewer_replicas_padding
+
+# A planted bug: the wrapper of this name lets padding count.
+if planted := os.environ.get("PADDING_COUNTS_IN"):
+    assert hasattr(fewer_replicas_padding, planted)
+    setattr(fewer_replicas_padding, planted, lambda step, call: call())
+
+fewer_replicas.install(int(sys.argv[1]))
+sys.argv = sys.argv[2:]
+sys.path.insert(0, str(Path(sys.argv[0]).parent))
+runpy.run_path(sys.argv[0], run_name="__main__")

@@ -1,0 +1,114 @@
+"""A GPT script for megatron-core 0.19 to 0.21 that writes down the samples of each microbatch.
+
+Samples have unequally many masked tokens, so a wrong weight shows in the loss.
+"""
+
+import json
+from functools import partial
+
+import torch
+from megatron.core import mpu
+from megatron.core.enums import ModelType
+from megatron.training import get_args, global_vars, pretrain, training
+from megatron.training.argument_utils import gpt_config_from_args, pretrain_cfg_container_from_args
+from megatron.training.arguments import parse_and_validate_args
+from megatron.training.utils import average_losses_across_data_parallel_group
+
+
+class Numbered(torch.utils.data.Dataset):
+    def __init__(self, samples, first):
+        self.samples, self.first = samples, first
+
+    def __len__(self):
+        return self.samples
+
+    def __getitem__(self, number):
+        args = get_args()
+        generator = torch.Generator().manual_seed(self.first + number)
+        start, stride, masked = torch.randint(1, 9, (3,), generator=generator)
+        places = torch.arange(args.seq_length + 1)
+        text = (start + stride * places) % args.vocab_size
+        return {
+            "number": self.first + number,
+            "tokens": text[:-1],
+            "labels": text[1:],
+            "loss_mask": (places[1:] > masked).float(),
+            "position_ids": places[:-1],
+        }
+
+
+def datasets_provider(sizes, vp_stage=None):
+    return tuple(
+        Numbered(get_args().samples or size, 10**6 * part) for part, size in enumerate(sizes)
+    )
+
+
+datasets_provider.is_distributed = True
+
+
+def own_tokens(sequences):
+    """A context-parallel rank has one early chunk of each sequence, and the matching late one."""
+    chunks = sequences.cuda().chunk(2 * mpu.get_context_parallel_world_size(), dim=1)
+    rank = mpu.get_context_parallel_rank()
+    return torch.cat([chunks[rank], chunks[-1 - rank]], dim=1)
+
+
+def loss_function(mask, losses):
+    loss, tokens = (losses.float() * mask).sum(), mask.sum().int()
+    if get_args().mean_loss:
+        average = average_losses_across_data_parallel_group([loss / tokens])
+        return loss / tokens, {"lm loss": average[0]}
+    return loss, tokens, {"lm loss": torch.stack([loss.detach(), tokens])}
+
+
+def write_down(numbers):
+    counters = getattr(global_vars, "get_train_state", get_args)()
+    step = [counters.consumed_train_samples, counters.consumed_valid_samples]
+    with open(f"samples-{torch.distributed.get_rank()}.jsonl", "a") as file:
+        print(json.dumps([step, numbers]), file=file)
+
+
+def forward_step(iterator, model, return_schedule_plan=False):
+    batch = next(iterator)
+    write_down(batch["number"].tolist())
+    tokens, positions, labels, mask = (
+        own_tokens(batch[key]) for key in ("tokens", "position_ids", "labels", "loss_mask")
+    )
+    if get_args().count_lengths:
+        length = int(batch["loss_mask"].sum())
+        training.update_seqlen_stats_from_cu_seqlens(torch.tensor([0, length]))
+    forward = model.build_schedule_plan if return_schedule_plan else model
+    output = forward(tokens, positions, None, labels=labels, loss_mask=mask)
+    return output, partial(loss_function, mask)
+
+
+def embedding_ranks(ranks):
+    return sorted({ranks[0], ranks[-1]})
+
+
+def add_arguments(parser):
+    parser.add_argument("--samples", type=int, help="the size of each data set")
+    parser.add_argument("--mean-loss", action="store_true", help="report the loss as BERT does")
+    parser.add_argument("--count-lengths", action="store_true", help="as for packed sequences")
+    return parser
+
+
+def train_and_report(train, *given, **named):
+    iteration, operations = train(*given, **named)
+    print(f" end of training | floating point operations: {operations} |")
+    return iteration, operations
+
+
+if __name__ == "__main__":
+    training.train = partial(train_and_report, training.train)
+    args = parse_and_validate_args(add_arguments, args_defaults={"tokenizer_type": "NullTokenizer"})
+    config = pretrain_cfg_container_from_args(args, gpt_config_from_args(args))
+    if hasattr(global_vars, "set_run_config"):
+        global_vars.set_run_config(config)
+    pretrain(
+        config,
+        datasets_provider,
+        ModelType.encoder_or_decoder,
+        forward_step,
+        get_embedding_ranks=embedding_ranks,
+    )
