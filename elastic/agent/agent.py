@@ -7,7 +7,7 @@ for all of its workers; towards its workers it passes the leader's commands on.
 An agent's life ends with its record. If that is gone, because the lease ended while the store was
 out of reach or because the leader gave the node up, others go on without this node: the agent kills
 its workers, and begins a new life with new ones. It never adopts processes that it did not start in
-this life, and they end with it (see `elastic.agent.spawn`).
+this life, and they end with it (see `elastic.agent.spawn`). So do the snapshots in its memory.
 
 An agent that is asked to leave drains: its record says so, and it starts no more processes. Its
 workers go on, and hand over what they hold, until the leader dismisses the node, which nobody uses
@@ -20,10 +20,13 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, assert_never
 from uuid import uuid4
+
+import msgspec
 
 from everstep.elastic.agent import events
 from everstep.elastic.agent.events import Departure, Effect, Event, InjectedFault, Notice, Timer
@@ -46,6 +49,7 @@ from everstep.elastic.protocol.keys import (
 )
 from everstep.elastic.protocol.messages import AgentRecord, NewFault, StoreMessage
 from everstep.elastic.rendezvous.server import RendezvousServer
+from everstep.elastic.snapshots.server import SnapshotServer
 from everstep.elastic.store.port import (
     AlreadyExists,
     Change,
@@ -92,6 +96,7 @@ class Agent:
         make_rendezvous: Callable[[str], RendezvousServer] = RendezvousServer,
         make_disk: Callable[[str | None, str], NodeDisk] = NodeDisk,
         make_hardware: Callable[..., NodeHardware] = NodeHardware,
+        make_snapshots: Callable[..., SnapshotServer] = SnapshotServer,
     ) -> None:
         self._spec = spec
         self._store = store
@@ -100,6 +105,7 @@ class Agent:
         self._make_rendezvous = make_rendezvous
         self._make_disk = make_disk
         self._make_hardware = make_hardware
+        self._make_snapshots = make_snapshots
         self._asked_to_leave = asyncio.Event()
         self._life: _Life | None = None
         self._failures: Counter[tuple[DeviceId, FaultKind]] = Counter()
@@ -132,7 +138,7 @@ class Agent:
             token = await join_token(self._store, self._spec.job)
             spec = replace(self._spec, token=token)
             disk = self._make_disk(spec.checkpoints, token)
-            make = self._make_processes, self._make_hardware
+            make = self._make_processes, self._make_hardware, self._make_snapshots
             ports = self._make_rendezvous(token), disk
             life = _Life(spec, self._store, self._spawner, *make, *ports, self._failures)
             self._life = life
@@ -161,6 +167,7 @@ class _Life:
         spawner: Spawner,
         make_processes: Callable[..., NodeProcesses],
         make_hardware: Callable[..., NodeHardware],
+        make_snapshots: Callable[..., SnapshotServer],
         rendezvous: RendezvousServer,
         disk: NodeDisk,
         failures: Counter[tuple[DeviceId, FaultKind]],
@@ -174,6 +181,7 @@ class _Life:
         self._outbox: asyncio.Queue[events.Write | events.WriteProgress] = asyncio.Queue()
         self._rendezvous = rendezvous
         self._disk = disk
+        self._snapshots = make_snapshots(spec.node, spec.token, self._deliver_from_thread)
         self._failures = failures
         self._follows_progress = self._has_new_faults = False
         self.lease: Lease | None = None
@@ -191,7 +199,7 @@ class _Life:
     @property
     def refused(self) -> int:
         """How many clients were refused at the node's ports."""
-        return self._rendezvous.refused + self._disk.refused
+        return self._rendezvous.refused + self._disk.refused + self._snapshots.refused
 
     async def run(
         self, asked_to_leave: asyncio.Event, hardware: HardwareHealth | None
@@ -215,6 +223,8 @@ class _Life:
             spec.rules,
             hardware,
             self._failures,
+            self._snapshots.start(spec.host) if spec.has_snapshots else "",
+            spec.rack,
         )
         lease = await store.lease(spec.health.lease_seconds)
         try:
@@ -254,6 +264,7 @@ class _Life:
                 task.cancel()
             self._hardware.close()
             self._processes.kill_all()
+            self._snapshots.close()
             await asyncio.gather(*self._tasks, return_exceptions=True)
             await self._rendezvous.close()
             await self._disk.close()
@@ -268,6 +279,12 @@ class _Life:
             # Only where one has struck: thousands of agents cannot all read each other.
             self._follows_progress = True
             self._start(self._read(self._store.watch(f"{job_prefix(self._spec.job)}progress/")))
+
+    def _deliver_from_thread(self, event: Event) -> None:
+        # A write to a slow disk may end after the life, and even after the event loop.
+        if not self._end.done():
+            with suppress(RuntimeError):
+                self._loop.call_soon_threadsafe(self._call, self._deliver, event)
 
     async def _read(self, changes: AsyncIterator[Change]) -> None:
         async for change in changes:
@@ -320,6 +337,13 @@ class _Life:
                 self._processes.kill(effect.member)
             case events.LookAtDisk():
                 self._looks.put_nowait(effect)
+            case events.ReportWithSnapshots(report):
+                held = self._snapshots.fence(report.generation)
+                self._perform(events.Write(msgspec.structs.replace(report, snapshots=held)))
+            case events.KeepSnapshot(generation, restore):
+                self._snapshots.keep(generation, restore)
+            case events.WriteShares(order):
+                self._snapshots.write(order)
             case events.StartTimer():
                 loop = asyncio.get_running_loop()
                 self._timers[effect.timer] = loop.call_later(

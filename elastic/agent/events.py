@@ -13,10 +13,15 @@ from everstep.elastic.checkpoint.parts import Part
 from everstep.elastic.protocol.messages import (
     AgentMessage,
     NewFault,
+    NodeReport,
     RemoveOld,
+    SnapshotDamaged,
+    SnapshotWritten,
     StoreMessage,
     WorkerMessage,
+    WriteSnapshot,
 )
+from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.protocol.topology import Member
 from everstep.health.classify import ProcessExited, Signal
 from everstep.health.events import DeviceId
@@ -180,6 +185,8 @@ Event: TypeAlias = (
     | ProbeNews
     | StallChecked
     | TimerExpired
+    | SnapshotDamaged
+    | SnapshotWritten
 )
 
 
@@ -247,6 +254,29 @@ class LookAtDisk:
 
 
 @dataclass(frozen=True, slots=True)
+class ReportWithSnapshots:
+    """Fence the snapshots of the generations before the report's, and Write it with those that the
+    node holds (`elastic.snapshots.shares`)."""
+
+    report: NodeReport
+
+
+@dataclass(frozen=True, slots=True)
+class KeepSnapshot:
+    """Drop the snapshots of the generations before this one, except the one that it restores."""
+
+    generation: int
+    restore: SnapshotId | None
+
+
+@dataclass(frozen=True, slots=True)
+class WriteShares:
+    """Write the node's shares of a snapshot to disk, and deliver SnapshotWritten."""
+
+    order: WriteSnapshot
+
+
+@dataclass(frozen=True, slots=True)
 class StartTimer:
     """Deliver TimerExpired after `seconds`."""
 
@@ -280,6 +310,9 @@ Effect: TypeAlias = (
     | Identify
     | Kill
     | LookAtDisk
+    | ReportWithSnapshots
+    | KeepSnapshot
+    | WriteShares
     | StartTimer
     | CancelTimer
     | EndLife

@@ -22,6 +22,9 @@ is over.
   it gets none until the driver says that it is well. What is degraded is in the node's record.
 - **Checkpoints** on the node's disk are in its record, which is written anew once a worker has
   sealed what the node has of one, and when some are removed.
+- **Snapshots** of a job on Megatron's own loop are listed in each answer to an announcement. They
+  are fenced only then, as ranks that are asked to pause still commit their step. A plan drops
+  those that it does not restore.
 - **Progress** that somebody waits for is written at once, other reports together after
   `report_seconds`. All reports are written before the answers to an announcement.
 """
@@ -77,7 +80,9 @@ from everstep.elastic.protocol.messages import (
     Sealed,
     ShareWritten,
     SignsDropped,
+    SnapshotDamaged,
     SnapshotInterval,
+    SnapshotWritten,
     StepDone,
     Stop,
     StopRequested,
@@ -185,7 +190,8 @@ class AgentMachine:
     it has these `parts`. `kube_node` is the Kubernetes node on which it runs. `rules` are those
     about hardware trouble, and `hardware` has what an earlier life of this process knew of it;
     `failures` counts those of all lives by device and kind. `was_struck`: an injected fault has
-    struck on the node.
+    struck on the node. `snapshots` is the address of its snapshot memory, if the job has snapshots,
+    and `rack` is the node's rack.
     """
 
     def __init__(
@@ -202,6 +208,8 @@ class AgentMachine:
         rules: Rules = NO_RULES,
         hardware: HardwareHealth | None = None,
         failures: Counter[tuple[DeviceId, FaultKind]] | None = None,
+        snapshots: str = "",
+        rack: str = "",
     ) -> None:
         self.state = State.CATCHING_UP
         self._failures = Counter() if failures is None else failures
@@ -213,6 +221,8 @@ class AgentMachine:
         self._health = health
         self._files = files
         self._kube_node = kube_node
+        self._snapshots = snapshots
+        self._rack = rack
         self._parts = parts
         # Each life numbers its processes in a range of its own.
         first = (life - 1) * INCARNATIONS_PER_LIFE
@@ -242,6 +252,8 @@ class AgentMachine:
             self._parts,
             tuple(sorted(self.hardware.degraded)),
             self._kube_node,
+            self._snapshots,
+            self._rack,
         )
 
     def device_states(self) -> dict[DeviceId, DeviceState]:
@@ -316,6 +328,10 @@ class AgentMachine:
                     return []
                 self._parts = parts
                 return [events.Write(self.record)]
+            case WriteSnapshot():
+                return [events.WriteShares(event)] if self._node in event.writers else []
+            case SnapshotDamaged() | SnapshotWritten():
+                return self._notify(event)
             case NodeProgress():
                 return self._heal(event)
             case Leave():
@@ -350,7 +366,7 @@ class AgentMachine:
                 return self._timer_expired(timer)
             case WholePlan() | StopRequested() | DrainRequested() | ComponentFault() | NewFault():
                 return []
-            case AgentRecord() | Failed() | NodeAlive() | NodeReport() | WriteSnapshot():
+            case AgentRecord() | Failed() | NodeAlive() | NodeReport():
                 return []
         assert_never(event)
 
@@ -369,6 +385,9 @@ class AgentMachine:
                 case _:
                     # Earlier orders were for an earlier life.
                     continue
+        if self._snapshots and self._announced:
+            # The controller may wait to hear what this node holds, which in a new life is nothing.
+            return [events.ReportWithSnapshots(NodeReport(self._announced, self._node, ()))]
         return []
 
     def _start(self) -> list[Effect]:
@@ -482,6 +501,9 @@ class AgentMachine:
         ):
             plan = self._held.pop(0)
             if self._plans.add(plan):
+                snapshots = (plan.plan if isinstance(plan, Adopt) else plan).snapshots
+                if snapshots is not None:
+                    effects.append(events.KeepSnapshot(generation_of(plan), snapshots.restore))
                 effects.append(self._send_to_ready(plan))
         return effects
 
@@ -500,7 +522,8 @@ class AgentMachine:
         # The leader plans the next generation from all reports of this one.
         answers = self._answers
         report = NodeReport(answers.generation, self._node, tuple(answers.given))
-        return [*self._report_progress(), events.Write(report)]
+        write = events.ReportWithSnapshots(report) if self._snapshots else events.Write(report)
+        return [*self._report_progress(), write]
 
     def _has_answered(self, member: Member) -> bool:
         return any(answer.member == member for answer in self._answers.given)

@@ -72,6 +72,8 @@ class NodeSpec:
     directory for those on the node's disk; None: there are none. `rules` are those about hardware
     trouble. `kube_node` is the Kubernetes node on which it runs, if that is known; `token` is what
     the job's processes know each other by in this life (`elastic.wire.server`).
+    `has_snapshots`: the job runs Megatron's own loop, and the agent holds its snapshots. `rack`
+    names the nodes that may fail together with this one, if that is known.
     """
 
     job: str
@@ -89,6 +91,8 @@ class NodeSpec:
     rules: Rules = NO_RULES
     kube_node: str = ""
     token: str = field(default="", repr=False)
+    has_snapshots: bool = False
+    rack: str = ""
 
 
 @dataclass(slots=True)

@@ -7,6 +7,7 @@ agents: `make_candidate` and `node_spec` derive them from it.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -114,7 +115,16 @@ def node_spec(run: RunSpec, node: int, host: str, clock: JobClock, kube_node: st
         checkpoints=run.checkpoint.local.directory,
         rules=load_rules(run.health.policy),
         kube_node=kube_node,
+        has_snapshots=run.shape.megatron is not None,
+        rack=rack_of(os.environ) if run.shape.megatron is not None else "",
     )
+
+
+def rack_of(environment: Mapping[str, str]) -> str:
+    """The rack of the node that has these environment variables; "" if they do not say."""
+    # Slurm lists the switches from the top down, and the node last: "spine.leaf3.node17".
+    switches = environment.get("SLURM_TOPOLOGY_ADDR", "").rpartition(".")[0]
+    return environment.get("EVERSTEP_RACK") or switches.rpartition(".")[2]
 
 
 def make_candidate(

@@ -1,0 +1,467 @@
+"""The snapshot memory of an agent: the slots of its ranks, and the copies from another node.
+
+A slot is a file without a name (memfd) that the agent owns, so it outlives the rank that fills it
+and does not count against /dev/shm. Ranks get its descriptor over a Unix socket. Buddies and
+readers use TCP.
+
+Each connection has a thread, which hashes, sends and receives without the GIL. `Shares` decides
+what is held, under a lock that nobody keeps while waiting. So the methods that the agent calls from
+its event loop return at once.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import mmap
+import os
+import secrets
+import socket
+import threading
+import weakref
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import assert_never
+
+import msgspec
+
+from everstep.elastic.linux.system_calls import memfd_create
+from everstep.elastic.protocol.messages import SnapshotDamaged, SnapshotWritten, WriteSnapshot
+from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId
+from everstep.elastic.snapshots import files, host_memory
+from everstep.elastic.snapshots.channel import (
+    Channel,
+    CopySlot,
+    Describe,
+    Described,
+    Done,
+    Failure,
+    OpenSlot,
+    ReadBlocks,
+    Release,
+    Request,
+    SealSlot,
+    Verify,
+    local_name,
+)
+from everstep.elastic.snapshots.checksums import (
+    BLOCK_BYTES,
+    Checksums,
+    Damaged,
+    blocks_of,
+    checksums_of,
+    digest,
+)
+from everstep.elastic.snapshots.commits import SLOTS
+from everstep.elastic.snapshots.shares import Refused, Shares, SlotId
+from everstep.elastic.wire.server import MOST_TOKEN_BYTES
+
+TOKEN_SECONDS = 30
+"""A client that sends no token for so long loses its connection and its thread."""
+SILENCE_SECONDS = 120
+"""How long a peer may be silent within a request. A buddy may have to allocate the slot first."""
+ALLOCATION_BYTES = 64 << 20
+"""Memory is allocated in such pieces, with a check before each, as all ranks allocate at once."""
+ACCEPT_PAUSE_SECONDS = 0.1
+
+_log = logging.getLogger(__name__)
+
+
+class _Memory:
+    """The memory of a slot. It is freed with the last reference, so never under a running copy."""
+
+    def __init__(self, slot: SlotId, size: int, node: int) -> None:
+        self.size = size
+        self.descriptor = memfd_create("snapshot-g{}-rank{}-slot{}".format(*slot))
+        weakref.finalize(self, os.close, self.descriptor)
+        mapped = max(size, 1)
+        for start in range(0, mapped, ALLOCATION_BYTES):
+            if (lack := host_memory.shortage(mapped - start)) is not None:
+                reason = f"Node {node} has no room for the snapshots of rank {slot.rank}. {lack}"
+                raise OSError(errno.ENOMEM, reason)
+            os.posix_fallocate(self.descriptor, start, min(ALLOCATION_BYTES, mapped - start))
+        self.view = memoryview(mmap.mmap(self.descriptor, mapped))[:size]
+
+
+@dataclass(frozen=True, slots=True)
+class _Share:
+    memory: _Memory
+    index: bytes
+    checksums: Checksums
+
+
+@dataclass(eq=False, slots=True)
+class _Client:
+    """A connection, and the one to the buddy that carries its shares, which are of `generation`."""
+
+    channel: Channel
+    buddy: Channel | None = None
+    generation: int | None = None
+
+
+class SnapshotServer:
+    """The snapshot memory of `node`, for clients that have the job's `token`.
+
+    `notify` is called from other threads with what the agent is to report. `refused` counts the
+    clients that had another token or sent no valid request.
+    """
+
+    def __init__(
+        self, node: int, token: str, notify: Callable[[SnapshotDamaged | SnapshotWritten], None]
+    ) -> None:
+        self.refused = 0
+        self._node = node
+        self._token = token
+        self._notify = notify
+        self._lock = threading.Lock()
+        self._shares: Shares[_Share] = Shares()
+        self._memory: dict[SlotId, _Memory] = {}
+        self._slot_locks: dict[SlotId, threading.Lock] = defaultdict(threading.Lock)
+        self._clients: set[_Client] = set()
+        self._listeners: list[socket.socket] = []
+        self._closed = threading.Event()
+
+    # What the agent calls.
+
+    def start(self, host: str) -> str:
+        """Listen on a free port of `host`, and on the Unix socket for it; returns host:port."""
+        family, *_, where = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
+        remote = socket.create_server(where, family=family, backlog=socket.SOMAXCONN)
+        address = f"{host}:{remote.getsockname()[1]}"
+        local = socket.create_server(local_name(address), family=socket.AF_UNIX)
+        self._listeners = [remote, local]
+        for listener in self._listeners:
+            _start_thread(partial(self._accept, listener))
+        return address
+
+    def fence(self, generation: int) -> tuple[HeldSnapshot, ...]:
+        """See `Shares.fence`."""
+        with self._lock:
+            held = self._shares.fence(generation)
+            self._clean_up()
+        return held
+
+    def keep(self, generation: int, restore: SnapshotId | None) -> None:
+        """See `Shares.keep`."""
+        with self._lock:
+            self._shares.keep(generation, restore)
+            self._clean_up()
+
+    def write(self, order: WriteSnapshot) -> None:
+        """Begin to write the shares that `order` assigns to this node. SnapshotWritten follows."""
+        _start_thread(partial(self._write_all, order))
+
+    def close(self) -> None:
+        """Stop listening, end every connection, and free all memory."""
+        with self._lock:
+            self._closed.set()
+            for listener in self._listeners:
+                # This wakes the thread that accepts, which closes the socket.
+                with suppress(OSError):
+                    listener.shutdown(socket.SHUT_RDWR)
+            for client in self._clients:
+                client.channel.sever()
+            self._shares.keep(2**63, None)
+            self._clean_up()
+
+    def _clean_up(self) -> None:
+        """End the copies of fenced generations, and free their empty slots. Needs the lock."""
+        current = self._shares.generation
+        for client in self._clients:
+            if client.generation is not None and client.generation < current:
+                # A copy from or to a node that hangs would keep its memory until it times out.
+                if client.buddy is not None:
+                    client.buddy.sever()
+                if not client.channel.is_local:
+                    client.channel.sever()
+        for slot in [slot for slot in self._slot_locks if slot.generation < current]:
+            del self._slot_locks[slot]
+        freed = [
+            self._memory.pop(slot)
+            for slot in list(self._memory)
+            if slot.generation < current and slot not in self._shares
+        ]
+        if freed:
+            # The kernel takes seconds to free many gigabytes.
+            _start_thread(freed.clear)
+
+    # Connections.
+
+    def _accept(self, listener: socket.socket) -> None:
+        with listener:
+            while not self._closed.is_set():
+                try:
+                    connection, peer = listener.accept()
+                    _start_thread(partial(self._serve, connection, str(peer or "a local process")))
+                except (OSError, RuntimeError):
+                    # The server is closed, or the process has no descriptor or thread to spare.
+                    self._closed.wait(ACCEPT_PAUSE_SECONDS)
+
+    def _serve(self, connection: socket.socket, peer: str) -> None:
+        client = _Client(Channel(connection, peer))
+        try:
+            with self._lock:
+                self._clients.add(client)
+            if not self._closed.is_set():
+                self._converse(client)
+        except (msgspec.DecodeError, ValueError) as error:
+            with self._lock:
+                self.refused += 1
+                is_first = self.refused == 1
+            if is_first:
+                _log.warning("refused a message from %s, and will count others: %s", peer, error)
+        except OSError as error:
+            # Raw bytes may be under way, so the connection ends with any failure.
+            if not isinstance(error, ConnectionError | FileNotFoundError):
+                _log.warning("%s", error.strerror or error)
+            number = error.errno or errno.ECONNREFUSED
+            with suppress(ConnectionError):
+                client.channel.send(Failure(number, error.strerror or str(error)))
+        finally:
+            with self._lock:
+                self._clients.remove(client)
+            if client.buddy is not None:
+                client.buddy.close()
+            client.channel.close()
+
+    def _converse(self, client: _Client) -> None:
+        channel = client.channel
+        channel.limit_silence(TOKEN_SECONDS)
+        try:
+            token = channel.receive_frame(MOST_TOKEN_BYTES)
+        except ConnectionError:
+            return
+        if not secrets.compare_digest(token, self._token.encode()):
+            raise ValueError("it does not begin with the token of this job")
+        while True:
+            # Any time may pass between two snapshots.
+            channel.limit_silence(0)
+            request: Request = channel.receive(Request)
+            channel.limit_silence(SILENCE_SECONDS)
+            match request:
+                case OpenSlot():
+                    self._open(client, request)
+                case SealSlot():
+                    self._seal(client, request)
+                case CopySlot():
+                    self._take_copy(client, request)
+                case Release():
+                    self._release(client, request)
+                case Describe():
+                    self._describe(channel, request)
+                case ReadBlocks():
+                    self._send_blocks(channel, request)
+                case Verify():
+                    self._verify(channel, request)
+                case _:
+                    assert_never(request)
+
+    # Writers.
+
+    def _open(self, client: _Client, request: OpenSlot) -> None:
+        if not client.channel.is_local:
+            raise ValueError("only a process on this node can map a slot")
+        with self._using(client, request.slot):
+            memory = self._cleared(request.slot, request.size)
+        client.channel.send(Done())
+        client.channel.send_descriptor(memory.descriptor)
+
+    def _seal(self, client: _Client, request: SealSlot) -> None:
+        slot = request.slot
+        index = client.channel.receive_bytes(request.index_size)
+        with self._using(client, slot):
+            with self._lock:
+                memory = self._memory.get(slot)
+                if memory is None or slot in self._shares:
+                    raise Refused(f"slot {slot.number} of rank {slot.rank} was not opened")
+            if request.buddy:
+                self._hold_and_copy(client, request, memory, index)
+            else:
+                self._hold(request, _Share(memory, index, checksums_of(memory.view, index)))
+        client.channel.send(Done())
+
+    def _hold_and_copy(
+        self, client: _Client, seal: SealSlot, memory: _Memory, index: bytes
+    ) -> None:
+        hashed: list[Checksums] = []
+
+        def hash_and_hold() -> None:
+            hashed.append(checksums_of(memory.view, index))
+            # The share counts here however slow the buddy is. A fence is raised below.
+            with suppress(Refused):
+                self._hold(seal, _Share(memory, index, hashed[0]))
+
+        hashing = _start_thread(hash_and_hold)
+        try:
+            buddy = self._buddy(client, seal.buddy)
+            buddy.send(CopySlot(seal.slot, seal.step, seal.world_size, memory.size, len(index)))
+            buddy.answer(Done)
+            buddy.send_bytes(index)
+            buddy.send_file(memory.descriptor, 0, memory.size)
+        finally:
+            hashing.join()
+        with self._lock:
+            self._shares.admit(seal.slot.generation)
+        buddy.send(Described(hashed[0]))
+        buddy.answer(Done)
+
+    def _hold(self, request: SealSlot | CopySlot, share: _Share) -> None:
+        with self._lock:
+            self._shares.add(request.slot, request.step, request.world_size, share)
+
+    def _take_copy(self, client: _Client, request: CopySlot) -> None:
+        channel, slot = client.channel, request.slot
+        with self._using(client, slot):
+            memory = self._cleared(slot, request.size)
+            channel.send(Done())
+            index = channel.receive_bytes(request.index_size)
+            digests = []
+            for block in blocks_of(memory.view):
+                channel.receive_into(block)
+                digests.append(digest(block))
+            checksums = Checksums(memory.size, b"".join(digests), len(index), digest(index))
+            if channel.receive(Described).checksums != checksums:
+                self._notify_of_damage(SnapshotId(slot.generation, request.step), slot.rank)
+                raise Refused(
+                    f"the snapshot of rank {slot.rank} for step {request.step} arrived damaged on "
+                    f"node {self._node}"
+                )
+            self._hold(request, _Share(memory, index, checksums))
+        channel.send(Done())
+
+    def _release(self, client: _Client, request: Release) -> None:
+        with self._lock:
+            client.generation = request.committed.generation
+            self._shares.release(request.committed)
+            self._clean_up()
+        if request.buddy:
+            buddy = self._buddy(client, request.buddy)
+            buddy.send(Release(request.committed, ""))
+            buddy.answer(Done)
+        client.channel.send(Done())
+
+    @contextmanager
+    def _using(self, client: _Client, slot: SlotId) -> Iterator[None]:
+        """Have a slot to oneself. Other slots are not held up."""
+        if not 0 <= slot.number < SLOTS or slot.rank < 0:
+            raise ValueError(f"there is no slot {slot.number} of rank {slot.rank}")
+        with self._lock:
+            self._shares.admit(slot.generation)
+            client.generation = slot.generation
+            lock = self._slot_locks[slot]
+        with lock:
+            yield
+
+    def _cleared(self, slot: SlotId, size: int) -> _Memory:
+        """The memory of a slot, which holds no share any more. It is reused if it has this size."""
+        with self._lock:
+            self._shares.clear(slot)
+            memory = self._memory.get(slot)
+            if memory is not None and memory.size == size:
+                return memory
+            self._memory.pop(slot, None)
+        # The old memory is freed before the new is allocated, and outside the lock.
+        del memory
+        memory = _Memory(slot, size, self._node)
+        with self._lock:
+            self._shares.admit(slot.generation)
+            self._memory[slot] = memory
+        return memory
+
+    def _buddy(self, client: _Client, address: str) -> Channel:
+        """The client's connection to the buddy, which is the same node throughout a generation."""
+        if client.buddy is None:
+            client.buddy = Channel.connect(address, self._token, SILENCE_SECONDS)
+            with self._lock:
+                # A fence may have come while there was no connection to sever.
+                self._clean_up()
+        return client.buddy
+
+    # Readers.
+
+    def _describe(self, channel: Channel, request: Describe) -> None:
+        share = self._find(request.snapshot, request.rank)
+        channel.send(Described(share.checksums))
+        if request.with_index:
+            channel.send_bytes(share.index)
+
+    def _send_blocks(self, channel: Channel, request: ReadBlocks) -> None:
+        memory = self._find(request.snapshot, request.rank).memory
+        ranges = [(first * BLOCK_BYTES, (first + n) * BLOCK_BYTES) for first, n in request.runs]
+        if any(stop - BLOCK_BYTES >= memory.size for _, stop in ranges):
+            raise ValueError(f"it asks for blocks beyond the {memory.size:,} bytes of a share")
+        channel.send(Done())
+        for start, stop in ranges:
+            channel.send_file(memory.descriptor, start, min(stop, memory.size))
+
+    def _verify(self, channel: Channel, request: Verify) -> None:
+        share = self._find(request.snapshot, request.rank)
+        if checksums_of(share.memory.view, share.index) != share.checksums:
+            self._drop(request.snapshot, request.rank, share)
+            raise FileNotFoundError(errno.ENOENT, f"node {self._node} dropped its damaged copy")
+        channel.send(Done())
+
+    def _find(self, snapshot: SnapshotId, rank: int) -> _Share:
+        with self._lock:
+            share = self._shares.find(snapshot, rank)
+        if share is None:
+            raise FileNotFoundError(errno.ENOENT, f"node {self._node} does not hold it")
+        return share
+
+    def _drop(self, snapshot: SnapshotId, rank: int, damaged: _Share) -> None:
+        with self._lock:
+            # Several readers may have found the same damage.
+            if self._shares.find(snapshot, rank) is not damaged:
+                return
+            self._shares.drop(snapshot, rank)
+            self._clean_up()
+        self._notify_of_damage(snapshot, rank)
+
+    def _notify_of_damage(self, snapshot: SnapshotId, rank: int) -> None:
+        _log.warning(
+            "node %d dropped the snapshot of rank %d for step %d, as its checksums did not match",
+            self._node,
+            rank,
+            snapshot.step,
+        )
+        self._notify(SnapshotDamaged(self._node, snapshot, rank))
+
+    # The disk.
+
+    def _write_all(self, order: WriteSnapshot) -> None:
+        problems: dict[int, str] = {}
+
+        def write(rank: int) -> None:
+            try:
+                self._write(order, rank)
+            except Exception as error:
+                problems[rank] = (
+                    f"the snapshot of rank {rank} was not written to {order.folder}: {error}"
+                )
+
+        ranks = [rank for rank, node in enumerate(order.writers) if node == self._node]
+        # Parallel file systems need several streams for their bandwidth.
+        for thread in [_start_thread(partial(write, rank)) for rank in ranks]:
+            thread.join()
+        problem = problems[min(problems)] if problems else ""
+        self._notify(SnapshotWritten(self._node, order.snapshot, problem))
+
+    def _write(self, order: WriteSnapshot, rank: int) -> None:
+        share = self._find(order.snapshot, rank)
+        path = Path(order.folder, files.share_name(rank, len(order.writers), self._token))
+        try:
+            files.write_share(path, share.checksums, share.index, share.memory.view)
+        except Damaged:
+            self._drop(order.snapshot, rank, share)
+            raise
+
+
+def _start_thread(work: Callable[[], object]) -> threading.Thread:
+    """Run `work` in a thread that does not keep the process from ending."""
+    thread = threading.Thread(target=work, name="snapshots", daemon=True)
+    thread.start()
+    return thread
