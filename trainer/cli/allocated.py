@@ -60,10 +60,7 @@ from everstep.trainer.cli.live import view
 from everstep.trainer.cli.parts import KUBE_NODE
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.job_code import join_allocation
-from everstep.trainer.launch.prepare import Prepared, Role, all_settings, prepare
-from everstep.trainer.launch.resume import (
-    look_at_newest,
-)
+from everstep.trainer.launch.prepare import Prepared, Role, all_settings, newest_saved, prepare
 
 END_FILE = "EVERSTEP_END_FILE"
 """Environment variable with a file that gets the job's exit code, and `again` if it is to be queued
@@ -287,7 +284,7 @@ def _judged(result: Stop | End, job: Prepared, work: NodeWork, *, has_trained: b
         return End(ExitCode.COMPLETED if ASKED in says else code, says)
     if code in FINAL or ASKED in says:
         return End(code, says)
-    now = look_at_newest(job.config, job.run.run_dir).newest
+    now = newest_saved(job.config, job.run.run_dir)
     is_further = now is not None and now.step > max(card.saved for card in work.roll.cards)
     # Slurm takes minutes to notice.
     lost_servers = code == NODES_LOST and has_trained

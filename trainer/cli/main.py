@@ -10,6 +10,8 @@ import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import replace
+from enum import StrEnum
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -53,6 +55,14 @@ CONFIGS = Path(everstep.__file__).with_name("configs")
 """The files that come with everstep."""
 MUCH_BYTES = 100_000_000
 """Files of a run that take seconds to read."""
+
+
+class Loop(StrEnum):
+    """The values of --loop."""
+
+    AUTO = "auto"
+    MEGATRON = "megatron"
+    EVERSTEP = "everstep"
 
 
 def _print_version(asked: bool) -> None:
@@ -167,8 +177,21 @@ def megatron(
         typer.Option(help="Where the run's files go; default SAVE/run, or runs/JOB-TIME."),
     ] = None,
     dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Print the job file, and train nothing.")
+        bool,
+        typer.Option(
+            "--dry-run",
+            help="Print the job file, with its loop and the reason, and train nothing. It needs no "
+            "GPU.",
+        ),
     ] = False,
+    loop: Annotated[
+        Loop,
+        typer.Option(
+            help="megatron: Megatron's own training loop, on GPUs, with any of its flags and its "
+            "checkpoints. everstep: everstep's loop. auto: the loop that the run began on; for a "
+            "new run, everstep's if it accepts the job, and else Megatron's."
+        ),
+    ] = Loop.AUTO,
     slurm: Slurm = False,
 ) -> None:
     """Run a script of Megatron-LM or Megatron Bridge, unchanged, as a job on this machine.
@@ -180,6 +203,7 @@ def megatron(
     everstep megatron ...`. Exit codes: those of run.
     """
     from everstep.trainer.cli.script import job_file, read_fitted
+    from everstep.trainer.launch.loop_choice import Launch
     from everstep.trainer.launch.preflight import count_accelerators
 
     torchrun: TorchrunOptions = context.meta[GIVEN]
@@ -190,19 +214,24 @@ def megatron(
     nproc_per_node, nnodes = torchrun.nproc_per_node or nproc_per_node, torchrun.nnodes or nnodes
     own = [each for each in arguments or [] if each != "--dry-run"]
     dry_run |= own != (arguments or [])
+    if loop is Loop.AUTO and context.info_name == "script":
+        loop = Loop.EVERSTEP
+    launch = Launch(
+        script, own, nproc_per_node, nnodes or 1, overrides or [], loop, run_dir, dry_run
+    )
     if not dry_run and (
         allocation := own_allocation(slurm=slurm) or torchrun.allocation(count_accelerators())
     ):
         from everstep.trainer.cli.allocated import run_node
 
         devices = nproc_per_node or allocation.devices or 0
-        file = job_file(script, own, devices, nnodes or allocation.nodes, overrides or [])
-        read = partial(read_fitted, file, faults, allocation)
-        raise typer.Exit(run_node(allocation, read, run_dir or Path("runs", script.stem)))
-    with (
-        refusing(ValueError),
-        job_file(script, own, nproc_per_node, nnodes or 1, overrides or []) as job,
-    ):
+        run_dir = run_dir or Path("runs", script.stem)
+        launch = replace(
+            launch, per_node=devices, nodes=nnodes or allocation.nodes, run_dir=run_dir
+        )
+        read = partial(read_fitted, job_file(launch), faults, allocation)
+        raise typer.Exit(run_node(allocation, read, run_dir))
+    with refusing(ValueError), job_file(launch) as job:
         if dry_run:
             typer.echo(job.notes + job.path.read_text(), nl=False)
             return

@@ -56,7 +56,7 @@ def read_job(
 
     loaded = load(config, overrides, allocation)
     if loaded.script.path:
-        use_checkout(loaded.script.path)
+        use_checkout(loaded.script.path, any_version=loaded.on_megatron_loop)
     injected = load_faults(faults) if faults is not None else ()
     if injected and allocation and not loaded.faults.allowed:
         raise ValueError("--faults: a job on many hosts takes them only with faults.allowed: true")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import NamedTuple
@@ -14,11 +14,9 @@ import yaml
 from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.faults.schema import Fault
 from everstep.trainer.cli.options import read_job
-from everstep.trainer.config.file import ConfigError, load
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.config.script import Script
+from everstep.trainer.launch.loop_choice import Launch, ScriptJob, chosen_job
 from everstep.trainer.launch.preflight import count_accelerators
-from everstep.trainer.launch.script_job import job_of
 
 ARGUMENTS = {
     "train.steps": "--train-iters",
@@ -42,26 +40,25 @@ class JobFile(NamedTuple):
 
 
 @contextmanager
-def job_file(
-    script: Path, arguments: Sequence[str], per_node: int, nodes: int, overrides: Sequence[str]
-) -> Iterator[JobFile]:
+def job_file(launch: Launch) -> Iterator[JobFile]:
     """The job of a script, as a file that is there within the block. Raises ValueError."""
-    workers = nodes * (per_node or count_accelerators() or 0)
-    if nodes > 1 and not workers:
-        raise ValueError(f"--nnodes {nodes}: give --nproc-per-node too")
-    found = job_of(Script(str(script.absolute()), tuple(arguments), workers), nodes)
+    job = chosen_job(launch)
+    notes = [*_about_the_loop(job, launch), *dict.fromkeys(job.notes)]
+    comments = "".join(f"# {line}\n" for note in notes for line in note.splitlines())
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "job.yaml")
-        path.write_text(yaml.safe_dump(found.settings))
-        try:
-            config = load(path, overrides)
-        except ConfigError as error:
-            raise ConfigError(str(error).replace(str(path), f"the job of {script}")) from None
-        settings = config.model_dump(mode="json", exclude_unset=True)
+        settings = job.config.model_dump(mode="json", exclude_unset=True)
         path.write_text(yaml.safe_dump(settings, sort_keys=False, default_flow_style=None))
-        location = Path(config.checkpoint.location)
-        notes = "".join(f"# {note}\n" for note in dict.fromkeys(found.notes))
-        yield JobFile(path, notes, location / "run" if location.is_absolute() else None)
+        yield JobFile(path, comments, job.default_run_dir)
+
+
+def _about_the_loop(job: ScriptJob, launch: Launch) -> Iterator[str]:
+    """Which loop runs and why. A real run on everstep's loop does not say."""
+    is_megatron = job.config.on_megatron_loop
+    if job.why and (is_megatron or launch.is_dry_run):
+        where = "on GPUs, " if is_megatron and count_accelerators() == 0 else ""
+        name = "Megatron" if is_megatron else "everstep"
+        yield f"{where}the job runs on {name}'s loop, as {job.why}"
 
 
 def read_fitted(

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from everstep.elastic.config.cluster import MOST_DEVICES, ParallelConfig, check_cluster
 from everstep.elastic.config.limits import MOST_DIMENSION, MOST_EXPERTS, MOST_LAYERS
 from everstep.elastic.config.yaml_file import shown
+from everstep.trainer.config.megatron_checks import megatron_problems, unused_section
 from everstep.trainer.config.model import BESIDE_PROVIDER, BYTE_VALUES, SIZES, ModelConfig
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import SCRIPT_MODEL
@@ -33,8 +34,11 @@ DIMENSION = re.compile(r".*(size|dim|rank|heads|groups|channels|length|embedding
 
 def problems_of(config: RunConfig) -> list[str]:
     """What does not fit together, of settings that are each allowed."""
+    if config.on_megatron_loop:
+        return [*_cluster_problems(config), *megatron_problems(config)]
     return [
         *_cluster_problems(config),
+        *unused_section(config),
         *_source_problems(config.model, config.parallel),
         *_pipeline_problems(config.model, config.parallel),
         *_team_problems(config),

@@ -76,6 +76,14 @@ def load(
     return config
 
 
+def overridden(overrides: Sequence[str]) -> dict[str, Any]:
+    """The settings that `overrides` give, by section, not yet checked. Raises ConfigError."""
+    tree: dict[str, Any] = {}
+    for override in overrides:
+        _apply(tree, override)
+    return {name: each for name, each in _meant(tree, ()).items() if isinstance(each, dict)}
+
+
 def _fitted(tree: dict[str, Any], allocation: Allocation) -> dict[str, Any]:
     try:
         cluster = ClusterConfig.model_validate(tree.get("cluster", {}))

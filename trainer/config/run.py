@@ -26,6 +26,7 @@ from everstep.elastic.config.metrics import MetricsConfig
 from everstep.elastic.config.numerics import RerunConfig, SdcConfig, SpikeConfig
 from everstep.elastic.config.slurm import SlurmConfig
 from everstep.elastic.config.store import StoreConfig
+from everstep.trainer.config.megatron import MegatronConfig
 from everstep.trainer.config.model import ModelConfig
 from everstep.trainer.config.script import ScriptConfig
 
@@ -250,6 +251,8 @@ class RunConfig(Settings):
     """The shape of the job at full strength."""
     script: ScriptConfig = Field(default_factory=ScriptConfig)
     """A program that gives model, data and loss."""
+    megatron: MegatronConfig = Field(default_factory=MegatronConfig)
+    """A job on Megatron's own loop."""
     model: ModelConfig
     """The model."""
     data: DataConfig = Field(default_factory=DataConfig)
@@ -278,6 +281,11 @@ class RunConfig(Settings):
     """Failures on purpose."""
 
     @property
+    def on_megatron_loop(self) -> bool:
+        """Whether the job runs Megatron's own training loop, and not everstep's."""
+        return self.script.loop == "megatron"
+
+    @property
     def vocabulary(self) -> int:
         """Rows of the embedding: the token ids, and padding."""
         multiple = (self.model.make_vocab_size_divisible_by or 0) * self.parallel.tensor or 1
@@ -289,7 +297,8 @@ class RunConfig(Settings):
         from everstep.trainer.config.checks import problems_of
 
         self._fill_cluster()
-        self._fill_sdc()
+        if not self.on_megatron_loop:
+            self._fill_sdc()
         if problems := problems_of(self):
             raise ValueError("\n".join(problems))
         return self

@@ -86,12 +86,24 @@ def _accelerators(start: Start) -> Iterator[str]:
     if not start.nodes or present is None:
         return
     config, cluster = start.config, start.config.cluster
+    if config.on_megatron_loop and present == 0:
+        yield (
+            "Megatron's loop runs on GPUs, and torch would find none here; start the job where "
+            "there are some, or check it here with --dry-run"
+        )
+    is_short = start.whole and 0 < present < cluster.devices and not cluster.share_gpus
+    if is_short and config.on_megatron_loop:
+        yield (
+            f"this machine has {present} GPUs for {cluster.devices} ranks and spares (--nnodes x "
+            "--nproc-per-node), and each needs its own; lower these"
+        )
+        return
     if config.model.transformer_impl == "transformer_engine" and present == 0:
         yield (
             "model.transformer_impl: Transformer Engine runs on GPUs, and torch would find none "
             "here; set it to local, or start the job where there are some"
         )
-    if start.whole and 0 < present < cluster.devices and not cluster.share_gpus:
+    if is_short:
         yield (
             f"this machine has {present} GPUs for {cluster.devices} workers (cluster.nodes x "
             "cluster.devices_per_node), and each needs its own; lower these, set "
@@ -163,6 +175,10 @@ def _checkpoints(start: Start) -> Iterator[str]:
         if _unwritable(start.run_dir) is None:  # Otherwise that is said, and may be all.
             # The run's directory may not be there yet, nor what the path has before a `..`.
             problem = _unwritable(Path(os.path.normpath(start.run_dir.resolve() / path)))
+    elif start.config.on_megatron_loop:
+        problem = (
+            "everstep must find the checkpoints in a folder that all nodes see, and this is a URL"
+        )
     elif location.startswith("memory://"):
         problem = "the processes of a job do not share their memory"
     else:
@@ -172,7 +188,9 @@ def _checkpoints(start: Start) -> Iterator[str]:
             try_to_write(location)
         except Exception as error:  # Each adapter of fsspec has its own.
             problem = f"nothing can be written there ({error or type(error).__name__})"
-    if problem is not None:
+    if problem is not None and start.config.on_megatron_loop:
+        yield f"--save {location}: {problem}; choose another folder"
+    elif problem is not None:
         yield (
             f"checkpoint.location: {location}: {problem}; choose another one, or set "
             "checkpoint.every_steps and checkpoint.every_seconds to null to save no checkpoints"

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from pathlib import Path
@@ -17,6 +18,7 @@ import msgspec
 import yaml
 
 from everstep.elastic.checkpoint.folder import list_checkpoints
+from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.faults.schema import Fault, dump_faults
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.planning.explain import few
@@ -26,6 +28,12 @@ from everstep.elastic.run_files.run_dir import (
     read_inputs,
 )
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.launch.megatron_start import (
+    MegatronStart,
+    look_at_save,
+    loop_of_run,
+    start_problems,
+)
 from everstep.trainer.launch.preflight import LOOPBACK, Start, missing
 from everstep.trainer.launch.resume import (
     NotResumable,
@@ -90,6 +98,8 @@ class Prepared(NamedTuple):
 
 def prepare(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path, role: Role) -> Prepared:
     """Prepare this process's part of a run. Raises RunRefused."""
+    if (begun := loop_of_run(run_dir)) and role.existing is not Existing.REPLACE:
+        _check_loop(config, begun, run_dir)
     problems, found = _preflight(config, faults, run_dir, role), Resumable()
     try:
         found = _look(config, run_dir, role)
@@ -105,8 +115,11 @@ def prepare(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path, role: R
     )
     try:
         run = run_spec(config, faults, run_dir)
-        problems += hindrances(compared, config, run.settings, run_dir)
-        problems += _memory_problems(run)
+        if isinstance(compared, MegatronStart):
+            problems += start_problems(compared, config, run_dir)
+        elif not config.on_megatron_loop:
+            problems += hindrances(compared, config, run.settings, run_dir)
+            problems += _memory_problems(run)
         if config.checkpoint.initial and not problems:
             _check_initial(config, run, compared)
     except (ValueError, OSError) as error:
@@ -116,6 +129,24 @@ def prepare(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path, role: R
     run = replace(run, shape=found.shaped(run.shape))
     run = _as_launched(run, role) if role.is_launched else _resumed(run, config, found)
     return Prepared(config, run, found)
+
+
+def newest_saved(config: RunConfig, run_dir: Path) -> CheckpointId | None:
+    """What the job would resume from if it were started again now."""
+    if not config.on_megatron_loop:
+        return look_at_newest(config, run_dir).newest
+    with suppress(Unreadable):
+        return look_at_save(config, run_dir, new=None).newest
+    return None
+
+
+def _check_loop(config: RunConfig, begun: str, run_dir: Path) -> None:
+    """Raises RunRefused for another loop than the run's, which could not read its checkpoints."""
+    if begun != config.script.loop:
+        raise RunRefused(
+            f"the run in {run_dir} began with --loop {begun}, and stays on that loop; give --loop "
+            f"{begun}, or start a new run with another --save and --run-dir"
+        )
 
 
 def _preflight(
@@ -133,6 +164,11 @@ def _look(config: RunConfig, run_dir: Path, role: Role) -> Resumable:
     """Find the run and the checkpoints, if this role needs them. Raises NotResumable."""
     if role.existing is Existing.REPLACE:
         return Resumable()
+    if config.on_megatron_loop:
+        if not (role.has_controller or role.reads_run):
+            return Resumable()
+        new = None if role.existing is None else role.existing is Existing.REFUSE
+        return look_at_save(config, run_dir, new=new)
     if role.existing is not None:
         return look(config, run_dir, new=role.existing is Existing.REFUSE)
     if role.is_launched:
@@ -171,7 +207,9 @@ def _resumed(run: RunSpec, config: RunConfig, found: Resumable) -> RunSpec:
             file=sys.stderr,
         )
     settings = all_settings(config)
-    inputs = _inputs(settings, run.faults) | {"model.json": msgspec.json.encode(described(config))}
+    inputs = _inputs(settings, run.faults)
+    if not config.on_megatron_loop:
+        inputs["model.json"] = msgspec.json.encode(described(config))
     return replace(run, inputs=inputs, restart=found.restart(settings, run.code))
 
 

@@ -144,7 +144,7 @@ def look(config: RunConfig, run_dir: Path, *, new: bool) -> Resumable:
 
     `new`: nothing may be there. Raises NotResumable.
     """
-    earlier = _earlier(run_dir, new)
+    earlier = earlier_run(run_dir, new)
     found = _checkpoints(config, run_dir)
     if new and found:
         raise NotResumable(
@@ -297,7 +297,8 @@ def _whole_on_disks(
     return frozenset()
 
 
-def _earlier(run_dir: Path, new: bool) -> EarlierRun | None:
+def earlier_run(run_dir: Path, new: bool) -> EarlierRun | None:
+    """The run in a launcher's directory. `new`: there may be none. Raises NotResumable."""
     earlier: EarlierRun | None = None
     try:
         earlier = read_earlier(run_dir)

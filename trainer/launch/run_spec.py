@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
+import os
 import sys
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from everstep.elastic.agent.processes import WorkerMain
 from everstep.elastic.config.kubernetes import KubernetesConfig
 from everstep.elastic.config.metrics import MetricsConfig
 from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.faults.schema import Fault
+from everstep.elastic.launch.code import Code
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.metrics.curves import TOOLS
 from everstep.trainer.config.payload import Payload
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.data.samples import check_vocabulary, copies_of, open_samples, open_validation
 from everstep.trainer.launch.job_code import final_code, keep_code
+from everstep.trainer.launch.megatron_job import job_code
 from everstep.trainer.launch.resume import (
     DRAW,
 )
@@ -33,6 +38,8 @@ def run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path) -> Run
 
     Raises ValueError or OSError if one of them cannot be used.
     """
+    if config.on_megatron_loop:
+        return _on_megatron_loop(config, faults, run_dir)
     keep_code(config)
     config = as_trained(config, run_dir)
     checked = config.model.check and not config.model.is_plain
@@ -53,43 +60,74 @@ def run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path) -> Run
         check_vocabulary(config.data, config.model.vocab_size)
     model = described(config, checked=checked)
     code = final_code([*imported, *provider_files(config, checked)], search_path)
-    main = partial(snapshot.run_installed, code.archive, worker_main) if code else worker_main
-    # Workers do not use the store, and how to reach it may differ between hosts.
-    checkpoint = config.checkpoint.under(run_dir)
-    sent = config.model_copy(
+    payload = Payload(
+        config=_for_workers(config, run_dir),
+        corpus=corpus,
+        copies=copies,
+        model=model_digest(model),
+        metrics=metrics,
+        reads_ahead=reads_ahead,
+    )
+    return replace(
+        _of_either_loop(config, faults, run_dir, worker_main, payload, code),
+        preload=tuple(preload),
+        settings=mathematics(config, corpus) | {DRAW: "counters"},
+        curves=tuple(tool for tool in TOOLS if getattr(config.train, tool)),
+        flops_per_token=flops_per_token(config),
+    )
+
+
+def _on_megatron_loop(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path) -> RunSpec:
+    """Megatron opens the data and builds the model in the ranks, and writes its own logs."""
+    from everstep.trainer.megatron_loop import entry
+
+    code = job_code(config)
+    # As torchrun does. The fork server imports torch, so it must inherit this.
+    if config.cluster.devices_per_node > 1:
+        os.environ.setdefault("OMP_NUM_THREADS", "1")
+    payload = Payload(config=_for_workers(config, run_dir), corpus="")
+    return replace(
+        _of_either_loop(config, faults, run_dir, entry.worker_main, payload, code),
+        preload=("everstep.trainer.megatron_loop.preload", "everstep.trainer.cli.main"),
+    )
+
+
+def _for_workers(config: RunConfig, run_dir: Path) -> RunConfig:
+    """Workers do not use the store, and how to reach it may differ between hosts."""
+    return config.model_copy(
         update={
             "store": StoreConfig(),
-            "checkpoint": checkpoint,
+            "checkpoint": config.checkpoint.under(run_dir),
             "metrics": MetricsConfig(),
             "kubernetes": KubernetesConfig(),
         }
     )
-    peak, shape = config.model.peak_flops, job_shape(config)
+
+
+def _of_either_loop(
+    config: RunConfig,
+    faults: tuple[Fault, ...],
+    run_dir: Path,
+    main: WorkerMain,
+    payload: Payload,
+    code: Code | None,
+) -> RunSpec:
+    peak = config.model.peak_flops
     return RunSpec(
         job=config.job,
-        shape=shape,
+        shape=job_shape(config),
         cluster=config.cluster,
         health=config.health,
         faults=faults,
         run_dir=run_dir,
-        worker_main=main,
-        preload=tuple(preload),
-        payload=Payload(
-            config=sent,
-            corpus=corpus,
-            copies=copies,
-            model=model_digest(model),
-            metrics=metrics,
-            reads_ahead=reads_ahead,
-        ).model_dump_json(),
-        checkpoint=checkpoint,
+        worker_main=partial(snapshot.run_installed, code.archive, main) if code else main,
+        preload=(),
+        payload=payload.model_dump_json(),
+        checkpoint=payload.config.checkpoint,
         rerun=config.rerun,
         may_be_cut=config.faults.partitions and not config.store.endpoints,
-        settings=mathematics(config, corpus) | {DRAW: "counters"},
         metrics=config.metrics,
         kubernetes=config.kubernetes,
-        curves=tuple(tool for tool in TOOLS if getattr(config.train, tool)),
-        flops_per_token=flops_per_token(config),
         peak_flops=peak * config.parallel.devices if peak is not None else None,
         code=code,
     )

@@ -44,15 +44,31 @@ class Tried(msgspec.Struct, frozen=True):
     loss_draws: bool
 
 
-def job_of(script: Script, nodes: int) -> Read:
-    """The job that a script amounts to. Raises ModelRefused."""
-    keep_script(script.path)
-    if not snapshot.exists(script.path):
-        raise ModelRefused(f"{script.path} is no file; give the path of a Python script")
+_tried_ahead: dict[str, Tried] = {}
+
+
+def open_script(path: str) -> None:
+    """Take the snapshot of a script, before it is read. Raises ModelRefused."""
+    keep_script(path)
+    if not snapshot.exists(path):
+        raise ModelRefused(f"{path} is no file; give the path of a Python script")
+
+
+def job_name(path: str) -> str:
+    """The name of a script's job."""
+    return re.sub("[^a-z0-9]+", "-", Path(path).stem.lower())[:63].strip("-") or "script"
+
+
+def read_script(script: Script) -> Read:
+    """What a script gives to everstep's loop. Raises ModelRefused."""
     use_checkout(script.path)
-    found = apart(f"{READING}:read", msgspec.json.encode(script), Read, f"reading {script.path}")
-    name = re.sub("[^a-z0-9]+", "-", Path(script.path).stem.lower())[:63].strip("-")
-    settings = {"job": name or "script", "script": msgspec.to_builtins(script)} | found.settings
+    return apart(f"{READING}:read", msgspec.json.encode(script), Read, f"reading {script.path}")
+
+
+def job_of(script: Script, nodes: int, found: Read) -> Read:
+    """The job on everstep's loop that a script amounts to."""
+    settings = {"job": job_name(script.path), "script": msgspec.to_builtins(script)}
+    settings |= found.settings
     settings["model"]["provider"] = SCRIPT_MODEL
     settings.setdefault("data", {})["kind"] = "script"
     if script.world_size:
@@ -63,7 +79,9 @@ def job_of(script: Script, nodes: int) -> Read:
 
 def tried(config: RunConfig, checked: bool) -> Tried:
     """Try the data and the loss of a job's script. Raises ModelRefused."""
-    question = config.model_dump_json(include={"script", "model", "train", "data", "parallel"})
+    question = _question(config)
+    if question in _tried_ahead:
+        return _tried_ahead.pop(question)
     found = apart(f"{READING}:trial", question.encode(), Tried, "opening the script's data")
     if found.loss_draws:
         print(
@@ -77,10 +95,21 @@ def tried(config: RunConfig, checked: bool) -> Tried:
     return found
 
 
-def use_checkout(script: str) -> None:
+def try_ahead(config: RunConfig, checked: bool) -> None:
+    """The same before the run is prepared, which then need not repeat it. Raises ModelRefused."""
+    _tried_ahead.clear()
+    _tried_ahead[_question(config)] = tried(config, checked)
+
+
+def _question(config: RunConfig) -> str:
+    return config.model_dump_json(include={"script", "model", "train", "data", "parallel"})
+
+
+def use_checkout(script: str, *, any_version: bool = False) -> None:
     """Have all processes import the Megatron that lies beside a script, as Python would.
 
-    Raises ModelRefused if that is another version than the installed one.
+    Raises ModelRefused if that is another version than the installed one, unless `any_version` will
+    do, as it does on Megatron's own loop.
     """
     folder = snapshot.script_folder(script)
     info = folder / "megatron/core/package_info.py"
@@ -90,9 +119,10 @@ def use_checkout(script: str) -> None:
     text = snapshot.source(info).decode()
     theirs = ".".join(re.findall(r"^(?:MAJOR|MINOR|PATCH) = (\d+)", text, re.M))
     with suppress(ImportError):
-        if not (installed := version("megatron-core")).startswith(theirs):
+        if not any_version and not (installed := version("megatron-core")).startswith(theirs):
             raise ModelRefused(
                 f"{folder} has Megatron {theirs}, and megatron-core {installed} is installed; "
                 f"install {theirs}, or choose the checkout's with PYTHONPATH={folder}"
             )
-    sys.path.insert(0, str(folder))
+    if sys.path[0] != str(folder):
+        sys.path.insert(0, str(folder))

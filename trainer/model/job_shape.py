@@ -5,7 +5,13 @@ from __future__ import annotations
 from dataclasses import replace
 
 from everstep.elastic.planning.forecast import ElementBytes
-from everstep.elastic.planning.job_shape import JobShape, PlacementRules, SplitBatchBy
+from everstep.elastic.planning.job_shape import (
+    JobShape,
+    MegatronRules,
+    PlacementRules,
+    SplitBatchBy,
+    megatron_shape,
+)
 from everstep.elastic.planning.job_shape import cluster_devices as devices_of
 from everstep.elastic.planning.mirror_ring import with_mirrors_apart
 from everstep.elastic.planning.pace import paces
@@ -23,6 +29,8 @@ from everstep.trainer.model.fit import fitting
 
 def job_shape(config: RunConfig) -> JobShape:
     """The job's model in atoms, its grid, its batch and its length."""
+    if config.on_megatron_loop:
+        return _megatron_shape(config)
     fitting(config)
     model, parallel, train = sharded(config), config.parallel, config.train
     stages = [
@@ -64,6 +72,46 @@ def job_shape(config: RunConfig) -> JobShape:
         ),
     )
     return _with_teams(shape, config) if parallel.team > 1 else shape
+
+
+def _megatron_shape(config: RunConfig) -> JobShape:
+    """That of a job on Megatron's own loop, as if it started at step 0."""
+    cluster, parallel, train, megatron = (
+        config.cluster,
+        config.parallel,
+        config.train,
+        config.megatron,
+    )
+    together = megatron.replicas_together
+    fewest, why = -(-megatron.min_replicas // together) * together, ""
+    if megatron.why_not_fewer:
+        fewest, why = parallel.replicas, megatron.why_not_fewer
+    elif megatron.min_replicas > together:
+        why = f"megatron.min_replicas is {megatron.min_replicas}"
+    elif together > 1:
+        why = f"its context-parallel, expert-parallel and optimizer groups span {together} replicas"
+    shape = megatron_shape(
+        tensor=parallel.tensor,
+        stages=parallel.pipeline,
+        replicas=parallel.replicas,
+        global_batch_size=train.global_batch_size,
+        micro_batch_size=train.micro_batch_size,
+        steps=train.steps,
+        rules=PlacementRules(
+            tensor_across_nodes=cluster.tensor_across_nodes, least_gain=cluster.least_gain
+        ),
+        megatron=MegatronRules(
+            replicas_together=together,
+            fewest_replicas=fewest,
+            why_not_fewer=why,
+            adjacent_replicas=megatron.adjacent_replicas,
+            context=megatron.context,
+        ),
+        start_seconds=cluster.start_timeout_seconds,
+        return_seconds=cluster.return_timeout_seconds,
+    )
+    ramp_steps = sum(part.steps for part in train.batch_ramp)
+    return replace(shape, ramp=(ramp_steps, samples_before(train, ramp_steps)))
 
 
 def _with_teams(shape: JobShape, config: RunConfig) -> JobShape:

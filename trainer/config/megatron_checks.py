@@ -1,0 +1,115 @@
+"""The checks of a job on Megatron's own loop. Megatron checks model, data and training itself."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import Final
+
+from pydantic import BaseModel
+
+from everstep.trainer.config.run import RunConfig
+
+FROM_FLAGS: Final = {
+    "parallel.tensor": "--tensor-model-parallel-size",
+    "parallel.pipeline": "--pipeline-model-parallel-size",
+    "parallel.replicas": "--nproc-per-node, --nnodes and cluster.spare_devices",
+    "train.steps": "--train-iters or --train-samples",
+    "train.global_batch_size": "--global-batch-size",
+    "train.batch_ramp": "--step-batch-size-schedule",
+    "train.micro_batch_size": "--micro-batch-size",
+    "train.seq_length": "--seq-length",
+    "train.dtype": "--bf16 or --fp16",
+    "checkpoint.location": "--save and the working directory",
+    "checkpoint.every_steps": "--save-interval",
+    "megatron.context": "--context-parallel-size",
+    "megatron.replicas_together": "the script's parallel sizes",
+    "megatron.adjacent_replicas": "--use-tp-pp-dp-mapping",
+    "megatron.why_not_fewer": "the script's flags",
+    "megatron.load": "--load, the flags that go with it, and the working directory",
+}
+"""The settings that repeat what the script's flags say, each with its source."""
+
+_USED: Final = (
+    *FROM_FLAGS,
+    "model.provider",
+    "model.peak_flops",
+    "data.kind",
+    "checkpoint.*_seconds",
+    "checkpoint.retry_after_failure",
+    "checkpoint.alarm_after",
+    "rerun.transient*",
+)
+_INSTEAD: Final = {
+    "parallel.*": "give Megatron's flags for parallelism to the script",
+    "model.*": "the script builds the model",
+    "data.*": "the script builds the data sets",
+    "train.tensorboard": "give --tensorboard-dir to the script",
+    "train.wandb": "give --wandb-project to the script",
+    "train.*": "give Megatron's flag for it to the script",
+    "checkpoint.initial*": "give --load or --pretrained-checkpoint to the script",
+    "checkpoint.keep*": "give --save-retain-interval to the script",
+    "checkpoint.from_step": "start a new run, with another --save, from --load and --ckpt-step",
+    "checkpoint.local": "the snapshots in host memory take their place",
+    "checkpoint.*": "Megatron writes and reads its own checkpoints",
+    "rerun.*": "give --rerun-mode to the script",
+    "spike.*": "give --check-for-spiky-loss to the script",
+    "sdc.*": "give --check-weight-hash-across-dp-replicas-interval to the script",
+    "cluster.device_memory_bytes": "megatron.min_replicas limits how far the job shrinks",
+    "cluster.placement": "ranks are placed in Megatron's order",
+}
+"""The settings of everstep's loop, unless they are `_USED`. The first pattern that fits counts."""
+
+
+def megatron_problems(config: RunConfig) -> Iterator[str]:
+    """What does not fit together in a job on Megatron's loop."""
+    for name in _changed(config):
+        instead = next((_INSTEAD[each] for each in _INSTEAD if fnmatchcase(name, each)), None)
+        if instead and not any(fnmatchcase(name, each) for each in _USED):
+            yield f"{name}: has no meaning on Megatron's loop; leave it out: {instead}"
+    script, parallel, checkpoint = config.script, config.parallel, config.checkpoint
+    if not script.path:
+        yield "script.path: Megatron's loop needs a script; `everstep megatron --dry-run` writes it"
+    elif script.world_size != parallel.devices:
+        yield (
+            f"script.world_size: the script's flags were checked for {script.world_size} ranks, "
+            f"and the job has {parallel.devices}; give `everstep megatron` the --nproc-per-node, "
+            "--nnodes and --set cluster.spare_devices that you mean"
+        )
+    if config.megatron.min_replicas > parallel.replicas:
+        yield (
+            f"megatron.min_replicas: {config.megatron.min_replicas} are more than the job's "
+            f"{parallel.replicas} replicas (DP x CP); set it to {parallel.replicas} or less"
+        )
+    is_save = "://" in checkpoint.location or Path(checkpoint.location).is_absolute()
+    if checkpoint.is_on and not is_save:
+        yield "checkpoint: Megatron saves no checkpoints without --save; give that to the script"
+
+
+def unused_section(config: RunConfig) -> Iterator[str]:
+    """The settings of the section ``megatron`` that a job on everstep's loop has."""
+    for name in _changed(config):
+        if name.startswith("megatron."):
+            yield f"{name}: only Megatron's loop has it; leave it out, or give --loop megatron"
+
+
+def disagreements(config: RunConfig, of_flags: RunConfig) -> Iterator[str]:
+    """The settings in which a job differs from the job that its script's flags amount to."""
+    for name, source in FROM_FLAGS.items():
+        section, setting = name.split(".")
+        given, meant = (getattr(each, section).model_dump()[setting] for each in (config, of_flags))
+        if given != meant:
+            yield (
+                f"{name}: is {given}, but on Megatron's loop it follows from {source}, and is "
+                f"{meant} by that; change those instead, and have `everstep megatron` write the job"
+            )
+
+
+def _changed(config: RunConfig) -> Iterator[str]:
+    """The names of the settings that do not have their defaults."""
+    for section, settings in config:
+        if isinstance(settings, BaseModel):
+            for name, field in type(settings).model_fields.items():
+                if getattr(settings, name) != field.get_default(call_default_factory=True):
+                    yield f"{section}.{name}"

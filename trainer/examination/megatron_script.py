@@ -1,0 +1,129 @@
+"""Reads a script for Megatron's loop, in a process of its own (`trainer.launch.megatron_job`)."""
+
+from __future__ import annotations
+
+import sys
+from argparse import Namespace
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from everstep.ntp.layout.description import ModelRefused
+from everstep.trainer.config.run import MOST_STEPS
+from everstep.trainer.config.script import Script
+from everstep.trainer.examination.copies import in_copies
+from everstep.trainer.launch.loop_choice import Readings
+from everstep.trainer.launch.megatron_job import Flags
+from everstep.trainer.megatron_loop.adapter import names, reading
+from everstep.trainer.megatron_loop.adapter.fewer_replicas import why_not
+
+
+def read(question: bytes) -> Flags:
+    """The settings that the flags of a Script amount to."""
+    script = msgspec.json.decode(question, type=Script)
+    before, notes = set(sys.modules), list[str]()
+    names.check()
+    args = reading.flags_of(script, notes)
+    train = _train(args, notes)
+    tensor, pipeline = args.tensor_model_parallel_size, args.pipeline_model_parallel_size
+    settings = {
+        "script": {"world_size": args.world_size},
+        "parallel": {
+            "tensor": tensor,
+            "pipeline": pipeline,
+            "replicas": args.world_size // (tensor * pipeline),
+        },
+        "megatron": _megatron(args),
+        "train": train,
+        "checkpoint": _checkpoint(args, train["steps"], notes),
+    }
+    # Asking a lazy module for an attribute may import it.
+    modules = (
+        getattr(each, "__dict__", {}) for name, each in [*sys.modules.items()] if name not in before
+    )
+    files = tuple(path for each in modules if isinstance(path := each.get("__file__"), str))
+    return Flags(settings, notes, files, tuple(map(str, sys.path)))
+
+
+def read_for_either(question: bytes) -> Readings:
+    """Read a script for everstep's loop and, if that refuses, for Megatron's. Each reading changes
+    Megatron, so each gets a copy of this process, in which Megatron is imported once."""
+    from everstep.trainer.examination import script
+
+    import_module("everstep.trainer.step.script_preload")
+    for_everstep, for_megatron = msgspec.json.decode(question, type=tuple[msgspec.Raw, msgspec.Raw])
+    try:
+        return Readings(*in_copies(1, lambda _: script.read(bytes(for_everstep))))
+    except ModelRefused as error:
+        refusal = str(error)
+    try:
+        return Readings(refusal, *in_copies(1, lambda _: read(bytes(for_megatron))))
+    except ModelRefused as error:
+        return Readings(refusal, str(error))
+
+
+def _train(args: Namespace, notes: list[str]) -> dict[str, Any]:
+    *ramp, (size, last_steps) = reading.batch_sizes(args)
+    steps = last_steps + sum(steps for _, steps in ramp)
+    if getattr(args, "train_full_dataset", False):
+        notes.append("--train-full-dataset: the number of steps is not known in advance")
+        steps = MOST_STEPS
+    train = {
+        # With --skip-train there may be none.
+        "steps": min(max(steps, 1), MOST_STEPS),
+        "global_batch_size": size,
+        "micro_batch_size": args.micro_batch_size,
+        "seq_length": args.seq_length,
+        "dtype": "bfloat16" if args.bf16 else "float16" if args.fp16 else "float32",
+    }
+    if ramp:
+        train["batch_ramp"] = [{"samples": size, "steps": steps} for size, steps in ramp]
+    return train
+
+
+def _checkpoint(args: Namespace, steps: int, notes: list[str]) -> dict[str, Any]:
+    if not args.save:
+        notes.append("there is no --save: if snapshots are lost, or the job ends, so is the run")
+        return {"every_seconds": None}
+    # Without an interval, Megatron saves after the last step.
+    return {
+        "location": _absolute(args.save),
+        "every_steps": min(args.save_interval or steps, MOST_STEPS),
+    }
+
+
+def _megatron(args: Namespace) -> dict[str, Any]:
+    context = args.context_parallel_size
+    found = {
+        "context": context,
+        "replicas_together": reading.ranks_together(args) // args.tensor_model_parallel_size,
+        "adjacent_replicas": context if args.use_tp_pp_dp_mapping else None,
+        "why_not_fewer": why_not(args) or None,
+        "load": _load(args) or None,
+    }
+    return {name: value for name, value in found.items() if value is not None}
+
+
+def _load(args: Namespace) -> dict[str, Any]:
+    non_persistent = None
+    if args.non_persistent_ckpt_type == "global":
+        inside = args.load and f"{args.load}/non_persistent"
+        non_persistent = args.non_persistent_global_ckpt_dir or inside
+    iteration = 1 if args.moe_use_upcycling else getattr(args, "override_ckpt_iteration", None)
+    found = {
+        "folder": _absolute(args.load),
+        "non_persistent": _absolute(non_persistent),
+        "step": args.ckpt_step or None,
+        "finetune": args.finetune or None,
+        "iteration": iteration,
+        "pretrained": _absolute(args.pretrained_checkpoint),
+    }
+    return {name: value for name, value in found.items() if value is not None}
+
+
+def _absolute(folder: str | None) -> str | None:
+    if not folder:
+        return None
+    return folder if "://" in str(folder) else str(Path(folder).absolute())

@@ -1,0 +1,108 @@
+"""The job file of a script that runs on Megatron's own loop. Nothing here loads torch."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import msgspec
+
+from everstep.elastic.config.health import PAIRS
+from everstep.elastic.launch.code import Code
+from everstep.ntp.layout.description import ModelRefused
+from everstep.trainer.config.megatron_checks import disagreements
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.config.script import SCRIPT_MODEL, Script
+from everstep.trainer.launch.job_code import final_code
+from everstep.trainer.launch.script_job import job_name, open_script, use_checkout
+from everstep.trainer.model.apart import apart
+from everstep.trainer.script import snapshot
+
+READING: Final = "everstep.trainer.examination.megatron_script"
+
+HEALTH: Final = {
+    # Importing Megatron and Transformer Engine from a shared file system takes minutes.
+    "spawn_timeout_seconds": 600.0,
+    # Compiling kernels and building data indexes hold Python's lock.
+    "heartbeat_timeout_seconds": 120.0,
+    "progress_floor_seconds": 120.0,
+    # The start of a large job builds data indexes, loads a checkpoint and compiles.
+    "progress_initial_seconds": 3600.0,
+    # A process that holds much GPU memory takes a while to end.
+    "quiesce_timeout_seconds": 120.0,
+    "collective_timeout_seconds": 600.0,
+}
+"""Deadlines that fit Megatron on GPUs, where the defaults fit everstep's loop."""
+CHECKPOINT: Final = {
+    # The snapshots have every step, so an interrupted save need not be repeated.
+    "retry_after_failure": False,
+    # The ranks agree on the step to save within two steps, and then Megatron saves.
+    "grace_seconds": 600.0,
+    "timeout_seconds": 1800.0,
+}
+
+
+class Flags(msgspec.Struct, frozen=True, tag=True):
+    """The sections of a job file that follow from a script's flags, and notes on these. `files` are
+    those of the modules that the script imported, and `search_path` is `sys.path` as it left it."""
+
+    settings: dict[str, dict[str, Any]]
+    notes: list[str]
+    files: tuple[str, ...]
+    search_path: tuple[str, ...]
+
+
+def read_flags(script: Script) -> Flags:
+    """Have Megatron parse and validate the flags of a script. Raises ModelRefused."""
+    use_checkout(script.path, any_version=True)
+    return apart(f"{READING}:read", msgspec.json.encode(script), Flags, f"reading {script.path}")
+
+
+def job_settings(script: Script, flags: Flags, health: dict[str, Any]) -> dict[str, Any]:
+    """The job file without its section ``cluster``. `health` is what the user sets there."""
+    found = flags.settings
+    return {
+        "job": job_name(script.path),
+        **found,
+        "script": msgspec.to_builtins(script) | found["script"] | {"loop": "megatron"},
+        "model": {"provider": SCRIPT_MODEL},
+        "data": {"kind": "script"},
+        "checkpoint": found["checkpoint"] | CHECKPOINT,
+        "health": _deadlines(health),
+    }
+
+
+def check_against_flags(config: RunConfig, script: Script, flags: Flags) -> None:
+    """Raises ModelRefused if settings differ from the flags, which alone Megatron follows."""
+    settings = job_settings(script, flags, {})
+    # Any cluster with as many devices will do.
+    settings["cluster"] = {"nodes": settings["script"]["world_size"], "devices_per_node": 1}
+    if problems := list(disagreements(config, RunConfig.model_validate(settings))):
+        raise ModelRefused("\n".join(problems))
+
+
+def job_code(config: RunConfig) -> Code | None:
+    """The user's code that the job runs. Raises ModelRefused.
+
+    The script is read unless its snapshot is complete: then this process has read it already, or
+    has the snapshot from a process of the job that has.
+    """
+    script = config.script.called
+    assert script is not None
+    open_script(script.path)
+    if (kept := snapshot.current()) is not None and kept.is_complete:
+        return final_code((), ())
+    flags = read_flags(script)
+    check_against_flags(config, script, flags)
+    return final_code(flags.files, flags.search_path)
+
+
+def _deadlines(given: dict[str, Any]) -> dict[str, float]:
+    """`HEALTH`, moved where it would contradict a deadline that the user gives."""
+    seconds = dict(HEALTH)
+    numbers = {name: value for name, value in given.items() if isinstance(value, int | float)}
+    for longer, ratio, shorter in PAIRS:
+        if longer in seconds and shorter in numbers:
+            seconds[longer] = max(seconds[longer], ratio * numbers[shorter])
+        if shorter in seconds and longer in numbers:
+            seconds[shorter] = min(seconds[shorter], numbers[longer] / ratio)
+    return seconds

@@ -1,0 +1,176 @@
+"""Where a job on Megatron's own loop starts: from its own --save, or as the script's flags say.
+
+Once a run has saved a checkpoint, the same command resumes from that, whatever --load, --finetune
+and --ckpt-step say: these were meant for its first start. Megatron, not everstep, judges flags that
+have changed since.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from everstep.elastic.checkpoint.manifest import CheckpointId
+from everstep.elastic.checkpoint.megatron_tracker import latest_iteration
+from everstep.elastic.launch.code import Code
+from everstep.elastic.launch.restart import Restart
+from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.protocol.snapshots import SnapshotId
+from everstep.elastic.run_files.earlier_run import EarlierRun, read_config, read_earlier
+from everstep.elastic.run_files.lines import read_lines
+from everstep.elastic.run_files.run_dir import JOURNAL, STEPS
+from everstep.elastic.snapshots.files import newest_on_disk
+from everstep.health.words import counted
+from everstep.trainer.config.megatron import LoadConfig
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.launch.resume import Resumable, Unreadable, earlier_run
+
+
+@dataclass(frozen=True, slots=True)
+class MegatronStart(Resumable):
+    """`saved` is the iteration of the newest checkpoint in `save`, if it has one. The job starts
+    after `iteration`, which it loads from `source`, or from nowhere if that is empty. The other
+    fields are those of `MegatronRules`."""
+
+    save: str = ""
+    saved: int | None = None
+    iteration: int = 0
+    source: str = ""
+    resumes: bool = False
+    snapshot_on_disk: SnapshotId | None = None
+
+    @property
+    def newest(self) -> CheckpointId | None:
+        """The newest state in --save."""
+        if self.snapshot_on_disk is not None:
+            return CheckpointId(self.snapshot_on_disk.step, self.snapshot_on_disk.generation)
+        return CheckpointId(self.saved - 1, 0) if self.saved else None
+
+    def shaped(self, shape: JobShape) -> JobShape:
+        """The job with the step at which it starts."""
+        assert shape.megatron is not None
+        rules = replace(
+            shape.megatron,
+            first_step=self.iteration,
+            resumes=self.resumes,
+            snapshot_on_disk=self.snapshot_on_disk,
+        )
+        return replace(shape, megatron=rules)
+
+    def restart(self, now: Mapping[str, Any], code: Code | None = None) -> Restart | None:
+        """How the run continues, with Megatron's name of the checkpoint."""
+        if (restart := Resumable.restart(self, now, code)) is None:
+            return None
+        name = f"iter_{self.iteration:07}" if self.resumes else None
+        return replace(restart, fields={**restart.fields, "checkpoint": name})
+
+    def describe(self, run_dir: Path) -> str | None:
+        """What was found, and after which iteration the job starts; None: nothing was."""
+        how = f"it resumes after iteration {self.iteration}, from {self.source}"
+        if self.snapshot_on_disk is not None:
+            step, folder = self.snapshot_on_disk.step, self.snapshot_on_disk.folder
+            how = f"it resumes after iteration {step + 1}, from {self.save}/{folder}"
+        elif not self.iteration:
+            weights = f", with the weights in {self.source}" if self.source else ""
+            how = f"it starts with the first iteration{weights}"
+        if self.earlier is not None:
+            steps = counted(self.earlier.committed_steps, "committed step")
+            return f"{run_dir} has a run with {steps}: {how}"
+        return f"this is a new run: {how}" if self.source else None
+
+
+def look_at_save(config: RunConfig, run_dir: Path, *, new: bool | None) -> MegatronStart:
+    """Find where the job starts. Raises NotResumable.
+
+    `new`: the run directory may have no run. It is None for a process of a job on many hosts, which
+    may be running already.
+    """
+    earlier = None
+    if new is not None:
+        earlier = earlier_run(run_dir, new)
+    else:
+        with suppress(OSError):
+            earlier = read_earlier(run_dir)
+    try:
+        return _start(config, run_dir, earlier)
+    except OSError as error:
+        raise Unreadable(f"the checkpoints in --save or --load cannot be read: {error}") from None
+
+
+def _start(config: RunConfig, run_dir: Path, earlier: EarlierRun | None) -> MegatronStart:
+    """Where the job starts, given the `earlier` run in its directory. Raises OSError."""
+    load = config.megatron.load
+    save = config.checkpoint.location if config.checkpoint.is_on else ""
+    saved = latest_iteration(save) if save else None
+    found = MegatronStart(earlier, save=save, saved=saved)
+    is_same_job = earlier is not None and earlier.job == config.job
+    # Where --load is --save, the checkpoint may be the one that the user brought.
+    if saved and is_same_job and (not _is_same(load.folder, save) or _has_saved(run_dir)):
+        found = replace(found, iteration=saved, source=save, resumes=True)
+    else:
+        iteration, source = _as_flags_say(load)
+        found = replace(found, iteration=iteration, source=source)
+    # Agents write a snapshot there if too few GPUs are left for Megatron to save a checkpoint.
+    written = newest_on_disk(save) if save else None
+    if written is not None and written.step >= found.iteration:
+        found = replace(found, snapshot_on_disk=written)
+    return found
+
+
+def start_problems(found: MegatronStart, config: RunConfig, run_dir: Path) -> Iterator[str]:
+    """Why the job cannot start with what is there."""
+    earlier, load = found.earlier, config.megatron.load.folder
+    if earlier is not None and earlier.job not in (None, config.job):
+        yield (
+            f"{run_dir} has a run of job {earlier.job}, and this is job {config.job}; choose "
+            "another --run-dir, or set job to that name"
+        )
+    elif found.snapshot_on_disk is not None and (earlier is None or earlier.job is None):
+        yield (
+            f"--save {found.save} has {found.snapshot_on_disk.folder}, the newest state of a run "
+            f"that is not in {run_dir}; give that run's --run-dir, or remove the snapshot, or "
+            "choose another --save"
+        )
+    elif not (found.saved is None or found.resumes or _is_same(load, found.save)):
+        yield (
+            f"--save {found.save} has a checkpoint of iteration {found.saved}, which this new run "
+            f"would not load and may overwrite; give --load {found.save} to resume from it, or "
+            "choose another --save"
+        )
+
+
+def loop_of_run(run_dir: Path) -> str | None:
+    """The loop on which the run in a directory has trained; None if it has not."""
+    with suppress(OSError):
+        if (run_dir / STEPS).stat().st_size and (settings := read_config(run_dir)):
+            return str(settings.get("script", {}).get("loop", "everstep"))
+    return None
+
+
+def _as_flags_say(load: LoadConfig) -> tuple[int, str]:
+    """The iteration that Megatron starts after, and the folder that it loads."""
+    source, latest = load.folder or "", latest_iteration(load.folder) if load.folder else None
+    if latest is None and load.pretrained:
+        return load.iteration or 0, load.pretrained
+    latest = load.step if load.step and source else latest
+    other = latest_iteration(load.non_persistent) if source and load.non_persistent else None
+    if other is not None and other >= (latest or 0):
+        source, latest = load.non_persistent or "", other
+    if latest is None:
+        return 0, ""
+    if load.iteration is not None:
+        return load.iteration, source
+    return 0 if load.finetune else latest, source
+
+
+def _is_same(folder: str | None, other: str) -> bool:
+    return folder is not None and os.path.realpath(folder) == os.path.realpath(other)
+
+
+def _has_saved(run_dir: Path) -> bool:
+    entries = read_lines(run_dir / JOURNAL, dict[str, Any], on_damage=lambda _: None)
+    return any(entry.get("event") == "checkpoint" for _, entry in entries)

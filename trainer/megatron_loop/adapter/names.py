@@ -1,0 +1,75 @@
+"""Checks, before a job starts, that the installed Megatron has the names that the adapter touches.
+
+An entry of `PRIVATE` is ``module:name`` or ``module:Class.name``. Where versions differ, it lists
+alternatives, ``module:old | module:new``, of which one must exist. An attribute of instances counts
+if the class declares it or assigns it in its source.
+"""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import re
+from contextlib import suppress
+from importlib import import_module
+from pathlib import Path
+from pkgutil import resolve_name
+from typing import Final
+
+from everstep.ntp.layout.description import ModelRefused
+
+OLDEST: Final = (0, 19)
+NEWEST_TESTED: Final = "0.21"
+
+
+def check() -> None:
+    """Raises ModelRefused, with the version and the names that it lacks."""
+    from megatron.core import package_info
+
+    version = f"megatron-core {package_info.__version__} in {Path(package_info.__file__).parent}"
+    remedy = f"use a version from {OLDEST[0]}.{OLDEST[1]} to {NEWEST_TESTED}"
+    if (package_info.MAJOR, package_info.MINOR) < OLDEST:
+        raise ModelRefused(
+            f"{version} is too old for Megatron's loop; {remedy}, which needs Python 3.12 or newer"
+        )
+    try:
+        import_module("megatron.training")
+    except ImportError as error:
+        raise ModelRefused(f"{version} cannot import megatron.training: {error}") from None
+    if lacking := [entry for entry in private_names() if not exists(entry)]:
+        raise ModelRefused(
+            f"{version} lacks names that everstep needs for Megatron's loop: "
+            f"{', '.join(lacking)}; {remedy}, or a newer everstep"
+        )
+
+
+def private_names() -> list[str]:
+    """The entries of all files. They are read as text, as a file may import what is lacking."""
+    entries: set[str] = set()
+    for file in Path(__file__).parent.glob("*.py"):
+        for statement in ast.parse(file.read_bytes()).body:
+            match statement:
+                case ast.Assign([ast.Name("PRIVATE")], value) | ast.AnnAssign(
+                    ast.Name("PRIVATE"), _, ast.expr() as value
+                ):
+                    entries.update(ast.literal_eval(value))
+    return sorted(entries)
+
+
+def exists(entry: str) -> bool:
+    """Whether Megatron has one of the alternatives of an entry."""
+    return any(_has(name.strip()) for name in entry.split("|"))
+
+
+def _has(name: str) -> bool:
+    with suppress(ImportError, AttributeError):
+        resolve_name(name)
+        return True
+    module, _, path = name.partition(":")
+    owner, _, attribute = path.rpartition(".")
+    with suppress(ImportError, AttributeError):
+        for base in inspect.getmro(resolve_name(f"{module}:{owner}")):
+            with suppress(OSError, TypeError):  # Built-in classes have no source.
+                if re.search(rf"(self\.|^ +){attribute}(:| =|,)", inspect.getsource(base), re.M):
+                    return True
+    return False

@@ -1,0 +1,211 @@
+"""Runs a script up to its call of `pretrain`, to learn its flags as Megatron has validated them.
+
+This works on a login node: it builds no model and no data set, and needs neither a GPU nor the
+packages with GPU kernels. It changes the process for good, so the launcher has it done in another.
+"""
+
+from __future__ import annotations
+
+import inspect
+import os
+import re
+import sys
+from argparse import ArgumentParser, Namespace
+from dataclasses import fields
+from importlib.util import find_spec
+from math import lcm
+from types import ModuleType, SimpleNamespace
+from typing import Any, Final, NoReturn
+
+import torch
+
+from everstep.ntp.layout.description import ModelRefused
+from everstep.trainer.config.script import Script
+from everstep.trainer.megatron_loop.adapter import arguments, workarounds
+from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+from everstep.trainer.script import snapshot
+from everstep.trainer.script.recipe import RUNNING, Called
+from everstep.trainer.script.tracebacks import users_traceback
+
+PRIVATE = (
+    "megatron.core.num_microbatches_calculator:reconfigure_num_microbatches_calculator",
+    "megatron.core.utils:_te_version",
+    "megatron.training.arguments:validate_args",
+    "megatron.training.global_vars:_GLOBAL_ARGS",
+    "megatron.training.global_vars:_set_one_logger",
+    "megatron.training.global_vars:_set_tensorboard_writer",
+    "megatron.training.global_vars:_set_wandb_writer",
+    "megatron.training.training:pretrain",
+)
+
+_LACKS_HERE: Final = re.compile(
+    r"CUDA|NVIDIA driver|Transformer.?Engine|\bTE\b|not installed|install ", re.IGNORECASE
+)
+"""Errors that say what this machine lacks, and not what is wrong with the job."""
+
+
+class _Pretrain(BaseException):
+    """Ends the script, with the configuration that it gave to `pretrain`."""
+
+
+def flags_of(script: Script, notes: list[str]) -> Namespace:
+    """The validated flags of a script. Adds to `notes`, and raises ModelRefused."""
+    from megatron.training import global_vars
+
+    os.environ.update({RUNNING: "1", "RANK": "0", "LOCAL_RANK": "0"})
+    os.environ["WORLD_SIZE"] = str(script.world_size or 1)
+    sys.argv = [script.path, *script.arguments]
+    sys.path.insert(0, str(snapshot.script_folder(script.path)))
+    _stand_in_for_a_gpu()
+    _intercept(script)
+    workarounds.install()
+    arguments.install(notes)
+    try:
+        snapshot.run_script(script.path)
+        problem = "ended without a call of Megatron's pretrain; it needs one"
+    except _Pretrain as called:
+        return _as_configured(global_vars.get_args(), called.args[0])
+    except Called:
+        problem = "calls everstep.train, which is everstep's loop; leave --loop megatron out"
+    except ModelRefused:
+        raise
+    except SystemExit as exit:
+        problem = f"exited before it began to train: {exit.code or 0}"
+    except Exception as error:
+        is_missing = isinstance(error, ImportError) or _LACKS_HERE.search(str(error))
+        if is_missing and global_vars._GLOBAL_ARGS is not None:
+            said = " ".join(str(error).split())
+            notes.append(f"the flags are valid, but the script was not checked to its end: {said}")
+            return Namespace(**vars(global_vars.get_args()))
+        problem = f"raised:\n{users_traceback(error)}"
+    raise ModelRefused(f"{script.path} {problem}")
+
+
+def ranks_together(args: Namespace) -> int:
+    """The number of ranks of a pipeline stage is a multiple of this, or Megatron's groups of
+    tensor, context and expert parallelism, weight shards and optimizer instances do not fit."""
+    tensor = args.tensor_model_parallel_size
+    expert_tensor = args.expert_tensor_parallel_size or tensor
+    dense = getattr(args, "tensor_parallel_num_weight_shards", None) or tensor
+    experts = getattr(args, "expert_tensor_parallel_num_weight_shards", None) or expert_tensor
+    instances = args.num_distributed_optimizer_instances
+    # Validation has counted these shards twice: among the weight shards and in the context size.
+    context = args.context_parallel_size // getattr(args, "gtp_remat_num_sequence_shards", 1)
+    return lcm(
+        dense * lcm(context, instances), experts * args.expert_model_parallel_size * instances
+    )
+
+
+def batch_sizes(args: Namespace) -> list[tuple[int, int]]:
+    """The global batch sizes of a run, each with its number of steps. The last size continues for
+    0 steps if the flags do not say how long the run is. Raises ModelRefused."""
+    from megatron.core import num_microbatches_calculator as calculator
+
+    def size_after(samples: int) -> int:
+        calculator.update_num_microbatches(samples, consistency_check=False)
+        return int(calculator.get_current_global_batch_size())
+
+    replica = args.tensor_model_parallel_size * args.pipeline_model_parallel_size
+    try:
+        calculator.reconfigure_num_microbatches_calculator(
+            rank=0,
+            global_batch_size=args.global_batch_size,
+            micro_batch_size=args.micro_batch_size,
+            data_parallel_size=args.world_size // (replica * args.context_parallel_size),
+            decrease_batch_size_if_needed=args.decrease_batch_size_if_needed,
+            step_batch_size_schedule=args.step_batch_size_schedule,
+            seq_length=args.seq_length,
+        )
+    except (AssertionError, ValueError) as error:
+        raise ModelRefused(f"Megatron refuses the batch sizes: {error}") from None
+    if args.step_batch_size_schedule is None or not (args.train_iters or args.train_samples):
+        steps = args.train_iters or (args.train_samples or 0) // args.global_batch_size
+        return [(size_after(0), steps)]
+    sizes: list[tuple[int, int]] = []
+    steps = samples = 0
+    while steps < args.train_iters if args.train_iters else samples < args.train_samples:
+        size = size_after(samples)
+        before = sizes.pop()[1] if sizes and sizes[-1][0] == size else 0
+        sizes.append((size, before + 1))
+        steps, samples = steps + 1, samples + size
+    return sizes
+
+
+def _intercept(script: Script) -> None:
+    """End the script at `pretrain`, and keep it from starting anything before."""
+    from megatron import training
+    from megatron.training import arguments as parser
+    from megatron.training import global_vars
+
+    signature = inspect.signature(training.pretrain)
+
+    def pretrain(*given: Any, **named: Any) -> NoReturn:
+        raise _Pretrain(signature.bind(*given, **named).arguments.get("cfg_container"))
+
+    def bridge_pretrain(*_: Any, **__: Any) -> NoReturn:
+        raise ModelRefused(
+            f"{script.path} calls the pretrain of Megatron Bridge, which runs only on everstep's "
+            "loop; leave --loop megatron out"
+        )
+
+    def validate(call: Call) -> Any:
+        args = call.arguments["args"]
+        least = ranks_together(args) * args.pipeline_model_parallel_size
+        args.world_size = script.world_size or least
+        os.environ["WORLD_SIZE"] = str(args.world_size)
+        if args.world_size % least:
+            raise ModelRefused(
+                f"the job has {args.world_size} ranks (--nproc-per-node x --nnodes, less "
+                f"cluster.spare_devices), but its parallel sizes need a multiple of {least}"
+            )
+        return call()
+
+    training.pretrain = training.training.pretrain = pretrain
+    bridge = sys.modules["megatron.bridge.training.pretrain"] = ModuleType("pretrain")
+    vars(bridge)["pretrain"] = bridge_pretrain
+    around(parser, "validate_args", validate)
+    around(ArgumentParser, "error", lambda call: sys.exit(call.arguments["message"]))
+    # Up to 0.20, parsing the flags starts these, and they would log a run that is none.
+    for name in ("_set_tensorboard_writer", "_set_wandb_writer", "_set_one_logger"):
+        around(global_vars, name, lambda _: None)
+
+
+def _stand_in_for_a_gpu() -> None:
+    """Answer for the newest GPU and Transformer Engine, which Megatron refuses the least. The ranks
+    validate the flags again on the real ones."""
+    from megatron.core import utils
+
+    gpu = SimpleNamespace(major=10, minor=0, name="GPU", total_memory=0)
+    vars(torch.cuda).update(
+        get_device_properties=lambda *_: gpu,
+        get_device_capability=lambda *_: (gpu.major, gpu.minor),
+        set_device=lambda *_: None,
+        synchronize=lambda *_: None,
+    )
+    # Only this GPU needs it.
+    os.environ["CUDA_GRAPHS_USE_NODE_PRIORITY"] = "1"
+    if find_spec("transformer_engine") is None:
+        utils._te_version = utils.PkgVersion("99")
+
+    def join_nobody(call: Call) -> Any:
+        """Some scripts make their process groups before they call `pretrain`."""
+        from torch.testing._internal.distributed.fake_pg import FakeStore
+
+        call.arguments.clear()
+        size = int(os.environ["WORLD_SIZE"])
+        call.arguments.update(backend="fake", world_size=size, rank=0, store=FakeStore())
+        return call()
+
+    around(torch.distributed, "init_process_group", join_nobody)
+
+
+def _as_configured(args: Namespace, container: Any) -> Namespace:
+    """The flags with what the script changed in its configuration, which counts from 0.21 on."""
+    from megatron.core import package_info
+
+    flags = dict(vars(args))
+    if (package_info.MAJOR, package_info.MINOR) >= (0, 21):
+        for section in (container.train, container.checkpoint):
+            names = {field.name for field in fields(section)} & flags.keys()
+            flags |= {name: getattr(section, name) for name in names}
+    return Namespace(**flags)
