@@ -45,6 +45,7 @@ class Activity(StrEnum):
     RESHARD = "reshard"
     DATA = "waiting_for_data"
     CALLBACK = "running_callback"
+    SAVING = "saving"
 
 
 USER_CODE = (Activity.DATA, Activity.CALLBACK)

@@ -8,6 +8,7 @@ import gc
 import os
 import re
 import threading
+from collections.abc import Iterator
 from multiprocessing.connection import Connection
 
 from everstep.elastic.agent.processes import PRINT_STACKS, WorkerSpec
@@ -19,16 +20,22 @@ create, that fails with this message, which would hide the real error."""
 
 
 def worker_main(connection: Connection, spec: WorkerSpec) -> None:
-    """Run a worker. Raises what the training raises; the process then exits with code 1. So it does
-    when another thread raises, for whose work it might wait for ever.
+    """Run a worker. Raises what the training raises; the process then exits with code 1."""
+    from everstep.trainer.step.worker_life import run_worker
 
-    What it raises is left in `spec.error_file`, as torch elastic records it; a crash inside native
-    code leaves the Python stacks in the log.
+    with recording_errors(spec):
+        run_worker(connection, spec)
+
+
+@contextlib.contextmanager
+def recording_errors(spec: WorkerSpec) -> Iterator[None]:
+    """Leave what the block raises in `spec.error_file`, as torch elastic records it.
+
+    If another thread raises, the process exits with code 1, as it might wait for that thread's work
+    for ever. A crash inside native code leaves the Python stacks in the log.
     """
     os.environ["TORCHELASTIC_ERROR_FILE"] = str(spec.error_file)
     from torch.distributed.elastic.multiprocessing.errors import get_error_handler
-
-    from everstep.trainer.step.worker_life import run_worker
 
     handler = get_error_handler()
     handler.initialize()
@@ -52,7 +59,7 @@ def worker_main(connection: Connection, spec: WorkerSpec) -> None:
 
     threading.excepthook = end
     try:
-        run_worker(connection, spec)
+        yield
     except Exception as error:
         record(error)
         raise

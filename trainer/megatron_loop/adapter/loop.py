@@ -1,0 +1,231 @@
+"""Tells a `Listener` where Megatron's training loop is, and lets it save and exit.
+
+Nothing here launches a kernel or a collective, or waits for the GPU, unless it is asked to save.
+"""
+
+from __future__ import annotations
+
+import inspect
+from argparse import Namespace
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from typing import Any, NamedTuple, Protocol
+
+from torch import Tensor
+
+from everstep.ntp.comm.process_groups import is_connection_error
+from everstep.trainer.megatron_loop.adapter.state import TrainingState, counters
+from everstep.trainer.megatron_loop.adapter.wrapping import Call, around, edit_arguments
+from everstep.trainer.script.tracebacks import is_device_error
+
+PRIVATE = (
+    "megatron.training.training:_TRAIN_START_TIME",
+    "megatron.training.training:checkpoint_and_decide_exit",
+    "megatron.training.training:evaluate",
+    "megatron.training.training:load_checkpoint",
+    "megatron.training.training:save_checkpoint_and_time",
+    "megatron.training.training:setup_model_and_optimizer",
+    "megatron.training.training:train",
+    "megatron.training.training:train_step",
+    "megatron.training.training:training_log",
+    "megatron.training.async_utils:is_empty_async_queue",
+    "megatron.training.async_utils:maybe_finalize_async_save",
+)
+
+
+class CheckpointUnusable(RuntimeError):
+    """Megatron cannot load the checkpoint that the plan names."""
+
+
+class Logged(NamedTuple):
+    """What Megatron logs of a step. Only the last pipeline stage has `losses`."""
+
+    losses: dict[str, Tensor]
+    grad_norm: float | Tensor | None
+    is_skipped: bool
+    learning_rate: float | None
+    loss_scale: float | None
+    samples: range
+    tokens: int
+
+
+class Listener(Protocol):
+    """What happens in Megatron's loop, in this order. Steps count from 0."""
+
+    def model_built(self, state: TrainingState) -> None:
+        """Model and optimizer are built, and a checkpoint is loaded if there was one to load."""
+
+    def training_begins(self) -> None:
+        """The data loaders are built too."""
+
+    def step_begins(self, step: int) -> None:
+        """A forward pass is next."""
+
+    def update_begins(self) -> None:
+        """Forward and backward passes are launched. In a rerun this comes several times."""
+
+    def step_logged(self, step: int, logged: Logged) -> None:
+        """The step is done; an evaluation and a save may follow."""
+
+    def evaluating(self) -> AbstractContextManager[None]:
+        """Is around an evaluation."""
+
+    def evaluated(self, losses: dict[str, Tensor]) -> None:
+        """These are its results."""
+
+    def saving(self, step: int) -> AbstractContextManager[None]:
+        """Is around the save of a checkpoint, or the start of an asynchronous one."""
+
+    def step_ends(self, step: int, is_last: bool) -> bool:
+        """Nothing is left to do for this step; returns whether Megatron is to exit."""
+
+
+class MegatronLoop:
+    """Megatron's loop in this process. Make it before the script runs.
+
+    `job_started` is the time, by the wall clock, from which --exit-duration-in-mins counts.
+    `has_exited`: the loop has ended before its last step.
+    """
+
+    def __init__(self, listener: Listener, job_started: float) -> None:
+        from megatron.training import training
+
+        self.has_exited = False
+        self._listener, self._job_started, self._training = listener, job_started, training
+        self._state: TrainingState
+        self._train_arguments: dict[str, Any] = {}
+        self._consumed = 0
+        around(training, "setup_model_and_optimizer", self._set_up)
+        around(training, "train", self._train)
+        around(training, "train_step", self._train_step)
+        around(training, "training_log", self._log)
+        around(training, "evaluate", self._evaluate)
+        around(training, "save_checkpoint_and_time", self._save)
+        around(training, "checkpoint_and_decide_exit", self._end_step)
+
+    def load_nothing(self) -> None:
+        """Have Megatron read no checkpoint, as the state comes from a snapshot."""
+        edit_arguments(lambda args: setattr(args, "moe_use_upcycling", False))
+        around(self._training, "load_checkpoint", lambda _: (0, 0))
+
+    def load_checkpoint(self, iteration: int) -> None:
+        """Have Megatron load all of this iteration from --save, whatever the flags say."""
+
+        def edit(args: Namespace) -> None:
+            args.load, args.ckpt_step = args.save, iteration
+            args.finetune = args.moe_use_upcycling = False
+            args.no_load_optim = args.no_load_rng = None
+            args.pretrained_checkpoint = args.override_ckpt_iteration = None
+
+        def load(call: Call) -> Any:
+            try:
+                loaded = call()
+            except (Exception, SystemExit) as error:
+                if is_connection_error(error) or is_device_error(error):
+                    raise
+                raise CheckpointUnusable(f"{type(error).__name__}: {error}") from error
+            if loaded[0] < iteration:
+                raise CheckpointUnusable(f"Megatron found iteration {loaded[0]} there")
+            return loaded
+
+        edit_arguments(edit)
+        around(self._training, "load_checkpoint", load)
+
+    def save(self) -> None:
+        """Save a checkpoint of the present state, as --save-interval does. All ranks call it."""
+        save, state = self._training.save_checkpoint_and_time, self._state
+        known = self._train_arguments | {
+            "iteration": state.iteration,
+            "num_floating_point_operations_so_far": state.flops,
+        }
+        save(**{name: known[name] for name in inspect.signature(save).parameters if name in known})
+
+    @property
+    def is_saving(self) -> bool:
+        """Whether an asynchronous save is under way. All ranks get the same answer."""
+        from megatron.training.async_utils import is_empty_async_queue
+
+        return not is_empty_async_queue()
+
+    def finish_saving(self) -> None:
+        """Wait for asynchronous saves, before an exit that is not Megatron's. All ranks call it."""
+        from megatron.training.async_utils import maybe_finalize_async_save
+
+        maybe_finalize_async_save(blocking=True, terminate=True)
+
+    def _set_up(self, call: Call) -> Any:
+        built = call()
+        self._state = state = TrainingState(*built)
+        state.iteration = counters().iteration
+        state.flops = counters().num_floating_point_operations_so_far
+        self._listener.model_built(state)
+        return built
+
+    def _train(self, call: Call) -> Any:
+        self._train_arguments = dict(call.arguments)
+        # A restart is no new job for the time limit.
+        started = min(self._training._TRAIN_START_TIME, self._job_started)
+        self._training._TRAIN_START_TIME = started
+        self._listener.training_begins()
+        try:
+            return call()
+        except SystemExit:
+            self.has_exited = not self._is_finished()
+            raise
+
+    def _train_step(self, call: Call) -> Any:
+        passes: Callable[..., Any] = call.arguments["forward_backward_func"]
+
+        def run_passes(*given: Any, **named: Any) -> Any:
+            losses = passes(*given, **named)
+            self._listener.update_begins()
+            return losses
+
+        call.arguments["forward_backward_func"] = run_passes
+        self._consumed = counters().consumed_train_samples
+        self._listener.step_begins(call.arguments["iteration"])
+        return call()
+
+    def _log(self, call: Call) -> Any:
+        from megatron.training import get_args
+
+        given, args = call.arguments, get_args()
+        samples = range(self._consumed, counters().consumed_train_samples)
+        logged = Logged(
+            dict(given["loss_dict"]),
+            given["grad_norm"],
+            bool(given["skipped_iter"]),
+            given["learning_rate"],
+            given["loss_scale"] if args.fp16 else None,
+            samples,
+            len(samples) * (args.seq_length or 0),
+        )
+        self._listener.step_logged(given["iteration"] - 1, logged)
+        return call()
+
+    def _evaluate(self, call: Call) -> Any:
+        with self._listener.evaluating():
+            result = call()
+        self._listener.evaluated(result[0] or {})
+        return result
+
+    def _save(self, call: Call) -> Any:
+        if call.arguments.get("non_persistent_ckpt"):
+            return call()
+        with self._listener.saving(call.arguments["iteration"] - 1):
+            return call()
+
+    def _end_step(self, call: Call) -> bool:
+        state = self._state
+        state.iteration = call.arguments["iteration"]
+        state.flops = call.arguments["num_floating_point_operations_so_far"]
+        return bool(call()) or self._listener.step_ends(state.iteration - 1, self._is_finished())
+
+    def _is_finished(self) -> bool:
+        from megatron.training import get_args
+
+        run = getattr(self._training, "get_run_config", None)
+        length = run().train if run else get_args()
+        if length.train_samples and counters().consumed_train_samples >= length.train_samples:
+            return True
+        return bool(length.train_iters and self._state.iteration >= length.train_iters)

@@ -1,0 +1,246 @@
+"""Finds parameters and optimizer state in Megatron's objects, and puts them back.
+
+A snapshot is copied from the live tensors and into them. Megatron's own state dicts would do, but
+they cannot be taken in every step: some make copies, wait for the GPU or run collectives. And what
+`load_checkpoint` restores of them depends on a dozen flags, and on the size of the gradient buckets.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+import torch
+from torch import Tensor
+from torch.distributed.tensor import DTensor
+
+from everstep.trainer.megatron_loop.regions import WEIGHT, Form, Region, divide
+
+PRIVATE = (
+    "megatron.core.optimizer.distrib_optimizer:DistributedOptimizer._get_model_param_range_map",
+    "megatron.core.optimizer.distrib_optimizer:"
+    "DistributedOptimizer._copy_main_params_to_model_params",
+    "megatron.core.optimizer.optimizer:"
+    "Float16OptimizerWithFloat16Params._copy_main_params_to_model_params",
+)
+OFFLOADED = "offloaded weight"
+SCALE = "scale of "
+
+
+class Source(Protocol):
+    """A snapshot that is being loaded."""
+
+    def forms(self, parameter: str) -> dict[str, Form]:
+        """The kinds of state that it has of a parameter."""
+
+    def read(self, regions: Sequence[Region]) -> None:
+        """Fill the regions."""
+
+
+@dataclass(frozen=True, slots=True)
+class Owners:
+    """The ranks that have the same parameters: this one is `rank` of `size`. `name` tells them
+    from those that have other parameters under the same names."""
+
+    name: str
+    rank: int = 0
+    size: int = 1
+
+
+@dataclass(frozen=True, slots=True)
+class _Shard:
+    """The elements of a parameter, from `start` on, that this rank updates in `weight`, if an
+    `optimizer` does. So many `copies` of them exist, and this rank has number `copy`."""
+
+    name: str
+    weight: Tensor
+    optimizer: Any
+    start: int
+    copy: int
+    copies: int
+
+    def tensors(self) -> dict[str, Tensor]:
+        """All of its state, by kind."""
+        found = {WEIGHT: self.weight}
+        if self.optimizer is None:
+            return found
+        if (updated := self._updated) is not self.weight:
+            found[OFFLOADED] = updated
+        state = self._state().get(updated, {})
+        found |= {k: v for k, v in state.items() if isinstance(v, Tensor) and v is not updated}
+        scales = getattr(self.optimizer, "_scales", {}).get(updated, {})
+        return found | {SCALE + kind: scale for kind, scale in scales.items()}
+
+    def create(self, kind: str, form: Form) -> None:
+        """Give it a kind of state that the optimizer would only make in its first update."""
+        shape = _local(self.weight).shape if form.shape is None else form.shape
+        tensor = torch.empty(shape, dtype=form.torch_dtype, device=_device(form))
+        if isinstance(self.weight, DTensor) and form.shape is None:
+            tensor = torch.empty_like(self.weight, dtype=form.torch_dtype)
+        if kind.startswith(SCALE):
+            self.optimizer._scales.setdefault(self._updated, {})[kind.removeprefix(SCALE)] = tensor
+        else:
+            self._state()[self._updated][kind] = tensor
+
+    def regions(self, elements: range) -> Iterator[Region]:
+        """The state of some of its elements, with all that is not kept for each element."""
+        shape = _local(self.weight).shape
+        for kind, tensor in self.tensors().items():
+            local = _local(tensor).detach()
+            flat, form = local.view(-1), Form(str(local.dtype), local.is_cuda)
+            if local.shape == shape and not kind.startswith(SCALE):
+                part = flat[elements.start : elements.stop]
+                yield Region(self.name, kind, form, self.start + elements.start, part)
+            else:
+                yield Region(self.name, kind, Form(form.dtype, form.is_cuda, local.shape), 0, flat)
+
+    @property
+    def size(self) -> int:
+        """Its number of elements."""
+        return _local(self.weight).numel()
+
+    @property
+    def _updated(self) -> Tensor:
+        """With --optimizer-cpu-offload, the update is made in a copy of the weight."""
+        copies: dict[Tensor, Tensor] = getattr(self.optimizer, "param_to_inner_param", {})
+        return copies.get(self.weight, self.weight)
+
+    def _state(self) -> Any:
+        for each in getattr(self.optimizer, "sub_optimizers", ()):
+            if any(p is self._updated for group in each.param_groups for p in group["params"]):
+                return each.state
+        return self.optimizer.state
+
+
+class OptimizerState:
+    """What only the optimizer's update changes, so that it may be copied until the next update."""
+
+    def __init__(
+        self, chunks: Sequence[Any], optimizer: Any, dense: Owners, experts: Owners
+    ) -> None:
+        self._chunks, self._optimizer = chunks, optimizer
+        self._shards = list(_shards(chunks, optimizer, dense, experts))
+        self._trained = [shard for shard in self._shards if shard.optimizer is not None]
+
+    def addresses(self) -> list[int]:
+        """Where its tensors are now. The `regions` stay valid for as long as that does."""
+        return [_local(t).data_ptr() for shard in self._shards for t in shard.tensors().values()]
+
+    def regions(self) -> list[Region]:
+        """This rank's share. What several ranks have is divided among them."""
+        alike: defaultdict[tuple[int, int], list[_Shard]] = defaultdict(list)
+        for shard in self._shards:
+            alike[shard.copy, shard.copies].append(shard)
+        return [
+            region
+            for place, shards in alike.items()
+            for shard, own in zip(shards, divide([s.size for s in shards], *place), strict=True)
+            if own
+            for region in shard.regions(own)
+        ]
+
+    def expected_bytes(self) -> int:
+        """The size of that share once the optimizer has its state: as Adam's, in float32."""
+        moments = sum(2 * 4 * shard.size // shard.copies for shard in self._trained)
+        return moments + sum(_local(s.weight).nbytes // s.copies for s in self._shards)
+
+    @torch.no_grad()
+    def load(self, source: Source) -> None:
+        """Restore all that this rank holds, and then the model's weights. All ranks call it."""
+        shards = [shard for shard in self._shards if shard.size]
+        for shard in shards:
+            present = shard.tensors()
+            for kind, form in source.forms(shard.name).items():
+                if kind not in present:
+                    shard.create(kind, form)
+        source.read([region for shard in shards for region in shard.regions(range(shard.size))])
+        if self._optimizer is not None:
+            _rebuild_weights(self._chunks, self._optimizer)
+
+
+def leaves(optimizer: Any) -> Iterator[Any]:
+    """Those of Megatron's optimizers within `optimizer` that each wrap one of torch's."""
+    if hasattr(optimizer, "chained_optimizers"):
+        for each in optimizer.chained_optimizers:
+            yield from leaves(each)
+    elif optimizer is not None and not optimizer.is_stub_optimizer:
+        yield optimizer
+
+
+def _shards(
+    chunks: Sequence[Any], optimizer: Any, dense: Owners, experts: Owners
+) -> Iterator[_Shard]:
+    names: dict[Tensor, tuple[str, Owners]] = {}
+    for number, chunk in enumerate(chunks):
+        for name, parameter in chunk.named_parameters():
+            owners = dense if getattr(parameter, "allreduce", True) else experts
+            names.setdefault(parameter, (f"{owners.name} chunk {number} {name}", owners))
+    dealt_out = {leaf for each in _layer_wise(optimizer) for leaf in leaves(each)}
+    for number, leaf in enumerate(leaves(optimizer)):
+        for place, (weight, parameter, start) in enumerate(_weights(leaf)):
+            unknown = f"rank {torch.distributed.get_rank()} optimizer {number} weight {place}"
+            name, owners = names.get(parameter, (unknown, Owners("")))
+            copy, copies = (0, 1) if leaf in dealt_out else (owners.rank, owners.size)
+            if _is_distributed(leaf) and copies > 1:
+                # Only --num-distributed-optimizer-instances gives a shard to several ranks.
+                copy = leaf.distributed_optimizer_instance_id
+                copies //= leaf.data_parallel_group.size()
+            yield _Shard(name, weight, leaf.optimizer, start, copy, copies)
+    for parameter, (name, owners) in names.items():
+        if not parameter.requires_grad and parameter.is_contiguous():
+            yield _Shard(name, parameter, None, 0, owners.rank, owners.size)
+
+
+def _weights(leaf: Any) -> Iterator[tuple[Tensor, Tensor, int]]:
+    """Each tensor that an optimizer updates, with its parameter and its first element there."""
+    groups = [group["params"] for group in leaf.optimizer.param_groups]
+    if _is_distributed(leaf):
+        for parameter, (group, place) in leaf.model_param_group_index_map.items():
+            start = leaf._get_model_param_range_map(parameter)["param"].start
+            yield groups[group][place], parameter, start
+        return
+    halves = (each for group in getattr(leaf, "float16_groups", ()) for each in group)
+    masters = (each for group in getattr(leaf, "fp32_from_float16_groups", ()) for each in group)
+    parameters = dict(zip(masters, halves, strict=True))
+    for weight in (each for group in groups for each in group):
+        yield weight, parameters.get(weight, weight), 0
+
+
+def _rebuild_weights(chunks: Sequence[Any], optimizer: Any) -> None:
+    """Make the model's weights from the master weights, as the end of an update does."""
+    layer_wise = list(_layer_wise(optimizer))
+    is_sharded = any(getattr(chunk.ddp_config, "use_distributed_optimizer", 0) for chunk in chunks)
+    if is_sharded and hasattr(optimizer, "quantize_and_sync_model_params_from_main_params"):
+        optimizer.quantize_and_sync_model_params_from_main_params()
+        return
+    for leaf in leaves(optimizer):
+        if getattr(leaf.config, "reuse_grad_buf_for_mxfp8_param_ag", False):
+            leaf._copy_main_params_to_param_buffer()
+        elif hasattr(leaf, "_copy_main_params_to_model_params"):
+            leaf._copy_main_params_to_model_params()
+    for each in layer_wise:
+        each.allgather_params()
+    for chunk in chunks if is_sharded else ():
+        chunk.start_param_sync(force_sync=True)
+
+
+def _layer_wise(optimizer: Any) -> Iterator[Any]:
+    """The optimizers that give each whole parameter to one replica, as Muon's does."""
+    if hasattr(optimizer, "allgather_params"):
+        yield optimizer
+    for each in getattr(optimizer, "chained_optimizers", ()):
+        yield from _layer_wise(each)
+
+
+def _is_distributed(leaf: Any) -> bool:
+    return hasattr(leaf, "model_param_group_index_map")
+
+
+def _local(tensor: Tensor) -> Tensor:
+    return tensor._local_tensor if isinstance(tensor, DTensor) else tensor
+
+
+def _device(form: Form) -> str:
+    return "cuda" if form.is_cuda else "cpu"

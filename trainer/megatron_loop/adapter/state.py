@@ -1,0 +1,250 @@
+"""All that a rank of Megatron needs to continue as if it had never stopped.
+
+It has two parts. `optimizer` is large, and changes only in the update. The `values` are small, and
+change as soon as the next forward pass begins: buffers such as the expert bias, the amax history of
+FP8, the loss scale, random states and counters.
+"""
+
+from __future__ import annotations
+
+import copy
+import random
+from collections.abc import Iterator, MutableMapping
+from dataclasses import asdict
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from everstep.trainer.megatron_loop.adapter.optimizer_state import OptimizerState, Owners, leaves
+
+PRIVATE = (
+    "megatron.core.tensor_parallel.random:convert_cuda_rng_state",
+    "megatron.core.tensor_parallel.random:is_graph_safe_cuda_rng_tracker",
+)
+COUNTERS = (
+    "consumed_train_samples",
+    "skipped_train_samples",
+    "consumed_valid_samples",
+    "consumed_train_bins",
+)
+"""Those among the arguments, up to 0.20. Later versions have a TrainState."""
+FP8_TENSORS = ("scale", "amax_history")
+PLAIN = (bool, int, float, str, tuple, type(None))
+
+_Place = tuple[MutableMapping[str, Any], str]
+
+
+def counters() -> Any:
+    """The object on which Megatron counts iterations and samples."""
+    from megatron.training import global_vars
+
+    return getattr(global_vars, "get_train_state", global_vars.get_args)()
+
+
+class TrainingState:
+    """The state of this rank, in the objects that Megatron has built.
+
+    `position` is the rank's place within its replica. `iteration` and `flops` are counters that
+    older versions keep in local variables, so the loop sets them here.
+    """
+
+    def __init__(self, model: list[Any], optimizer: Any, scheduler: Any) -> None:
+        self.position, dense, experts = _place_in_the_job(model)
+        self.optimizer = OptimizerState(model, optimizer, dense, experts)
+        self.iteration, self.flops = 0, 0.0
+        self._modules = {
+            f"chunk {number} {name}": module
+            for number, chunk in enumerate(model)
+            for name, module in chunk.named_modules()
+        }
+        self._leaves, self._scheduler = list(leaves(optimizer)), scheduler
+        self._places: dict[str, _Place] | None = None
+        self._with_extra_state: dict[str, nn.Module] = {}
+        self._fp8_recipes: dict[str, Any] = {}
+        self._random: dict[str, Any] = {}
+
+    def tensors(self) -> dict[str, Tensor]:
+        """The live tensors among the values. They must be copied before the next forward pass."""
+        if self._places is None:
+            self._places = dict(self._find_tensors())
+            self._find_extra_state()
+        return {name: holder[key] for name, (holder, key) in self._places.items()}
+
+    def values(self) -> dict[str, Any]:
+        """A copy of the other values, which are on the host. Call `tensors` first."""
+        held = counters()
+        if hasattr(held, "__dataclass_fields__"):
+            counted = asdict(held)
+        else:
+            counted = {name: getattr(held, name) for name in COUNTERS if hasattr(held, name)}
+        counted |= {"iteration": self.iteration, "num_floating_point_operations_so_far": self.flops}
+        extra = {name: module.get_extra_state() for name, module in self._with_extra_state.items()}
+        return {
+            "counters": counted,
+            "scheduler": self._scheduler and self._scheduler.state_dict(),
+            "groups": [_plain(group) | {"params": len(group["params"])} for group in self._groups],
+            "loss scalers": [_plain(vars(scaler)) for scaler in self._scalers],
+            "extra state": copy.deepcopy(extra) | self._fp8_recipes,
+            "random": _random_states(),
+        }
+
+    def load(self, values: dict[str, Any], tensors: dict[str, Tensor]) -> None:
+        """Restore `values` and `tensors`, but for the random states."""
+        from megatron.core.num_microbatches_calculator import update_num_microbatches
+
+        counted = values["counters"]
+        vars(counters()).update(counted)
+        self.iteration = counted["iteration"]
+        self.flops = counted["num_floating_point_operations_so_far"]
+        if hasattr(counters(), "resume_iteration"):
+            counters().resume_iteration = self.iteration
+            counters().resume_num_floating_point_operations = self.flops
+        update_num_microbatches(consumed_samples=counted["consumed_train_samples"])
+        self._load_groups(values["groups"])
+        if self._scheduler is not None:
+            self._scheduler.load_state_dict(values["scheduler"])
+        for scaler, saved in zip(self._scalers, values["loss scalers"], strict=True):
+            vars(scaler).update(saved)
+        for name, extra in values["extra state"].items():
+            self._modules[name].set_extra_state(extra)
+        self._load_tensors(tensors)
+        self._random = values["random"]
+
+    def load_random_states(self) -> None:
+        """Restore these too. That comes last, as building data loaders may draw numbers."""
+        from megatron.core.tensor_parallel import random as megatron
+
+        saved, tracker = self._random, megatron.get_cuda_rng_tracker()
+        random.setstate(saved["python"])
+        kind, keys, *rest = saved["numpy"]
+        np.random.set_state((kind, keys.numpy().astype(np.uint32), *rest))
+        torch.set_rng_state(saved["torch"])
+        torch.cuda.set_rng_state(saved["cuda"])
+        as_generator = megatron.is_graph_safe_cuda_rng_tracker(tracker)
+        tracker.set_states(
+            {
+                name: megatron.convert_cuda_rng_state(state, to_graphable=as_generator)
+                for name, state in saved["tracker"].items()
+            }
+        )
+
+    @property
+    def _groups(self) -> list[dict[str, Any]]:
+        return [group for leaf in self._leaves for group in leaf.optimizer.param_groups]
+
+    @property
+    def _scalers(self) -> list[Any]:
+        return [each for leaf in self._leaves if (each := getattr(leaf, "grad_scaler", None))]
+
+    def _find_tensors(self) -> Iterator[tuple[str, _Place]]:
+        """Each is looked up anew in every step, as Megatron replaces some of them."""
+        for name, module in self._modules.items():
+            for key, buffer in module._buffers.items():
+                if buffer is not None and key not in module._non_persistent_buffers_set:
+                    yield f"{name}.{key}", (module._buffers, key)
+            for direction, scaling in _delayed_scaling(module):
+                for key in FP8_TENSORS:
+                    yield f"{name} {direction} {key}", (vars(scaling), key)
+        for number, scaler in enumerate(self._scalers):
+            yield f"loss scale {number}", (vars(scaler), "_scale")
+        for number, group in enumerate(self._groups):
+            for key in (key for key, value in group.items() if isinstance(value, Tensor)):
+                yield f"group {number} {key}", (group, key)
+
+    def _find_extra_state(self) -> None:
+        for name, module in self._modules.items():
+            if type(module).get_extra_state is nn.Module.get_extra_state:
+                continue
+            if any(_delayed_scaling(module)):
+                # It waits for the GPU. What changes of it is among the tensors.
+                self._fp8_recipes[name] = module.get_extra_state()
+            elif not hasattr(module, "fp8_meta") and module.get_extra_state() is not None:
+                self._with_extra_state[name] = module
+
+    def _load_groups(self, saved: list[dict[str, Any]]) -> None:
+        kept = ["params"]
+        if getattr(self._scheduler, "override_opt_param_scheduler", False):
+            kept += ["max_lr", "min_lr"]
+        steps = max((each.get("step", 0) for each in saved), default=0)
+        for group, values in zip(self._groups, saved, strict=True):
+            group.update({key: value for key, value in values.items() if key not in kept})
+            # With other replicas a rank may get parameters of a group in which it had none.
+            if steps and group["params"] and not values["params"]:
+                group["step"] = steps
+
+    @torch.no_grad()
+    def _load_tensors(self, saved: dict[str, Tensor]) -> None:
+        places = dict(self._find_tensors())
+        for name, tensor in saved.items():
+            if name not in places:
+                # An optimizer that is captured in a CUDA graph makes its step counter late.
+                _, number, key = name.split(" ", 2)
+                self._groups[int(number)][key] = tensor.cuda()
+                continue
+            holder, key = places[name]
+            if (holder[key].dtype, holder[key].shape) == (tensor.dtype, tensor.shape):
+                holder[key].copy_(tensor)
+            else:
+                # Megatron makes the expert bias float32 in the first forward pass.
+                holder[key].data = tensor.to(holder[key].device)
+
+
+def _place_in_the_job(model: list[Any]) -> tuple[str, Owners, Owners]:
+    """This rank's position, and who has the same dense and expert parameters.
+
+    Where weights are sharded in other ways, or modules have grids of their own, each rank saves all
+    that it has, and only a job of the same size can load that.
+    """
+    from megatron.core import parallel_state as grid
+    from megatron.training import get_args
+
+    args = get_args()
+    is_regular = (
+        grid.model_parallel_is_initialized()
+        and not any("FullySharded" in type(chunk).__name__ for chunk in model)
+        and not getattr(args, "use_megatron_fsdp", False)
+        and getattr(args, "gtp_weight_remat_size", 1) == 1
+        and getattr(args, "expert_gtp_weight_remat_size", 1) == 1
+    )
+    if not is_regular:
+        alone = Owners(f"rank {torch.distributed.get_rank()}")
+        return alone.name, alone, alone
+    stage = f"pp {grid.get_pipeline_model_parallel_rank()}"
+    dense = f"{stage} tp {grid.get_tensor_model_parallel_rank()}"
+    experts = f"{stage} ep {grid.get_expert_model_parallel_rank()}"
+    experts += f" etp {grid.get_expert_tensor_parallel_rank()}"
+    replicas = grid.get_data_parallel_group(with_context_parallel=True)
+    expert_replicas = grid.get_expert_data_parallel_group()
+    return (
+        f"{dense} cp {grid.get_context_parallel_rank()} {experts}",
+        Owners(dense, replicas.rank(), replicas.size()),
+        Owners(experts, expert_replicas.rank(), expert_replicas.size()),
+    )
+
+
+def _delayed_scaling(module: nn.Module) -> Iterator[tuple[str, Any]]:
+    """The scaling factors of a Transformer Engine module that follow from earlier steps."""
+    for direction in "scaling_fwd", "scaling_bwd":
+        scaling = vars(module).get("fp8_meta", {}).get(direction)
+        if hasattr(scaling, "amax_history"):
+            yield direction, scaling
+
+
+def _random_states() -> dict[str, Any]:
+    from megatron.core.tensor_parallel import random as megatron
+
+    kind, keys, *rest = np.random.get_state()
+    tracked = megatron.get_cuda_rng_tracker().get_states()
+    return {
+        "python": random.getstate(),
+        "numpy": (kind, torch.from_numpy(np.asarray(keys, np.int64)), *rest),
+        "torch": torch.get_rng_state(),
+        "cuda": torch.cuda.get_rng_state(),
+        "tracker": {name: megatron.convert_cuda_rng_state(each) for name, each in tracked.items()},
+    }
+
+
+def _plain(values: dict[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in values.items() if type(value) in PLAIN}

@@ -1,0 +1,15 @@
+"""Entry of a worker process of Megatron's loop. Importing this file loads no torch."""
+
+from __future__ import annotations
+
+from multiprocessing.connection import Connection
+
+from everstep.elastic.agent.processes import WorkerSpec
+from everstep.trainer.config.payload import Payload
+
+
+def worker_main(connection: Connection, spec: WorkerSpec) -> None:
+    """Run a worker until the job is over."""
+    from everstep.trainer.megatron_loop.supervisor import Supervisor
+
+    Supervisor(connection, spec, Payload.model_validate_json(spec.payload).config).run()

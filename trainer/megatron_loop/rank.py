@@ -1,0 +1,158 @@
+"""The process of one rank: it runs the user's script as torchrun would, for one generation.
+
+It never exits by itself. When it is done, or cannot go on, it says so and waits to be killed by its
+worker: so its peers see no broken connection, and any exit is a failure.
+"""
+
+from __future__ import annotations
+
+import atexit
+import gc
+import os
+import sys
+import threading
+import time
+import traceback
+from datetime import timedelta
+from multiprocessing.connection import Connection
+from typing import NoReturn
+
+import torch
+import torch.distributed as dist
+from setproctitle import setproctitle
+
+from everstep.elastic.protocol.messages import (
+    CheckpointRefused,
+    ConnectionLost,
+    Quiesced,
+    ScriptRaised,
+    WorkerMessage,
+)
+from everstep.elastic.rendezvous.client import RendezvousStore
+from everstep.elastic.snapshots.client import SnapshotLost
+from everstep.elastic.worker.link import AgentLink, Received
+from everstep.health.heartbeat import Activity
+from everstep.ntp.comm.process_groups import connection_error
+from everstep.trainer.megatron_loop.adapter import arguments, fewer_replicas, workarounds
+from everstep.trainer.megatron_loop.adapter.loop import CheckpointUnusable
+from everstep.trainer.megatron_loop.seat import Seat
+from everstep.trainer.megatron_loop.snapshots import WeightsNotFinite
+from everstep.trainer.megatron_loop.steps import Paused, Steps
+from everstep.trainer.megatron_loop.votes import Votes
+from everstep.trainer.megatron_loop.watch import Watch
+from everstep.trainer.script import snapshot as user_code
+from everstep.trainer.script.tracebacks import is_device_error, users_frames
+
+FOREVER = timedelta(days=365)
+"""The health monitor ends a wait that is too long, and knows whom to blame."""
+MOST_ERROR_CHARACTERS, MOST_FRAMES = 2000, 12
+
+
+def run_rank(connection: Connection, seat: Seat) -> NoReturn:
+    """Run the script. Raises only what ends the worker too: errors of the GPU or of memory."""
+    link = AgentLink(connection)
+    watch = Watch(seat, link)
+    try:
+        _run(seat, link, watch)
+    except Paused:
+        link.send(Quiesced(seat.plan.generation, seat.spec.member, None, False, 0.0))
+    except (Exception, SystemExit) as error:
+        if is_device_error(error):
+            raise
+        link.send(_report_of(error, seat, watch.step))
+    sys.stdout.flush()
+    watch.show(Activity.AWAITING_PLAN)
+    while True:
+        threading.Event().wait()
+
+
+def _run(seat: Seat, link: AgentLink, watch: Watch) -> None:
+    config, spec = seat.config, seat.spec
+    script = config.script.called
+    assert script is not None
+    setproctitle(f"everstep {config.job} {spec.member} rank {seat.rank}")
+    torch.cuda.set_device(seat.gpu)
+    workarounds.install()
+    arguments.install()
+    if seat.world_size < config.parallel.devices:
+        fewer_replicas.install(config.parallel.devices)
+    # Megatron measures --exit-duration-in-mins by the wall clock.
+    job_started = time.time() - (spec.clock.now() - spec.started_at)  # noqa: TID251
+    steps = Steps(seat, link, watch, job_started)
+
+    def receive(message: Received) -> None:
+        watch.receive(message)
+        steps.receive(message)
+
+    link.start(receive)
+    steps.votes = Votes(_meet(seat), seat.rank, seat.world_size)
+    sys.argv = [script.path, *script.arguments]
+    sys.path.insert(0, str(user_code.script_folder(script.path)))
+    try:
+        user_code.run_script(script.path)
+    except SystemExit as exit:
+        if exit.code:
+            raise
+    _exit_as_python_does()
+    steps.script_ended()
+
+
+def _meet(seat: Seat) -> dist.TCPStore:
+    """Start the store of this generation in rank 0, and set the variables that torchrun sets."""
+    spec, key = seat.spec, f"{seat.plan.generation}/master"
+    meeting = RendezvousStore(seat.plan.rendezvous, FOREVER.total_seconds(), spec.token)
+    if seat.rank == 0:
+        store = dist.TCPStore(spec.host, 0, None, True, FOREVER, wait_for_workers=False)
+        meeting.set(key, f"{spec.host}:{store.port}")
+    host, _, port = meeting.get(key).decode().rpartition(":")
+    if seat.rank != 0:
+        store = dist.TCPStore(host, int(port), None, False, FOREVER)
+    # The agent keeps a generation's keys only while one of its ranks is connected.
+    atexit.register(meeting.close)
+    nodes = [member.device.node for _, member in seat.plan.placement]
+    os.environ.update(
+        MASTER_ADDR=host,
+        MASTER_PORT=port,
+        RANK=str(seat.rank),
+        WORLD_SIZE=str(seat.world_size),
+        LOCAL_RANK=str(seat.gpu),
+        LOCAL_WORLD_SIZE=str(nodes.count(seat.node)),
+        GROUP_RANK=str(sorted(set(nodes)).index(seat.node)),
+        GROUP_WORLD_SIZE=str(len(set(nodes))),
+        TORCHELASTIC_USE_AGENT_STORE="True",
+    )
+    return store
+
+
+def _exit_as_python_does() -> None:
+    """Let the GPU finish, and files and loggers be closed."""
+    torch.cuda.synchronize()
+    atexit._run_exitfuncs()
+    gc.collect()
+    sys.stdout.flush()
+
+
+def _report_of(error: BaseException, seat: Seat, step: int) -> WorkerMessage:
+    generation, member = seat.plan.generation, seat.spec.member
+    if isinstance(error, CheckpointUnusable):
+        assert seat.plan.checkpoint is not None
+        return CheckpointRefused(generation, member, seat.plan.checkpoint, _told(error))
+    frames = users_frames(error)
+    is_of_snapshots = isinstance(error, SnapshotLost | ConnectionError) and not _raised_in(error)
+    if lost := error if is_of_snapshots else connection_error(error):
+        return ConnectionLost(generation, member, _told(lost))
+    lines = traceback.format_list(frames[-MOST_FRAMES:])
+    shown = "".join(["Traceback (most recent call last):\n", *lines, _told(error)])
+    step = error.step if isinstance(error, WeightsNotFinite) else step
+    return ScriptRaised(generation, member, step, _told(error), shown)
+
+
+def _raised_in(error: BaseException) -> bool:
+    """Whether the script, or a package that it uses, raised the error, and not everstep."""
+    innermost = traceback.extract_tb(error.__traceback__)[-1]
+    return innermost in users_frames(error)
+
+
+def _told(error: BaseException) -> str:
+    text = "".join(traceback.format_exception_only(error)).strip()
+    return text[:MOST_ERROR_CHARACTERS].encode(errors="replace").decode()

@@ -1,0 +1,135 @@
+"""Reads what a rank needs from a snapshot, which any number of ranks may have written."""
+
+from __future__ import annotations
+
+import io
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple, Protocol
+
+import msgspec
+import torch
+from torch import Tensor
+
+from everstep.ntp.layout.ranges import Range, subtract
+from everstep.trainer.megatron_loop.regions import Entry, Form, Index, Region
+
+BATCH_BYTES = 256 << 20
+"""So much is read into host memory at a time."""
+
+
+class SnapshotMisfit(RuntimeError):
+    """The snapshot lacks some of the model that the script has built."""
+
+
+class Reader(Protocol):
+    """The bytes of a snapshot: `elastic.snapshots.client.SnapshotReader`."""
+
+    @property
+    def world_size(self) -> int:
+        """The number of ranks that wrote it."""
+
+    def index(self, rank: int) -> bytes:
+        """The index of a rank's share."""
+
+    def read(self, rank: int, ranges: Sequence[tuple[int, memoryview]]) -> None:
+        """Fill each view with the bytes of a rank's share from its offset on."""
+
+
+class _Piece(NamedTuple):
+    offset: int
+    into: Tensor
+
+
+class Restore:
+    """The snapshot of `reader`, as `rank` of `world_size` loads it.
+
+    Shares are opened only until all is found, the nearest first. With the distributed optimizer and
+    as many ranks as before, that is the rank's own share alone.
+    """
+
+    def __init__(self, reader: Reader, rank: int, world_size: int) -> None:
+        self._reader = reader
+        middle = (rank + 0.5) * reader.world_size / world_size - 0.5
+        self._unopened = iter(sorted(range(reader.world_size), key=lambda r: abs(r - middle)))
+        self._indexes: list[Index] = []
+        self._entries: defaultdict[str, list[tuple[int, Entry]]] = defaultdict(list)
+
+    def index_at(self, position: str) -> Index:
+        """The index of the nearest rank that had this position in its replica."""
+        while not (found := [each for each in self._indexes if each.position == position]):
+            self._open_next(f"a rank at {position}")
+        return found[0]
+
+    @staticmethod
+    def values_of(index: Index) -> tuple[dict[str, Any], dict[str, Tensor]]:
+        """The values and the small tensors in an index."""
+        values, tensors = torch.load(io.BytesIO(index.values), weights_only=True)
+        return values, tensors
+
+    def forms(self, parameter: str) -> dict[str, Form]:
+        """The kinds of state that the snapshot has of a parameter."""
+        while not self._entries[parameter]:
+            self._open_next(parameter)
+        return {entry.kind: entry.form for _, entry in self._entries[parameter]}
+
+    def read(self, regions: Sequence[Region]) -> None:
+        """Fill the regions."""
+        pieces: defaultdict[int, list[_Piece]] = defaultdict(list)
+        for region in regions:
+            for rank, piece in self._pieces_of(region):
+                pieces[rank].append(piece)
+        for rank, some in pieces.items():
+            for batch in _batches(some):
+                landed = [torch.empty(piece.into.nbytes, dtype=torch.uint8) for piece in batch]
+                views = (memoryview(each.numpy()) for each in landed)  # type: ignore[arg-type]
+                self._reader.read(rank, [(p.offset, v) for p, v in zip(batch, views, strict=True)])
+                for piece, each in zip(batch, landed, strict=True):
+                    piece.into.copy_(each.view(piece.into.dtype))
+
+    def _pieces_of(self, region: Region) -> Iterator[tuple[int, _Piece]]:
+        whole = Range(region.start, region.start + region.values.numel())
+        missing, seen = [whole] if whole.stop > whole.start else [], 0
+        entries = self._entries[region.parameter]
+        while missing:
+            if seen == len(entries):
+                self._open_next(f"{region.kind} of {region.parameter}, elements {missing[0]}")
+                continue
+            rank, entry = entries[seen]
+            seen += 1
+            if (entry.kind, entry.form.dtype) != (region.kind, region.form.dtype):
+                continue
+            held = Range(entry.start, entry.start + entry.count)
+            for each in missing:
+                start, stop = max(each.start, held.start), min(each.stop, held.stop)
+                if start < stop:
+                    offset = entry.offset + (start - held.start) * region.values.itemsize
+                    into = region.values[start - whole.start : stop - whole.start]
+                    yield rank, _Piece(offset, into)
+            missing = [rest for each in missing for rest in subtract(each, [held])]
+
+    def _open_next(self, wanted: str) -> None:
+        rank = next(self._unopened, None)
+        if rank is None:
+            raise SnapshotMisfit(
+                f"the snapshot lacks {wanted}; the script must build the same model, with the same "
+                "parallelism and optimizer, as the one that was saved"
+            )
+        index = msgspec.msgpack.decode(self._reader.index(rank), type=Index)
+        self._indexes.append(index)
+        for entry in msgspec.msgpack.decode(index.entries, type=list[Entry]):
+            self._entries[entry.parameter].append((rank, entry))
+
+
+def _batches(pieces: Sequence[_Piece]) -> Iterator[list[_Piece]]:
+    batch: list[_Piece] = []
+    size = 0
+    for offset, into in pieces:
+        elements = BATCH_BYTES // into.itemsize
+        for number, part in enumerate(into.split(elements)):
+            if size + part.nbytes > BATCH_BYTES:
+                yield batch
+                batch, size = [], 0
+            batch.append(_Piece(offset + number * BATCH_BYTES, part))
+            size += part.nbytes
+    yield batch

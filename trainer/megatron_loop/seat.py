@@ -1,0 +1,54 @@
+"""What a rank's process is started with."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import cached_property
+
+from everstep.elastic.agent.processes import WorkerSpec
+from everstep.elastic.faults.schema import Fault
+from everstep.elastic.protocol.messages import SaveRequested
+from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.snapshots import SnapshotPlan
+from everstep.ntp.layout.groups import Coordinate
+from everstep.trainer.config.run import RunConfig
+
+
+@dataclass(frozen=True)
+class Seat:
+    """A worker's `place` in a `plan`. `gpu` is the index of its GPU on the host, and `faults` are
+    the injected ones that may still strike it. The worker may have got a `save_request` already."""
+
+    spec: WorkerSpec
+    config: RunConfig
+    plan: Plan
+    place: Coordinate
+    gpu: int
+    faults: tuple[Fault, ...] = ()
+    save_request: SaveRequested | None = None
+
+    @cached_property
+    def rank(self) -> int:
+        """Its global rank."""
+        return self.plan.megatron_rank(self.place)
+
+    @property
+    def world_size(self) -> int:
+        """The number of ranks."""
+        return len(self.plan.placement)
+
+    @property
+    def node(self) -> int:
+        """The number of its node."""
+        return self.spec.member.device.node
+
+    @property
+    def snapshots(self) -> SnapshotPlan:
+        """Where snapshots go, and which one is loaded."""
+        assert self.plan.snapshots is not None, "the plan is for everstep's own loop"
+        return self.plan.snapshots
+
+    @property
+    def speaks_for_all(self) -> bool:
+        """Whether it reports at once what all ranks know. No single failure takes both that do."""
+        return self.rank in (0, self.world_size - 1)

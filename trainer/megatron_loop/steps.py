@@ -1,0 +1,322 @@
+"""What everstep does between the steps of Megatron's loop.
+
+A snapshot is taken at the very end of a step, after its evaluation and its save. If a failure
+interrupts one of these, the step has no snapshot, and is redone together with them.
+`elastic.snapshots.commits` says how the ranks agree that a snapshot is committed. The same votes
+decide after which step all of them save a checkpoint, exit, or pause for a new plan.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from everstep.elastic.checkpoint.manifest import CheckpointId
+from everstep.elastic.protocol.messages import (
+    PhaseDone,
+    Quiesce,
+    RecoveryPhase,
+    SaveRequested,
+    ScriptEnded,
+    Sealed,
+    SnapshotInterval,
+)
+from everstep.elastic.snapshots import files, host_memory
+from everstep.elastic.snapshots.client import SnapshotReader, SnapshotWriter
+from everstep.elastic.snapshots.commits import Commits
+from everstep.elastic.worker.link import AgentLink, Received
+from everstep.health.heartbeat import Activity
+from everstep.trainer.megatron_loop.adapter.loop import Logged, MegatronLoop
+from everstep.trainer.megatron_loop.adapter.state import TrainingState
+from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+from everstep.trainer.megatron_loop.restore import Restore
+from everstep.trainer.megatron_loop.seat import Seat
+from everstep.trainer.megatron_loop.snapshots import Small, Snapshots
+from everstep.trainer.megatron_loop.step_reports import StepReports
+from everstep.trainer.megatron_loop.votes import Result, Votes
+from everstep.trainer.megatron_loop.watch import Watch
+
+SAVE, EXIT, PAUSE = "save", "exit", "pause"
+INTERVAL_STEPS = 20
+"""The interval between snapshots is averaged over so many steps."""
+
+
+class Paused(BaseException):
+    """All ranks have committed their step, and stop for the next plan. It is no Exception, so
+    that a script's handlers let it pass."""
+
+
+class HostMemoryShort(RuntimeError):
+    """The node has too little memory for the snapshots of its ranks."""
+
+
+class Steps:
+    """The `adapter.loop.Listener` of a rank. Make it before the script runs."""
+
+    def __init__(self, seat: Seat, link: AgentLink, watch: Watch, job_started: float) -> None:
+        self._seat, self._link, self._watch = seat, link, watch
+        self._loop = MegatronLoop(self, job_started)
+        self._reports = StepReports(seat, link)
+        self._commits = Commits()
+        self._state: TrainingState
+        self._snapshots: Snapshots | None = None
+        self.votes: Votes
+        self._vote: Future[Result] | None = None
+        self._votes_cast = 0
+        self._step_began = self._evaluation_began = 0.0
+        self._done = seat.plan.resume_step - 1
+        """The newest step that is done."""
+        self._has_snapshot: list[bool] = []
+        self._interval = 1.0
+        # The link's thread sets these two.
+        self._save_request, self._wants_pause = seat.save_request, False
+        self._saved = seat.plan.checkpoint.step if seat.plan.checkpoint else -1
+        """The newest step of which a checkpoint was begun."""
+        self._unsealed: list[int] = []
+        self._owes_checkpoint = False
+        self._sealing = ThreadPoolExecutor(1, "checkpoint-reports")
+        if seat.snapshots.restore is not None:
+            self._loop.load_nothing()
+        elif seat.plan.checkpoint is not None:
+            self._loop.load_checkpoint(seat.plan.checkpoint.step + 1)
+        around(torch.cuda.CUDAGraph, "capture_begin", self._capture_graph)
+
+    def receive(self, message: Received) -> None:
+        """Take a message of the agent, in the link's thread."""
+        if isinstance(message, SaveRequested):
+            self._save_request = message
+        elif isinstance(message, Quiesce):
+            self._wants_pause = True
+
+    # The start.
+
+    def model_built(self, state: TrainingState) -> None:
+        """Load the snapshot, if the plan names one."""
+        seat, self._state = self._seat, state
+        self._phase_done(RecoveryPhase.REBUILD)
+        self._watch.show(Activity.RESHARD)
+        if seat.snapshots.restore is None:
+            self._check_host_memory()
+        else:
+            reader = SnapshotReader(seat.snapshots, seat.node, seat.spec.token)
+            restore = Restore(reader, seat.rank, seat.world_size)
+            index = restore.index_at(state.position)
+            state.load(*restore.values_of(index))
+            state.optimizer.load(restore)
+            self._reports.take_over(index.unreported)
+            self._owes_checkpoint = index.owes_checkpoint
+        self._done = state.iteration - 1
+        self._phase_done(RecoveryPhase.RESHARD)
+
+    def training_begins(self) -> None:
+        """A restored snapshot may be on one node only, so commit a new one before any step."""
+        seat = self._seat
+        memory = SnapshotWriter(
+            seat.snapshots,
+            seat.node,
+            seat.spec.token,
+            seat.plan.generation,
+            seat.rank,
+            seat.world_size,
+        )
+        self._snapshots = Snapshots(self._state.optimizer, memory)
+        if seat.snapshots.restore is not None:
+            self._state.load_random_states()
+            self.commit_now()
+        self._phase_done(RecoveryPhase.RESUME)
+
+    def _check_host_memory(self) -> None:
+        seat = self._seat
+        ranks_here = sum(member.device.node == seat.node for _, member in seat.plan.placement)
+        needed = self._state.optimizer.expected_bytes()
+        if problem := host_memory.problem(needed, ranks_here, bool(seat.snapshots.buddies)):
+            raise HostMemoryShort(problem)
+
+    def _phase_done(self, phase: RecoveryPhase) -> None:
+        spec = self._seat.spec
+        self._link.send(PhaseDone(self._seat.plan.generation, spec.member, phase, spec.clock.now()))
+
+    # A step.
+
+    def step_begins(self, step: int) -> None:
+        """Before the first one, save what is still owed."""
+        if self._owes_checkpoint or self._seat.snapshots.saves_first:
+            self._owes_checkpoint = False
+            self._loop.save()
+        if self._seat.snapshots.saves_first:
+            self._loop.finish_saving()
+            raise SystemExit
+        self._step_began = self._seat.spec.clock.now()
+        self._watch.show(Activity.COMPUTING, step)
+
+    def update_begins(self) -> None:
+        """The update changes what is being copied."""
+        assert self._snapshots is not None
+        self._watch.show(Activity.OPTIMIZER)
+        self._snapshots.before_update()
+
+    def step_logged(self, step: int, logged: Logged) -> None:
+        """Keep the figures until the step is committed."""
+        self._done = step
+        self._reports.add(step, logged, self._step_began, self._watch.own_seconds())
+
+    @contextmanager
+    def evaluating(self) -> Iterator[None]:
+        """An evaluation has deadlines of its own."""
+        self._evaluation_began = self._seat.spec.clock.now()
+        with self._watch.during(Activity.VALIDATION):
+            yield
+
+    def evaluated(self, losses: dict[str, Tensor]) -> None:
+        """Keep its loss for the report of the next step."""
+        seconds = self._seat.spec.clock.now() - self._evaluation_began
+        self._reports.add_evaluation(losses, seconds)
+
+    @contextmanager
+    def saving(self, step: int) -> Iterator[None]:
+        """A save has deadlines of its own too."""
+        with self._watch.during(Activity.SAVING):
+            yield
+        self._saved = step
+        self._unsealed.append(step)
+
+    def step_ends(self, step: int, is_last: bool) -> bool:
+        """Act on the last vote, cast the next ballot, and take a snapshot."""
+        self._watch.show(Activity.VOTE)
+        agreed = self._count_vote()
+        if agreed & {SAVE, EXIT} and self._saved < step and self._seat.config.checkpoint.is_on:
+            self._loop.save()
+        if is_last or EXIT in agreed:
+            # The job ends with this step, or it is redone: its final save and tests belong to it.
+            self._watch.show(Activity.SAVING)
+            return not is_last
+        if self._unsealed and not self._loop.is_saving:
+            self._seal()
+        if PAUSE in agreed:
+            self.commit_now()
+            self.leave()
+            raise Paused
+        self._cast_ballot()
+        self._note_interval(step, self._take_snapshot())
+        return False
+
+    # Snapshots and votes.
+
+    def commit_now(self) -> None:
+        """Commit the present state, and wait for that. All ranks call it."""
+        self.commit_what_was_taken()
+        self._take_snapshot()
+        self.commit_what_was_taken()
+
+    def commit_what_was_taken(self) -> None:
+        """Wait until the snapshots that are under way are committed. All ranks call it."""
+        assert self._snapshots is not None
+        self._count_vote()
+        self._snapshots.wait()
+        self._cast_ballot()
+        self._count_vote()
+
+    def _take_snapshot(self) -> bool:
+        assert self._snapshots is not None
+        state, slot = self._state, self._commits.take_slot(self._done)
+        if slot is not None:
+            owes = self._owes_checkpoint or bool(self._unsealed)
+            tensors = state.tensors()
+            small = Small(state.position, tensors, state.values(), self._reports.unreported, owes)
+            self._snapshots.take(self._done, slot, small)
+        return slot is not None
+
+    def _cast_ballot(self) -> None:
+        assert self._snapshots is not None
+        under_way, request = self._commits.begin_vote(), self._save_request
+        words = [str(step) for step in under_way if not self._snapshots.is_complete(step)]
+        if request is not None and request.generation == self._seat.plan.generation:
+            words += [EXIT] if request.last else [SAVE] * (self._saved <= request.after)
+        words += [PAUSE] * self._wants_pause
+        self._votes_cast += 1
+        choices = [*map(str, under_way), SAVE, EXIT, PAUSE]
+        self._vote = self.votes.cast(
+            f"vote {self._votes_cast}", choices, words, self._reports.news()
+        )
+
+    def _count_vote(self) -> frozenset[str]:
+        if self._vote is None:
+            return frozenset()
+        assert self._snapshots is not None
+        (words, news), self._vote = self._vote.result(), None
+        self._reports.hear(news)
+        committed = self._commits.count([int(word) for word in words if word.isdigit()])
+        if committed is not None:
+            self._snapshots.release(committed)
+            self._reports.report(committed)
+        return words
+
+    def _note_interval(self, step: int, has_snapshot: bool) -> None:
+        self._has_snapshot.append(has_snapshot)
+        if len(self._has_snapshot) < INTERVAL_STEPS:
+            return
+        interval = round(INTERVAL_STEPS / max(1, sum(self._has_snapshot)), 1)
+        if interval != self._interval and self._seat.rank == 0:
+            spec, generation = self._seat.spec, self._seat.plan.generation
+            self._link.send(SnapshotInterval(generation, spec.member, step, interval))
+        self._has_snapshot, self._interval = [], interval
+
+    def _capture_graph(self, call: Call) -> None:
+        """A call of CUDA from another thread would ruin the capture of a graph."""
+        if self._snapshots is not None:
+            self._snapshots.wait_for_gpu()
+            self._snapshots.before_update()
+        self._reports.wait_for_gpu()
+        call()
+
+    # Checkpoints, and the end.
+
+    def _seal(self) -> None:
+        """The checkpoints that were begun are complete, which commits their steps too."""
+        self._share_figures(f"checkpoint {self._unsealed[-1]} after vote {self._votes_cast}")
+        self._reports.report(self._unsealed[-1])
+        for step in self._unsealed if self._seat.rank == 0 else ():
+            self._sealing.submit(self._report_checkpoint, step)
+        self._unsealed = []
+
+    def _share_figures(self, name: str) -> None:
+        self._reports.hear(self.votes.cast(name, news=self._reports.news()).result().news)
+
+    def _report_checkpoint(self, step: int) -> None:
+        seat, size = self._seat, 0
+        save = seat.config.checkpoint.location
+        with suppress(OSError):
+            for folder, _, names in os.walk(Path(save, f"iter_{step + 1:07}")):
+                size += sum(Path(folder, name).stat().st_size for name in names)
+        self._link.send(Sealed(CheckpointId(step, seat.plan.generation), seat.spec.member, size))
+        with suppress(OSError):
+            files.remove_up_to(save, step)
+
+    def script_ended(self) -> None:
+        """The script has ended well here. Once it has on all ranks, report what is left."""
+        seat = self._seat
+        self._watch.show(Activity.AWAITING_PLAN)
+        self._count_vote()
+        self._share_figures("end")
+        self._reports.report(self._done)
+        if self._unsealed:
+            self._seal()
+        self._sealing.shutdown()
+        if seat.speaks_for_all:
+            is_early = self._loop.has_exited
+            self._link.send(
+                ScriptEnded(seat.plan.generation, seat.spec.member, self._done, is_early)
+            )
+
+    def leave(self) -> None:
+        """Wait until no rank needs this one any more. All ranks call it."""
+        self._sealing.shutdown()
+        # The store ends with rank 0, which may be gone as soon as all have voted.
+        with suppress(RuntimeError):
+            self.votes.cast("leave").result()

@@ -1,0 +1,247 @@
+"""A worker of Megatron's loop: the process that starts and ends the ranks on one GPU.
+
+It performs what `elastic.worker.restarts` decides. It has no thread and never starts CUDA, so it
+can fork. It keeps a *standby* process ready, which has imported Megatron and becomes the next rank.
+
+While there is a rank, the worker passes messages between it and the agent, heartbeats too: a rank
+that hangs makes its worker look hung. A rank that dies takes its worker with it, in the same way,
+so the agent sees the failure as it was.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import signal
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from multiprocessing.connection import Connection
+
+import msgspec
+import torch
+from setproctitle import setproctitle
+
+from everstep.elastic.agent.processes import PRINT_STACKS, WorkerSpec
+from everstep.elastic.faults.injection import injected
+from everstep.elastic.faults.schema import without_struck
+from everstep.elastic.linux.system_calls import adopt_orphans
+from everstep.elastic.protocol.messages import (
+    Adopt,
+    AgentMessage,
+    FaultFired,
+    NewFault,
+    PhaseDone,
+    Quiesce,
+    Quiesced,
+    Ready,
+    RecoveryPhase,
+    SaveRequested,
+    Stop,
+    Struck,
+    WorkerHeartbeat,
+    WorkerMessage,
+)
+from everstep.elastic.protocol.plan_delta import PlanChange
+from everstep.elastic.protocol.plan_history import PlanHistory
+from everstep.elastic.worker import restarts
+from everstep.health.heartbeat import Activity, ActivityLog
+from everstep.trainer.burn_in.admission import accelerator_name, find_defect, in_training
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.megatron_loop.adapter.imports import import_training
+from everstep.trainer.megatron_loop.children import Child, die_alike, end_orphans
+from everstep.trainer.megatron_loop.rank import run_rank
+from everstep.trainer.megatron_loop.seat import Seat
+from everstep.trainer.step.accelerators import accelerator_of
+from everstep.trainer.step.worker_entry import recording_errors
+
+
+class Supervisor:
+    """One worker, whose agent is at the other end of `agent`."""
+
+    def __init__(self, agent: Connection, spec: WorkerSpec, config: RunConfig) -> None:
+        self._agent, self._spec, self._config = agent, spec, config
+        # It leaves the controller time to get the answer of a rank that had to be killed.
+        pause_seconds = spec.health.pause_timeout_seconds * 2 / 3
+        self._restarts = restarts.Restarts(spec.member, pause_seconds)
+        self._plans = PlanHistory()
+        self._faults = list(in_training(spec.faults))
+        self._save_request: SaveRequested | None = None
+        self._rank: Child | None = None
+        self._standby: Child | None = None
+        self._is_rank_beating = False
+        self._log = ActivityLog(*spec.member, time.monotonic())
+        self._gpu = 0
+        self._from_agent = msgspec.msgpack.Decoder(AgentMessage)
+        self._from_rank = msgspec.msgpack.Decoder(list[WorkerMessage])
+
+    def run(self) -> None:
+        """Serve until the job is over, or the agent is gone."""
+        spec = self._spec
+        adopt_orphans()
+        signal.signal(PRINT_STACKS, self._pass_signal_on)
+        self._gpu, accelerator, defect = self._check_gpu()
+        self._fork_standby()
+        # Else the title erases /proc/PID/environ, by which others tell whose process this is.
+        os.environ.setdefault("SPT_NOENV", "1")
+        setproctitle(f"everstep {self._config.job} {spec.member} worker")
+        self._send(Ready(spec.member, accelerator, defect))
+        beat_at = 0.0
+        while self._serve(timeout=max(0.0, beat_at - time.monotonic())):
+            if (now := time.monotonic()) >= beat_at:
+                beat_at = now + spec.health.heartbeat_seconds
+                self._decide(restarts.Tick())
+                if self._rank is None or self._rank.is_killed or not self._is_rank_beating:
+                    self._send(WorkerHeartbeat(self._log.heartbeat(now)))
+
+    def _serve(self, timeout: float) -> bool:
+        """Handle what happens next; returns whether to go on."""
+        rank, ready = self._rank, select.poll()
+        ready.register(self._agent, select.POLLIN)
+        if rank is not None:
+            ready.register(rank.sentinel, select.POLLIN)
+            if not rank.connection.closed:
+                ready.register(rank.connection, select.POLLIN)
+        readable = {descriptor for descriptor, _ in ready.poll(1000 * timeout)}
+        if rank is not None:
+            self._read_rank(rank)
+            if rank.sentinel in readable:
+                self._rank_ended(rank)
+        return self._agent.fileno() not in readable or self._read_agent()
+
+    def _read_agent(self) -> bool:
+        try:
+            data = self._agent.recv_bytes()
+        except (EOFError, OSError):
+            return False
+        match message := self._from_agent.decode(data):
+            case Stop():
+                return False
+            case Quiesce():
+                self._decide(message, data)
+                return True
+            case Adopt() | PlanChange():
+                self._plans.add(message)
+                plan = self._plans.newest()
+                assert plan is not None, "a plan was just added"
+                self._decide(Adopt(plan))
+                return True
+            case SaveRequested():
+                self._save_request = message
+            case Struck(fault):
+                self._faults = without_struck(self._faults, [fault])
+            case NewFault() if (fault := injected(message)) and fault.at_step is not None:
+                self._faults.append(fault)
+        self._tell_rank(data)
+        return True
+
+    def _read_rank(self, rank: Child) -> None:
+        while not rank.connection.closed and rank.connection.poll():
+            try:
+                messages = self._from_rank.decode(rank.connection.recv_bytes())
+            except (EOFError, OSError):
+                rank.connection.close()
+                return
+            self._is_rank_beating = True
+            last = messages[-1]
+            if isinstance(last, PhaseDone) and last.phase is RecoveryPhase.RESUME:
+                # Not sooner, as its imports would compete with the recovery.
+                self._fork_standby()
+            fired = {each.fault for each in messages if isinstance(each, FaultFired)}
+            self._faults = [fault for fault in self._faults if fault.id not in fired]
+            if isinstance(last, Quiesced):
+                # The rank has paused. Its worker answers, once the GPU is free.
+                messages.pop()
+                rank.kill()
+            self._send(*messages)
+
+    def _rank_ended(self, rank: Child) -> None:
+        self._rank, code = None, rank.join()
+        if not rank.is_killed:
+            die_alike(code)
+        end_orphans(but=self._standby)
+        self._show(Activity.AWAITING_PLAN, 0)
+        self._decide(restarts.RankEnded())
+
+    def _decide(self, event: restarts.Event, encoded: bytes = b"") -> None:
+        for effect in self._restarts.handle(event, self._spec.clock.now()):
+            match effect:
+                case restarts.StartRank():
+                    self._start_rank(effect)
+                case restarts.PauseRank():
+                    self._tell_rank(encoded)
+                case restarts.KillRank():
+                    assert self._rank is not None
+                    self._rank.kill()
+                case Quiesced():
+                    self._send(effect)
+
+    def _start_rank(self, start: restarts.StartRank) -> None:
+        if self._standby is not None and self._standby.has_ended:
+            self._standby.join()
+            self._standby = None
+        rank = self._fork_standby()
+        self._rank, self._standby, self._is_rank_beating = rank, None, False
+        self._show(Activity.REBUILD, start.plan.generation)
+        faults, request = tuple(self._faults), self._save_request
+        seat = Seat(self._spec, self._config, start.plan, start.place, self._gpu, faults, request)
+        with suppress(OSError):
+            rank.connection.send(seat)
+
+    def _fork_standby(self) -> Child:
+        """The standby process; a new one, if there is none."""
+        spec = self._spec
+
+        def main(connection: Connection) -> None:
+            with recording_errors(spec):
+                setproctitle(f"everstep {self._config.job} {spec.member} standby")
+                # A large plan does not fit into the socket, and the worker must not wait for it.
+                seat = ThreadPoolExecutor(1).submit(connection.recv)
+                import_training()
+                run_rank(connection, seat.result())
+
+        if self._standby is None:
+            others = [self._rank.connection] if self._rank is not None else []
+            self._standby = Child(main, [self._agent, *others])
+        return self._standby
+
+    def _show(self, activity: Activity, generation: int) -> None:
+        """What the worker's own heartbeats say, while no rank sends any."""
+        self._log.begin(activity, 0, time.monotonic(), generation=generation, cold=True)
+
+    def _check_gpu(self) -> tuple[int, str, str]:
+        """The index of this worker's GPU, its UUID, and what is wrong with it, if anything."""
+        spec, config = self._spec, self._config
+
+        def main(connection: Connection) -> None:
+            with recording_errors(spec):
+                index = accelerator_of(
+                    spec.member.device, config.cluster, torch.cuda.device_count()
+                )
+                if index is None:
+                    raise RuntimeError("Megatron's loop needs GPUs, and torch sees none here")
+                torch.cuda.set_device(index)
+                device, dtype = torch.device("cuda", index), getattr(torch, config.train.dtype)
+                defect = find_defect(spec, config, dtype, device)
+                connection.send((index, accelerator_name(device), defect))
+
+        checking = Child(main, [self._agent])
+        try:
+            found: tuple[int, str, str] = checking.connection.recv()
+        except EOFError:
+            die_alike(checking.join())
+        checking.join()
+        return found
+
+    def _send(self, *messages: WorkerMessage) -> None:
+        self._agent.send_bytes(msgspec.msgpack.encode(messages))
+
+    def _tell_rank(self, data: bytes) -> None:
+        if self._rank is not None:
+            # A rank that died meanwhile is noticed by its sentinel.
+            with suppress(OSError):
+                self._rank.connection.send_bytes(data)
+
+    def _pass_signal_on(self, number: int, _: object) -> None:
+        if self._rank is not None:
+            os.kill(self._rank.pid, number)
