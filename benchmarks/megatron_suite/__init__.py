@@ -1,0 +1,1 @@
+"""The training cases of Megatron-LM's functional suite, under `everstep megatron`."""
