@@ -93,7 +93,7 @@ conda-test: conda-install engine-install ## Test Megatron-LM's scripts, Transfor
 	$(CONDA_PYTEST) -m 'chaos or not chaos' tests/scripts/test_megatron_lm.py \
 		tests/released/test_released_megatron_lm.py tests/gloo/test_models.py \
 		tests/gloo/test_models_beside_megatron.py -k 'megatron_lm or beside or regains or uneven_shards or fast_paths'
-	$(CONDA_PYTEST) tests/engine tests/stock
+	$(CONDA_PYTEST) tests/engine tests/stock tests/megatron_loop
 
 # What a machine with Python 3.12 and torch may lack, for one without a package index.
 WHEELS := build/wheels

@@ -26,7 +26,7 @@ settings.register_profile(
 )
 settings.load_profile("untimed")
 # `make conda-test` names these folders, which need megatron-core 0.19 or newer.
-collect_ignore = ["engine", "stock"]
+collect_ignore = ["engine", "megatron_loop", "stock"]
 
 
 def pytest_configure() -> None:

@@ -17,6 +17,7 @@ import tempfile
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache
+from importlib.util import find_spec
 from multiprocessing.connection import Connection
 from pathlib import Path
 from unittest.mock import patch
@@ -39,6 +40,8 @@ def server() -> spawn.ForkServer:
 def _server(is_emulated: bool, has_engine: bool) -> spawn.ForkServer:
     preload = ("everstep.trainer.step.preload", "everstep.trainer.cli.launch", __name__)
     preload += ("everstep.trainer.step.script_preload",)
+    if is_emulated and find_spec("megatron.training"):
+        preload += ("everstep.trainer.megatron_loop.preload",)
     if is_emulated:
         # Ranks that run a function of a test would each take a second to import the last two.
         preload = ("tests.emulator.preload", *preload, "pytest", "hypothesis.strategies")

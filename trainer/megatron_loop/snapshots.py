@@ -171,9 +171,9 @@ class Snapshots:
         placed, entries, tensors = arrived.result()
         for entry, view in placed:
             # A sum is finite only if all terms are, and needs no memory.
-            if entry.kind == WEIGHT and view.is_floating_point() and view.itemsize > 1:
-                if not view.sum(dtype=torch.float32).isfinite():
-                    raise WeightsNotFinite(step, entry.parameter)
+            is_weight = entry.kind == WEIGHT and view.is_floating_point() and view.itemsize > 1
+            if is_weight and not view.sum(dtype=torch.float32).isfinite():
+                raise WeightsNotFinite(step, entry.parameter)
         values = io.BytesIO()
         torch.save((small.values, tensors), values)
         unreported = tuple(each.result() for each in small.unreported)

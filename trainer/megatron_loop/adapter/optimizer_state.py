@@ -2,7 +2,7 @@
 
 A snapshot is copied from the live tensors and into them. Megatron's own state dicts would do, but
 they cannot be taken in every step: some make copies, wait for the GPU or run collectives. And what
-`load_checkpoint` restores of them depends on a dozen flags, and on the size of the gradient buckets.
+`load_checkpoint` restores depends on a dozen flags, and on the size of the gradient buckets.
 """
 
 from __future__ import annotations

@@ -1,0 +1,3 @@
+from tests.stock.conftest import stock
+
+__all__ = ["stock"]
