@@ -56,7 +56,7 @@ def suite_cases(checkout: Path) -> Iterator[Case]:
     for file in sorted(root.rglob("model_config.yaml")):
         name, config = file.parent.relative_to(root).as_posix(), _read(file)
         family = name.partition("/")[0]
-        if config.get("MODE") in ("inference", "rl") or "nemo" in family:
+        if config.get("MODE") in ("inference", "rl") or family == "gpt-nemo":
             continue
         if given := config.get("MODEL_ARGS"):
             # Cases that no recipe names are run like their family, and release cases by hand.
