@@ -231,6 +231,7 @@ bench: $(STAMP) $(KUBE) $(PEERS)/.installed ## Measure recovery, overhead, wrong
 	$(BIN)/python -m benchmarks.observe
 	$(BIN)/python -m benchmarks.kubernetes
 	$(BIN)/python -m benchmarks.checkpoint
+	$(BIN)/python -m benchmarks.snapshot
 	$(BIN)/python -m benchmarks.scale
 	$(BIN)/python -m benchmarks.all_reduce
 

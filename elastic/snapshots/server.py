@@ -135,7 +135,7 @@ class SnapshotServer:
         local = socket.create_server(local_name(address), family=socket.AF_UNIX)
         self._listeners = [remote, local]
         for listener in self._listeners:
-            _start_thread(partial(self._accept, listener))
+            _start_thread(partial(self._accept, listener), "snapshot listener")
         return address
 
     def fence(self, generation: int) -> tuple[HeldSnapshot, ...]:
@@ -460,8 +460,8 @@ class SnapshotServer:
             raise
 
 
-def _start_thread(work: Callable[[], object]) -> threading.Thread:
+def _start_thread(work: Callable[[], object], name: str = "snapshots") -> threading.Thread:
     """Run `work` in a thread that does not keep the process from ending."""
-    thread = threading.Thread(target=work, name="snapshots", daemon=True)
+    thread = threading.Thread(target=work, name=name, daemon=True)
     thread.start()
     return thread

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import closing
 from multiprocessing import Pipe
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
 import msgspec
+import pytest
 from builders import job_clock, job_shape, step_done
 from clusters import start
 
@@ -44,10 +46,14 @@ from everstep.elastic.protocol.messages import (
     Struck,
     WorkerHeartbeat,
     WorkerMessage,
+    WriteSnapshot,
 )
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import publication
+from everstep.elastic.protocol.snapshots import SnapshotId, SnapshotPlan
 from everstep.elastic.protocol.topology import Member
+from everstep.elastic.snapshots.client import SnapshotWriter
+from everstep.elastic.snapshots.files import folder_of, newest_on_disk
 from everstep.elastic.store.memory import MemoryStore
 from everstep.elastic.store.port import Change
 from everstep.health.events import DeviceId, FaultKind
@@ -56,7 +62,7 @@ from everstep.health.heartbeat import Activity, Heartbeat, Span
 FAULTS = tuple(
     Fault(number, 3, None, None, SlotTarget(0, 0), FaultInjection.SIGKILL, 0) for number in (1, 2)
 )
-TIMEOUT_SECONDS = 1.0
+TIMEOUT_SECONDS = 30.0
 """Spent only by a test that fails."""
 
 
@@ -121,7 +127,7 @@ class Spawner:
 class Node:
     """The agent of a node with two devices, and what it writes."""
 
-    def __init__(self, logs: Path, health: HealthConfig) -> None:
+    def __init__(self, logs: Path, health: HealthConfig, **more: Any) -> None:
         self.store = MemoryStore()
         self.spawner = Spawner()
         self.devices = (DeviceId(0, 0), DeviceId(0, 1))
@@ -138,6 +144,7 @@ class Node:
             payload="",
             clock=job_clock(),
             started_at=0.0,
+            **more,
         )
         self.agent = Agent(spec, self.store, self.spawner)  # type: ignore[arg-type]
         self.serving: asyncio.Task[Departure] | None = None
@@ -174,6 +181,7 @@ def with_node(
     drain_timeout_seconds: float = 60.0,
     report_seconds: float = 60.0,
     heartbeat_seconds: float = 0.25,
+    **spec: Any,
 ) -> Departure:
     async def main() -> Departure:
         health = HealthConfig(
@@ -182,7 +190,7 @@ def with_node(
             heartbeat_seconds=heartbeat_seconds,
             probes=False,
         )
-        node = Node(tmp_path, health)
+        node = Node(tmp_path, health, **spec)
         serving = node.serving = asyncio.create_task(node.agent.run())
         try:
             await node.written(lambda m: isinstance(m, AgentRecord) and len(m.ready) == 2)
@@ -454,5 +462,57 @@ def test_a_new_worker_begins_with_a_whole_plan(tmp_path: Path) -> None:
         node.spawner.workers[lost].kill()
         await node.written(lambda m: isinstance(m, AgentRecord) and Member(lost, 2) in m.ready)
         assert await node.received(lost) == Adopt(again.plan)
+
+    with_node(tmp_path, story)
+
+
+def test_snapshots_are_reported_and_fenced_with_the_answers_and_end_with_the_life(
+    tmp_path: Path,
+) -> None:
+    async def story(node: Node) -> None:
+        key = agent_key("job", 0)
+        record = decode("job", key, await node.store.get(key))
+        assert record.rack == "r1"
+        plan = SnapshotPlan(servers={0: record.snapshots}, buddies={})
+        token = node.spawner.workers[node.devices[0]].spec.token
+        with closing(SnapshotWriter(plan, 0, token, 1, 0, 1)) as writer:
+            await node.command(Quiesce(2, False, (), "because"))
+            for device in node.devices:
+                await node.received(device)
+            # Ranks that are asked to pause still take their snapshots.
+            for step in (0, 1):
+                writer.memory(step, 8)
+                writer.seal(step, step, b"")
+            for device in node.devices:
+                node.spawner.workers[device].send(answer(Member(device, 1)))
+            report = await node.written(lambda m: isinstance(m, NodeReport))
+            assert [held.snapshot for held in report.snapshots] == [(1, 0), (1, 1)]
+            with pytest.raises(ConnectionError, match="generation 1 is over"):
+                writer.release(1)
+
+        restore = SnapshotId(1, 1)
+        snapshots = msgspec.structs.replace(plan, restore=restore, holders=((0,),))
+        planned = start(job_shape()).plan
+        await node.command(
+            Adopt(msgspec.structs.replace(planned, generation=2, snapshots=snapshots))
+        )
+        await node.received(node.devices[0])
+        for snapshot in (SnapshotId(1, 0), restore):
+            await node.command(WriteSnapshot(snapshot, (0,), folder_of(str(tmp_path), snapshot)))
+            progress = await node.written(lambda m: isinstance(m, NodeProgress))
+            (written,) = progress.reports
+            assert (written.snapshot, not written.problem) == (snapshot, snapshot == restore)
+        assert newest_on_disk(str(tmp_path)) == restore
+
+        await node.store.delete(key)
+        assert await node.written(lambda m: isinstance(m, NodeReport)) == NodeReport(2, 0, ())
+
+    with_node(tmp_path, story, has_snapshots=True, rack="r1")
+
+
+def test_a_job_on_eversteps_own_loop_has_no_port_for_snapshots(tmp_path: Path) -> None:
+    async def story(node: Node) -> None:
+        key = agent_key("job", 0)
+        assert decode("job", key, await node.store.get(key)).snapshots == ""
 
     with_node(tmp_path, story)

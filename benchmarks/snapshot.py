@@ -1,0 +1,140 @@
+"""What a snapshot costs under Megatron's own loop.
+
+    python -m benchmarks.snapshot [--mebibytes 256] [--rounds 15]
+
+The copy to the buddy is `SnapshotWriter.seal` between two agents' servers, each in a process of its
+own, with the checksums on both sides. It is compared with bare TCP transfers of the same bytes to
+another process, by `sendall` and by `sendfile`. All use the loopback interface and memory that was
+touched before. They take turns, so that a change of the machine's speed affects all alike.
+"""
+
+from __future__ import annotations
+
+import argparse
+import mmap
+import multiprocessing
+import os
+import socket
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from multiprocessing.connection import Connection
+from statistics import median, quantiles
+
+from benchmarks.common import run_main
+from everstep.elastic.linux.system_calls import memfd_create
+from everstep.elastic.protocol.snapshots import SnapshotPlan
+from everstep.elastic.snapshots.client import SnapshotWriter
+from everstep.elastic.snapshots.commits import SLOTS
+from everstep.elastic.snapshots.server import SnapshotServer
+
+HOST, TOKEN = "127.0.0.1", "benchmark"
+COPY_TARGET = 0.7
+COPY, SENDALL, SENDFILE = "copy to the buddy", "bare TCP, sendall", "bare TCP, sendfile"
+
+
+def serve_snapshots(parent: Connection, node: int) -> None:
+    """Be the snapshot memory of a node until the parent hangs up."""
+    parent.send(SnapshotServer(node, TOKEN, print).start(HOST))
+    with suppress(EOFError):
+        parent.recv()
+
+
+def receive_bare(parent: Connection, size: int) -> None:
+    """Receive `size` bytes again and again into as many buffers as a buddy has, and confirm it."""
+    buffers = [memoryview(mmap.mmap(-1, size)) for _ in range(SLOTS)]
+    with socket.create_server((HOST, 0)) as listener:
+        parent.send(f"{HOST}:{listener.getsockname()[1]}")
+        connection, _ = listener.accept()
+    with connection:
+        while connection.recv_into(buffers[0], size, socket.MSG_WAITALL) == size:
+            connection.sendall(b"\0")
+            buffers.append(buffers.pop(0))
+
+
+@contextmanager
+def listening(main: Callable[[Connection, int], None], argument: int) -> Iterator[str]:
+    """The address of a process that runs `main` while the block lasts."""
+    context = multiprocessing.get_context("spawn")
+    ours, theirs = context.Pipe()
+    process = context.Process(target=main, args=(theirs, argument), daemon=True)
+    process.start()
+    theirs.close()
+    try:
+        yield ours.recv()
+    finally:
+        process.kill()
+        process.join()
+        ours.close()
+
+
+def measure_copies(size: int, rounds: int) -> dict[str, list[float]]:
+    """The seconds that each way to transfer `size` bytes took in each round."""
+    with ExitStack() as stack:
+        servers = {node: stack.enter_context(listening(serve_snapshots, node)) for node in (0, 1)}
+        plan = SnapshotPlan(servers=servers, buddies={0: 1, 1: 0})
+        writer = stack.enter_context(closing(SnapshotWriter(plan, 0, TOKEN, 1, 0, 1)))
+        port = int(stack.enter_context(listening(receive_bare, size)).rpartition(":")[2])
+        bare = stack.enter_context(socket.create_connection((HOST, port)))
+        bare.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        file = stack.enter_context(os.fdopen(memfd_create("bare"), "r+b"))
+        file.write(os.urandom(size))
+        file.flush()
+        data = stack.enter_context(mmap.mmap(file.fileno(), size))
+        for slot in range(SLOTS):
+            writer.memory(slot, size)[:] = data
+
+        def copy(step: int) -> None:
+            writer.memory(step % SLOTS, size)
+            writer.seal(step % SLOTS, step, b"")
+            writer.release(step)
+
+        def sendall(step: int) -> None:
+            bare.sendall(data)
+            bare.recv(1)
+
+        def sendfile(step: int) -> None:
+            bare.sendfile(file, 0, size)
+            bare.recv(1)
+
+        ways = [(COPY, copy), (SENDALL, sendall), (SENDFILE, sendfile)]
+        seconds: dict[str, list[float]] = {name: [] for name, _ in ways}
+        for step in range(SLOTS + rounds):
+            for name, transfer in ways:
+                began = time.perf_counter()
+                transfer(step)
+                # The first use of each slot pays for its pages.
+                if step >= SLOTS:
+                    seconds[name].append(time.perf_counter() - began)
+            ways.append(ways.pop(0))
+        return seconds
+
+
+def report_copies(size: int, seconds: dict[str, list[float]]) -> None:
+    """Print the rates, and that of the copy as a fraction of each bare one in the same round."""
+    for name, taken in seconds.items():
+        print(f"{name:<20}{size / median(taken) / 1e9:6.2f} GB/s")
+    for name in (SENDALL, SENDFILE):
+        ratios = [bare / ours for bare, ours in zip(seconds[name], seconds[COPY], strict=True)]
+        low, middle, high = quantiles(ratios)
+        print(
+            f"{COPY} / {name}: {middle:.2f} (quartiles {low:.2f} and {high:.2f}; "
+            f"target {COPY_TARGET})"
+        )
+
+
+def main() -> None:
+    """Measure, and print the results."""
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("--mebibytes", type=int, default=256, help="size of a rank's share")
+    parser.add_argument("--rounds", type=int, default=15, help="transfers of each kind")
+    arguments = parser.parse_args()
+    if arguments.mebibytes < 1 or arguments.rounds < 2:
+        parser.error("--mebibytes must be at least 1, and --rounds at least 2")
+    size = arguments.mebibytes << 20
+    report_copies(size, measure_copies(size, arguments.rounds))
+    # The second measurement goes here: the host time of a snapshot in the training thread.
+
+
+if __name__ == "__main__":
+    run_main(main)

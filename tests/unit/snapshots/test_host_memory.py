@@ -1,0 +1,65 @@
+"""The check of host memory, on files that are laid out as the kernel's."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from everstep.elastic.snapshots.host_memory import problem
+
+GIB = 1 << 30
+
+
+def host(root: Path, available_gib: int, files: dict[str, object]) -> Path:
+    meminfo = f"MemTotal: 999999999 kB\nMemAvailable: {available_gib << 20} kB\nHugePages_Free: 0\n"
+    for name, content in {"proc/meminfo": meminfo, **files}.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(f"{content}\n".replace("\n\n", "\n"))
+    return root
+
+
+def test_a_buddy_doubles_what_is_needed(tmp_path: Path) -> None:
+    root = host(tmp_path, 90, {})
+    assert problem(2 * GIB, 8, False, root) is None
+    assert problem(2 * GIB, 8, True, root) == (
+        "Snapshots take 2.0 GiB per rank x 8 ranks on this node x 3 slots x 2 for the copies from "
+        "another node. They need 96.0 GiB more of host memory and a reserve of 512.0 MiB, but only "
+        "90.0 GiB are available (MemAvailable in /proc/meminfo). Free some memory on the node, or "
+        "run the job on more nodes, which makes each rank's share smaller."
+    )
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        {
+            "proc/self/cgroup": "0::/job/step",
+            "sys/fs/cgroup/job/step/memory.max": "max",
+            "sys/fs/cgroup/job/memory.max": 64 * GIB,
+            "sys/fs/cgroup/job/memory.current": 60 * GIB,
+            "sys/fs/cgroup/job/memory.stat": f"active_file {GIB}\ninactive_file {20 * GIB}",
+        },
+        {
+            "proc/self/cgroup": "5:cpu,cpuacct:/\n4:memory:/seen/from/the/host",
+            "sys/fs/cgroup/memory/memory.limit_in_bytes": 64 * GIB,
+            "sys/fs/cgroup/memory/memory.usage_in_bytes": 60 * GIB,
+            "sys/fs/cgroup/memory/memory.stat": (
+                f"total_active_file {GIB}\ntotal_inactive_file {20 * GIB}"
+            ),
+        },
+    ],
+    ids=["v2", "v1"],
+)
+def test_the_limit_of_an_enclosing_cgroup_counts_without_its_cached_files(
+    tmp_path: Path, files: dict[str, object]
+) -> None:
+    root = host(tmp_path, 900, files)
+    assert problem(GIB, 8, False, root) is None
+    found = problem(GIB, 9, False, root) or ""
+    assert "only 25.0 GiB are available (the cgroup limit of 64.0 GiB" in found
+    assert "--mem" in found
+
+
+def test_a_host_that_tells_nothing_is_not_refused(tmp_path: Path) -> None:
+    assert problem(1000 * GIB, 8, True, tmp_path) is None
