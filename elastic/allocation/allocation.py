@@ -28,9 +28,15 @@ class Allocation:
     is_slurm: bool = False
     problem: str = ""
 
-    def fit(self, cluster: ClusterConfig, parallel: ParallelConfig) -> dict[str, dict[str, int]]:
+    def fit(
+        self, cluster: ClusterConfig, parallel: ParallelConfig, *, keeps_replicas: bool = False
+    ) -> dict[str, dict[str, int]]:
         """The settings that give a job these nodes, by section: what it does not need is spare, and
-        on fewer it has fewer replicas, in whole teams. Raises ValueError if it does not fit."""
+        on fewer it has fewer replicas, in whole teams. Raises ValueError if it does not fit.
+
+        `keeps_replicas`: the samples of the job follow its full number of replicas, as they do on
+        Megatron's loop. On fewer nodes it starts as a job does that has lost the others.
+        """
         given = cluster.model_fields_set | parallel.model_fields_set
         each = cluster.devices_per_node if "devices_per_node" in given else self.devices
         if self.devices not in (None, each):
@@ -47,15 +53,19 @@ class Allocation:
         elif "replicas" not in given:
             replicas = max(1, (planned * each - cluster.spare_devices) // slots // team) * team
         fitting = min(replicas, self.nodes * each // slots // team * team)
-        may_shrink = self.is_elastic or cluster.start_timeout_seconds is not None
+        may_shrink = (
+            self.is_elastic and not keeps_replicas
+        ) or cluster.start_timeout_seconds is not None
         if fitting < (1 if may_shrink else replicas):
             fewer = ", or set cluster.start_timeout_seconds to begin with fewer" if fitting else ""
             raise ValueError(
                 f"the job needs {-(-replicas * slots // each)} nodes of {each} devices, and "
                 f"{self.name} has {self.nodes}; ask for more{fewer}"
             )
-        spare = self.nodes * each - fitting * slots
+        fitting = replicas if keeps_replicas else fitting
+        nodes = max(self.nodes, -(-fitting * slots // each))
+        spare = nodes * each - fitting * slots
         return {
-            "cluster": {"nodes": self.nodes, "devices_per_node": each, "spare_devices": spare},
+            "cluster": {"nodes": nodes, "devices_per_node": each, "spare_devices": spare},
             "parallel": {"replicas": fitting},
         }

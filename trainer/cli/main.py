@@ -451,6 +451,8 @@ def check_model(config: ConfigFile, overrides: Overrides = None) -> None:
     from everstep.trainer.model.fit import misfits
 
     loaded, _ = load_job(config, overrides or [], None)
+    if loaded.on_megatron_loop:
+        refuse("on Megatron's loop the script builds the model, and everstep has nothing to check")
     found = examine(loaded)
     if found.description is None:
         refuse(str(found.refusal))

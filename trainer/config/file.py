@@ -42,6 +42,7 @@ from everstep.trainer.config.model import ModelConfig
 from everstep.trainer.config.other_names import OTHER_NAMES
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.schema import all_settings, allowed, is_secret, schema_at, types_at
+from everstep.trainer.config.script import ScriptConfig
 
 _OURS = {other: ours for ours, others in OTHER_NAMES.items() for other in others}
 _OTHER_SECTIONS = {other.rpartition(".")[0] for other in _OURS}
@@ -88,7 +89,8 @@ def _fitted(tree: dict[str, Any], allocation: Allocation) -> dict[str, Any]:
     try:
         cluster = ClusterConfig.model_validate(tree.get("cluster", {}))
         parallel = ParallelConfig.model_validate(tree.get("parallel", {}))
-        fitted = allocation.fit(cluster, parallel)
+        is_megatron = ScriptConfig.model_validate(tree.get("script", {})).loop == "megatron"
+        fitted = allocation.fit(cluster, parallel, keeps_replicas=is_megatron)
     except ValidationError:
         # That is refused with all other settings.
         return tree

@@ -43,5 +43,8 @@ class MegatronConfig(Settings):
     0: all."""
     why_not_fewer: Text | None = None
     """Why the job cannot run on fewer replicas; null: it can."""
+    state_bytes: int = Field(default=0, ge=0, le=10**16, json_schema_extra={"unit": "bytes"})
+    """A low estimate of the size of a snapshot, over all ranks, with which host memory is checked
+    before anything starts; 0: only the ranks check it, exactly, before the first step."""
     load: LoadConfig = Field(default_factory=LoadConfig)
     """Where a new run starts."""

@@ -101,9 +101,31 @@ def _megatron(args: Namespace) -> dict[str, Any]:
         "replicas_together": reading.ranks_together(args) // args.tensor_model_parallel_size,
         "adjacent_replicas": context if args.use_tp_pp_dp_mapping else None,
         "why_not_fewer": why_not(args) or None,
+        "state_bytes": _state_bytes(args) or None,
         "load": _load(args) or None,
     }
     return {name: value for name, value in found.items() if value is not None}
+
+
+def _state_bytes(args: Namespace) -> int:
+    """A low estimate of the size of weights and optimizer state, from the largest matrices."""
+    flags = vars(args)
+    if args.skip_train or flags.get("freeze_all_layers"):
+        return 0
+    hidden, layers = args.hidden_size, args.num_layers
+    parameters = hidden * (flags.get("padded_vocab_size") or args.vocab_size or 0)
+    if not (args.hybrid_layer_pattern or args.heterogeneous_layers_config_path):
+        frequency = args.moe_layer_freq if args.num_experts else [0]
+        sparse = sum(frequency) if isinstance(frequency, list) else layers // frequency
+        matrices, width = 3 if args.swiglu else 2, flags.get("moe_latent_size") or hidden
+        experts = (args.num_experts or 0) * (args.moe_ffn_hidden_size or 0)
+        dense = (layers - sparse) * hidden * args.ffn_hidden_size
+        parameters += matrices * (dense + sparse * width * experts)
+        if not (args.multi_latent_attention or args.experimental_attention_variant):
+            # The projections of the queries and of the output.
+            parameters += layers * 2 * hidden * args.kv_channels * args.num_attention_heads
+    is_plain_adam = args.optimizer == "adam" and not args.use_precision_aware_optimizer
+    return int(parameters * (12 if is_plain_adam else 4))
 
 
 def _load(args: Namespace) -> dict[str, Any]:

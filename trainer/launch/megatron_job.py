@@ -30,6 +30,8 @@ HEALTH: Final = {
     # A process that holds much GPU memory takes a while to end.
     "quiesce_timeout_seconds": 120.0,
     "collective_timeout_seconds": 600.0,
+    # A node that leaves waits for a step and its snapshot, or else for a checkpoint.
+    "drain_timeout_seconds": 600.0,
 }
 """Deadlines that fit Megatron on GPUs, where the defaults fit everstep's loop."""
 CHECKPOINT: Final = {

@@ -31,6 +31,7 @@ from everstep.elastic.faults.checks import check_launcher
 from everstep.elastic.faults.network import NetworkRefused, check_network
 from everstep.elastic.faults.schema import Fault, FaultsError
 from everstep.elastic.run_files.run_dir import JOURNAL, LOCK, STEPS
+from everstep.elastic.snapshots import host_memory
 from everstep.health.events import DeviceId
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.step.accelerators import accelerator_of
@@ -114,6 +115,15 @@ def _accelerators(start: Start) -> Iterator[str]:
         accelerator_of(DeviceId(start.nodes[0], 0), cluster, present)
     except ValueError as error:
         yield str(error)
+
+
+def _snapshot_memory(start: Start) -> Iterator[str]:
+    config, cluster = start.config, start.config.cluster
+    if start.nodes and (state_bytes := config.megatron.state_bytes):
+        ranks = config.parallel.devices
+        here = min(ranks, len(start.nodes) * cluster.devices_per_node)
+        if problem := host_memory.problem(state_bytes // ranks, here, cluster.nodes > 1):
+            yield f"{problem} The size is estimated from the flags (megatron.state_bytes)."
 
 
 def _directories(start: Start) -> Iterator[str]:
@@ -339,6 +349,7 @@ def _hardware_rules(start: Start) -> Iterator[str]:
 CHECKS: Final[tuple[Callable[[Start], Iterator[str]], ...]] = (
     _packages,
     _accelerators,
+    _snapshot_memory,
     _directories,
     _files_of_the_run,
     _checkpoints,

@@ -22,7 +22,7 @@ from everstep.ntp.layout.ranges import Range
 from everstep.ntp.layout.stages import stage_chunks, stage_specs, stage_work
 from everstep.ntp.layout.teams import Teams
 from everstep.trainer.config.ramp import samples_before
-from everstep.trainer.config.run import RunConfig
+from everstep.trainer.config.run import MOST_STEPS, RunConfig
 from everstep.trainer.model.described import described, sharded
 from everstep.trainer.model.fit import fitting
 
@@ -111,7 +111,9 @@ def _megatron_shape(config: RunConfig) -> JobShape:
         return_seconds=cluster.return_timeout_seconds,
     )
     ramp_steps = sum(part.steps for part in train.batch_ramp)
-    return replace(shape, ramp=(ramp_steps, samples_before(train, ramp_steps)))
+    ramp = (ramp_steps, samples_before(train, ramp_steps))
+    # Megatron decides what skipped updates mean: with float16, a run begins with many.
+    return replace(shape, ramp=ramp, max_skipped_updates=MOST_STEPS)
 
 
 def _with_teams(shape: JobShape, config: RunConfig) -> JobShape:

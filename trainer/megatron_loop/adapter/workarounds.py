@@ -5,11 +5,17 @@ from __future__ import annotations
 from contextlib import suppress
 from importlib.metadata import PackageNotFoundError, distribution
 from pathlib import Path, PosixPath
+from typing import Any
+
+import torch
 
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 
 PRIVATE = (
     "megatron.core.datasets.utils:compile_helpers",
+    "megatron.core.optimizer.distrib_optimizer:DistributedOptimizer.load_state_dict",
+    "megatron.core.optimizer.distrib_optimizer:DistributedOptimizer.state_dict",
+    "megatron.core.optimizer.distrib_optimizer:HAVE_APEX_OR_TE",
     "megatron.core.safe_globals:SafeUnpickler._SAFE_CLASSES",
 )
 
@@ -18,6 +24,7 @@ def install() -> None:
     """Apply the fixes to this process, before the script runs."""
     _find_dataset_helpers()
     _allow_paths_in_checkpoints()
+    _load_into_torch_adam()
 
 
 def _find_dataset_helpers() -> None:
@@ -58,3 +65,34 @@ def _allow_paths_in_checkpoints() -> None:
     # Only 0.21 and later restrict what the metadata may contain.
     if reader := getattr(safe_globals, "SafeDCPUnpickler", None):
         reader._SAFE_CLASSES |= {(PosixPath.__module__, "PosixPath")}
+
+
+def _load_into_torch_adam() -> None:
+    """Without Transformer Engine and Apex, the distributed optimizer uses torch's Adam, and cannot
+    load a checkpoint: it asks for Adam's step before Adam has any state. It would then give all
+    parameters one tensor for their step, which Adam would count up once for each of them."""
+    from megatron.core.optimizer import distrib_optimizer
+
+    def state_dict(call: Call) -> Any:
+        adam = call.arguments["self"].optimizer
+        if isinstance(adam, torch.optim.Adam | torch.optim.AdamW) and not adam.state:
+            # This is what Adam would make in its first update.
+            for weight in (each for group in adam.param_groups for each in group["params"]):
+                adam.state[weight] = {
+                    "step": torch.tensor(0.0),
+                    "exp_avg": torch.zeros_like(weight),
+                    "exp_avg_sq": torch.zeros_like(weight),
+                }
+        return call()
+
+    def load_state_dict(call: Call) -> None:
+        call()
+        adam = call.arguments["self"].optimizer
+        if isinstance(adam, torch.optim.Adam | torch.optim.AdamW):
+            for group in adam.param_groups:
+                for state in (adam.state[each] for each in group["params"] if "step" in group):
+                    state["step"] = torch.full_like(state["step"], group["step"])
+
+    if not distrib_optimizer.HAVE_APEX_OR_TE:
+        around(distrib_optimizer.DistributedOptimizer, "state_dict", state_dict)
+        around(distrib_optimizer.DistributedOptimizer, "load_state_dict", load_state_dict)

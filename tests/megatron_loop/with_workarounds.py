@@ -1,0 +1,12 @@
+"""`with_workarounds.py SCRIPT FLAGS` runs a script with only everstep's fixes for Megatron."""
+
+import runpy
+import sys
+from pathlib import Path
+
+from everstep.trainer.megatron_loop.adapter import workarounds
+
+workarounds.install()
+sys.argv = sys.argv[1:]
+sys.path.insert(0, str(Path(sys.argv[0]).parent))
+runpy.run_path(sys.argv[0], run_name="__main__")
