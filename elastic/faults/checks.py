@@ -8,12 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
+from everstep.elastic.checkpoint.manifest import StateKind
 from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.config.cluster import ClusterConfig, ParallelConfig
 from everstep.elastic.config.faults import FaultsConfig
 from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.faults.network import check_network
 from everstep.elastic.faults.schema import (
+    PRODUCT,
     Component,
     ComponentTarget,
     Fault,
@@ -22,6 +24,7 @@ from everstep.elastic.faults.schema import (
     FaultsError,
     NodeTarget,
     SampleTarget,
+    SaveMoment,
     SlotTarget,
     Target,
 )
@@ -35,6 +38,8 @@ def check_faults(
     samples: int,
     store: StoreConfig,
     checkpoint: CheckpointConfig,
+    *,
+    on_megatron_loop: bool = False,
 ) -> None:
     """Check that every fault can happen in a run of this shape, of this many steps, each with so
     many samples.
@@ -49,8 +54,11 @@ def check_faults(
             *_outside_shape(fault.target, parallel, cluster, samples),
             *_outside_run(fault, steps),
             *_without_process(fault, store),
-            *_without_saves(fault, checkpoint),
-            *_without_team(fault, parallel),
+            *(
+                _not_on_megatron_loop(fault, checkpoint)
+                if on_megatron_loop
+                else _not_on_own_loop(fault, parallel, checkpoint)
+            ),
         )
     ]
     if problems:
@@ -103,6 +111,38 @@ def _without_process(fault: Fault, store: StoreConfig) -> Iterable[str]:
             "kind: with the memory store all nodes are one process, which nothing separates; set "
             "store.kind: etcd"
         )
+
+
+def _not_on_megatron_loop(fault: Fault, checkpoint: CheckpointConfig) -> Iterable[str]:
+    if fault.strikes_writer or fault.fills_scratch:
+        yield (
+            "target: on Megatron's loop the ranks write the checkpoints; strike one of them, with "
+            "phase: checkpoint and args: {during: writing}"
+        )
+    elif fault.phase is FaultPhase.CHECKPOINT and not checkpoint.is_on:
+        yield "phase: a fault in a save never strikes a job without --save; give it to the script"
+    if fault.phase in (FaultPhase.GATHER, FaultPhase.DISPATCH, FaultPhase.KEYS):
+        yield f"phase: Megatron's loop has no phase {fault.phase}; write forward"
+    if fault.kind is FaultInjection.SKIP_COLLECTIVE:
+        yield "kind: everstep cannot skip a collective of Megatron's loop; for a hang, write stuck"
+    if isinstance(fault.target, SampleTarget):
+        yield (
+            "target: on Megatron's loop everstep does not see the samples; write {replica, slot}, "
+            "or give --error-injection-rate and --error-injection-type correct_result to the script"
+        )
+    if fault.text("state") not in (None, StateKind.MASTER, PRODUCT):
+        yield f"args.state: on Megatron's loop no bit of {fault.text('state')} flips; write master"
+
+
+def _not_on_own_loop(
+    fault: Fault, parallel: ParallelConfig, checkpoint: CheckpointConfig
+) -> Iterable[str]:
+    if fault.phase is FaultPhase.EVALUATION:
+        yield "phase: only Megatron's loop has the phase evaluation; write forward"
+    if fault.text("during") == SaveMoment.SEALED:
+        yield "args.during: only Megatron's loop has sealed; write staging, writing or sealing"
+    yield from _without_saves(fault, checkpoint)
+    yield from _without_team(fault, parallel)
 
 
 def _without_saves(fault: Fault, checkpoint: CheckpointConfig) -> Iterable[str]:

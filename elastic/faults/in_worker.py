@@ -39,8 +39,16 @@ from everstep.elastic.faults.schema import (
 )
 from everstep.ntp.layout.groups import Coordinate
 
-WAITING_PHASES: Final = (FaultPhase.CHECKPOINT, *RECOVERY_PHASES)
+WAITING_PHASES: Final = (FaultPhase.CHECKPOINT, FaultPhase.EVALUATION, *RECOVERY_PHASES)
 """Phases that not every step has."""
+ENDINGS: Final = (
+    FaultInjection.SIGKILL,
+    FaultInjection.SIGSTOP,
+    FaultInjection.EXIT,
+    FaultInjection.SEGFAULT,
+    FaultInjection.ABORT,
+)
+"""Kinds that any thread can carry out, and that end or stop the process at once."""
 
 
 class InjectedFault(RuntimeError):
@@ -141,6 +149,17 @@ class FaultHook:
             self._slowed = fault
         carry_out(fault)
         return fault
+
+    def follow_node(self, struck: int, step: int) -> None:
+        """The fault `struck` has struck a worker. If it ends all workers of this node, it ends this
+        one now: its own phase may never come, as it may wait for the one that is gone."""
+        here = NodeTarget(self._node)
+        for fault in self._faults:
+            if fault.id == struck and fault.target == here and fault.kind in ENDINGS:
+                with self._changing:
+                    self._faults = [each for each in self._faults if each is not fault]
+                    self._announce(fault, step, fault.phase or FaultPhase.FORWARD)
+                    carry_out(fault)
 
     def take_for_scratch(self, step: int, now: float) -> Fault | None:
         """As `take_for_writer`, for a save of `step` to the disk of this node."""

@@ -59,6 +59,8 @@ class FaultPhase(StrEnum):
     """While tokens are on their way to the experts of a team."""
     KEYS = "keys"
     """While the keys of a shared sequence are gathered."""
+    EVALUATION = "evaluation"
+    """In an evaluation of Megatron's loop."""
 
 
 class SaveMoment(StrEnum):
@@ -282,6 +284,12 @@ class Fault:
         return bool(self.argument("persistent"))
 
     @property
+    def lasts(self) -> bool:
+        """Whether the device stays slow or wrong once it was struck."""
+        is_slow = self.kind is FaultInjection.SLOW and self.argument("factor") is not None
+        return is_slow or self.is_persistent
+
+    @property
     def fails_worker(self) -> bool:
         """Whether the worker that it strikes fails of it."""
         harmless = self.kind in HARMLESS or isinstance(self.target, SampleTarget)
@@ -357,7 +365,6 @@ FAULT: Final = TypeAdapter(Fault)
 PRODUCT: Final = "product"
 IN_MEMORY: Final = (*StateKind, "gradient", PRODUCT)
 CODES: Final = "must be a whole number in 1..255"
-MOMENTS: Final = tuple(each for each in SaveMoment if each is not SaveMoment.SEALED)
 UNKNOWN: Final = ("unexpected_keyword_argument", "invalid_key")
 ENTRY_FIELDS: Final = tuple(field.name for field in fields(Fault) if field.name != "id")
 
@@ -376,7 +383,7 @@ ARGUMENTS: Final[Mapping[str, TypeAdapter[Any]]] = {
             int, Strict(), Field(ge=1, le=999_999), _or("must be a whole number in 1..999,999")
         ]
     ),
-    "during": _text("|".join(MOMENTS), f"allowed: {', '.join(MOMENTS)}"),
+    "during": _text("|".join(SaveMoment), f"allowed: {', '.join(SaveMoment)}"),
     "factor": TypeAdapter(Annotated[Number, Field(gt=0), _or("must be a number above 0")]),
     "slow.factor": TypeAdapter(Annotated[Number, Field(gt=1), _or("must be a number above 1")]),
     "persistent": TypeAdapter(Annotated[bool, _or("must be true or false")]),

@@ -69,6 +69,7 @@ def read_job(
         loaded.train.global_batch_size,
         loaded.store,
         loaded.checkpoint,
+        on_megatron_loop=loaded.on_megatron_loop,
     )
     return loaded, injected
 

@@ -99,7 +99,13 @@ class RunningJob:
         fault, config = fault_of(1, dict(entry)), self.config
         sizes = config.train.steps, config.train.global_batch_size
         check_faults(
-            [fault], config.parallel, config.cluster, *sizes, config.store, config.checkpoint
+            [fault],
+            config.parallel,
+            config.cluster,
+            *sizes,
+            config.store,
+            config.checkpoint,
+            on_megatron_loop=config.on_megatron_loop,
         )
         for name, step in (
             ("--at-step", fault.at_step),

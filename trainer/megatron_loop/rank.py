@@ -21,6 +21,7 @@ import torch
 import torch.distributed as dist
 from setproctitle import setproctitle
 
+from everstep.elastic.faults.in_worker import InjectedFault
 from everstep.elastic.protocol.messages import (
     CheckpointRefused,
     ConnectionLost,
@@ -57,7 +58,7 @@ def run_rank(connection: Connection, seat: Seat) -> NoReturn:
     except Paused:
         link.send(Quiesced(seat.plan.generation, seat.spec.member, None, False, 0.0))
     except (Exception, SystemExit) as error:
-        if is_device_error(error):
+        if is_device_error(error) or isinstance(error, InjectedFault):
             raise
         link.send(_report_of(error, seat, watch.step))
     sys.stdout.flush()
@@ -79,6 +80,7 @@ def _run(seat: Seat, link: AgentLink, watch: Watch) -> None:
     # Megatron measures --exit-duration-in-mins by the wall clock.
     job_started = time.time() - (spec.clock.now() - spec.started_at)  # noqa: TID251
     steps = Steps(seat, link, watch, job_started)
+    watch.install()
 
     def receive(message: Received) -> None:
         watch.receive(message)

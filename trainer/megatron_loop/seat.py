@@ -26,6 +26,8 @@ class Seat:
     gpu: int
     faults: tuple[Fault, ...] = ()
     save_request: SaveRequested | None = None
+    lasting_faults: tuple[Fault, ...] = ()
+    """Injected faults that struck an earlier rank on this GPU, and left it slow or wrong."""
 
     @cached_property
     def rank(self) -> int:

@@ -24,7 +24,7 @@ from setproctitle import setproctitle
 
 from everstep.elastic.agent.processes import PRINT_STACKS, WorkerSpec
 from everstep.elastic.faults.injection import injected
-from everstep.elastic.faults.schema import without_struck
+from everstep.elastic.faults.schema import Fault, without_struck
 from everstep.elastic.linux.system_calls import adopt_orphans
 from everstep.elastic.protocol.messages import (
     Adopt,
@@ -66,6 +66,7 @@ class Supervisor:
         self._restarts = restarts.Restarts(spec.member, pause_seconds)
         self._plans = PlanHistory()
         self._faults = list(in_training(spec.faults))
+        self._lasting_faults: tuple[Fault, ...] = ()
         self._save_request: SaveRequested | None = None
         self._rank: Child | None = None
         self._standby: Child | None = None
@@ -130,8 +131,9 @@ class Supervisor:
                 self._save_request = message
             case Struck(fault):
                 self._faults = without_struck(self._faults, [fault])
-            case NewFault() if (fault := injected(message)) and fault.at_step is not None:
-                self._faults.append(fault)
+            case NewFault() if (fault := injected(message)) is not None:
+                # What is to strike now is not for a spare, whenever that gets a place.
+                self._faults += [fault] * (fault.at_step is not None or self._rank is not None)
         self._tell_rank(data)
         return True
 
@@ -148,6 +150,7 @@ class Supervisor:
                 # Not sooner, as its imports would compete with the recovery.
                 self._fork_standby()
             fired = {each.fault for each in messages if isinstance(each, FaultFired)}
+            self._lasting_faults += tuple(f for f in self._faults if f.id in fired and f.lasts)
             self._faults = [fault for fault in self._faults if fault.id not in fired]
             if isinstance(last, Quiesced):
                 # The rank has paused. Its worker answers, once the GPU is free.
@@ -183,8 +186,8 @@ class Supervisor:
         rank = self._fork_standby()
         self._rank, self._standby, self._is_rank_beating = rank, None, False
         self._show(Activity.REBUILD, start.plan.generation)
-        faults, request = tuple(self._faults), self._save_request
-        seat = Seat(self._spec, self._config, start.plan, start.place, self._gpu, faults, request)
+        kept = tuple(self._faults), self._save_request, self._lasting_faults
+        seat = Seat(self._spec, self._config, start.plan, start.place, self._gpu, *kept)
         with suppress(OSError):
             rank.connection.send(seat)
 

@@ -6,18 +6,21 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+from everstep.elastic.faults.schema import FaultPhase
 from everstep.elastic.worker.heartbeat import HeartbeatSender
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.hangs import Whereabouts
 from everstep.health.heartbeat import Activity
+from everstep.trainer.megatron_loop.adapter.fault_points import FaultPoints
 from everstep.trainer.megatron_loop.seat import Seat
+from everstep.trainer.megatron_loop.strikes import Strikes
 
 
 class Watch:
     """The heartbeats of a rank. Making it starts them."""
 
     def __init__(self, seat: Seat, link: AgentLink) -> None:
-        self._seat = seat
+        self._seat, self._strikes = seat, Strikes(seat, link)
         self.step = seat.plan.resume_step
         self._activity = Activity.REBUILD
         spec = seat.spec
@@ -27,6 +30,11 @@ class Watch:
 
     def receive(self, message: Received) -> None:
         """Take a message of the agent, in the link's thread."""
+        self._strikes.receive(message)
+
+    def install(self) -> None:
+        """Wrap Megatron's functions, after everstep's other wrappers."""
+        FaultPoints(self._strikes, self.step)
 
     def show(self, activity: Activity, step: int | None = None) -> None:
         """The training thread begins an activity."""
@@ -35,6 +43,8 @@ class Watch:
         self._heartbeats.log.begin(
             activity, self.step, time.monotonic(), generation=generation, cold=True
         )
+        if activity is Activity.RESHARD:
+            self._strikes.strike(FaultPhase.RESHARD, self.step)
 
     @contextmanager
     def during(self, activity: Activity) -> Iterator[None]:

@@ -243,8 +243,8 @@ def without(name: str) -> dict[str, Any]:
         (EXIT | {"args": {"code": True}}, "args.code: true given"),
         (EXIT | {"args": {"during": "writing"}}, "args.during: exit has no such argument"),
         (
-            GOOD | {"phase": "checkpoint", "args": {"during": "sealed"}},
-            "args.during: 'sealed' given; allowed: staging, writing, sealing",
+            GOOD | {"phase": "checkpoint", "args": {"during": "sending"}},
+            "args.during: 'sending' given; allowed: staging, writing, sealing, sealed",
         ),
         (
             SLOW | {"phase": "checkpoint", "args": {"during": "writing", "seconds": 1}},

@@ -1,0 +1,170 @@
+"""The places in Megatron's loop at which an injected fault can strike.
+
+While no fault is due, nothing here touches the GPU or the model.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial, wraps
+from itertools import count
+from typing import Any, Protocol
+
+from torch import Tensor, nn
+
+from everstep.elastic.faults.schema import FaultPhase, SaveMoment
+from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+
+PRIVATE = (
+    "megatron.training.async_utils:is_empty_async_queue",
+    "megatron.training.checkpointing:maybe_save_dataloader_state",
+    "megatron.training.training:checkpoint_and_decide_exit",
+    "megatron.training.training:evaluate",
+    "megatron.training.training:save_checkpoint",
+    "megatron.training.training:setup_model_and_optimizer",
+    "megatron.training.training:train_step",
+)
+
+
+class Striker(Protocol):
+    """What carries out the faults. `run` counts the runs of a step in this process, from 1."""
+
+    def is_due(self, phase: FaultPhase, step: int, run: int = 1) -> bool:
+        """Whether `strike` would do something."""
+
+    def strike(
+        self, phase: FaultPhase, step: int, run: int = 1, moment: SaveMoment = SaveMoment.STAGING
+    ) -> None:
+        """Carry out the fault that is due, if any."""
+
+    def slowed(self, step: int, work: Callable[[], Any]) -> Any:
+        """Do `work`, as slowly as this GPU is meant to be."""
+
+    def wrong_factor(self, step: int) -> float:
+        """What this GPU multiplies the output of its next forward pass by."""
+
+    def flip_bit(self, step: int, weights: Callable[[], Tensor]) -> None:
+        """Change a bit of the master `weights`, if that is due."""
+
+
+class FaultPoints:
+    """Make it after everstep's other wrappers, so that a step ends with its snapshot under way."""
+
+    def __init__(self, striker: Striker, first_step: int) -> None:
+        from megatron.training import checkpointing, training
+
+        self._striker, self._step, self._run = striker, first_step, 0
+        self._unsealed: int | None = None
+        around(training, "setup_model_and_optimizer", self._set_up)
+        around(training, "train_step", self._train_step)
+        around(training, "evaluate", self._evaluate)
+        around(training, "save_checkpoint", self._save)
+        around(checkpointing, "maybe_save_dataloader_state", self._before_tracker)
+        around(training, "checkpoint_and_decide_exit", self._end_step)
+
+    def _strike(self, phase: FaultPhase) -> None:
+        self._striker.strike(phase, self._step, max(1, self._run))
+
+    def _set_up(self, call: Call) -> Any:
+        self._strike(FaultPhase.REBUILD)
+        return call()
+
+    def _train_step(self, call: Call) -> Any:
+        given = call.arguments
+        self._step, self._run = given["iteration"], 0
+        self._striker.flip_bit(self._step, partial(_master_weights, given["optimizer"]))
+        given["forward_step_func"] = self._with_faults(given["forward_step_func"])
+        given["forward_backward_func"] = partial(self._passes, given["forward_backward_func"])
+        result = call()
+        self._run = 0
+        self._strike(FaultPhase.OPTIMIZER)
+        return result
+
+    def _passes(self, schedule: Callable[..., Any], *given: Any, **named: Any) -> Any:
+        self._run += 1
+        if self._striker.is_due(FaultPhase.BACKWARD, self._step, self._run):
+            self._hook_backward(named["model"][0], named["num_microbatches"])
+        losses = schedule(*given, **named)
+        # The first two have struck by now, unless a CUDA graph has replayed the passes.
+        for phase in FaultPhase.FORWARD, FaultPhase.BACKWARD, FaultPhase.GRAD_SYNC:
+            self._strike(phase)
+        return losses
+
+    def _with_faults(self, forward: Callable[..., Any]) -> Callable[..., Any]:
+        @wraps(forward)
+        def faulty(*given: Any, **named: Any) -> Any:
+            self._strike(FaultPhase.FORWARD)
+            output, loss = self._striker.slowed(self._step, partial(forward, *given, **named))
+            # Before the script's loss function, in which Megatron's checks of the loss are.
+            factor = self._striker.wrong_factor(self._step) if isinstance(output, Tensor) else 1.0
+            return output if factor == 1.0 else output * factor, loss
+
+        return faulty
+
+    def _hook_backward(self, chunk: nn.Module, microbatches: int) -> None:
+        """Strike halfway through the last backward pass, which reduces the gradient buckets."""
+        trained = [each for each in chunk.parameters() if each.requires_grad]
+        # Autograd never sees the gradient of a matrix if its accumulation is fused.
+        vectors = [each for each in trained if each.dim() == 1] or trained
+        passes = count(1)
+
+        def arrived(_: Tensor) -> None:
+            if next(passes) == microbatches:
+                self._strike(FaultPhase.BACKWARD)
+
+        if vectors:
+            vectors[len(vectors) // 2].register_hook(arrived)  # type: ignore[no-untyped-call]
+
+    def _evaluate(self, call: Call) -> Any:
+        forward = call.arguments["forward_step_func"]
+
+        @wraps(forward)
+        def faulty(*given: Any, **named: Any) -> Any:
+            self._strike(FaultPhase.EVALUATION)
+            return forward(*given, **named)
+
+        call.arguments["forward_step_func"] = faulty
+        return call()
+
+    def _save(self, call: Call) -> Any:
+        from megatron.training.async_utils import is_empty_async_queue
+
+        self._unsealed = call.arguments["iteration"] - 1
+        self._strike_in_save(SaveMoment.STAGING)
+        result = call()
+        if not is_empty_async_queue():
+            self._strike_in_save(SaveMoment.WRITING, SaveMoment.SEALING)
+        self._strike_if_sealed()
+        return result
+
+    def _before_tracker(self, call: Call) -> Any:
+        from megatron.training import get_args
+
+        if not get_args().async_save:
+            self._strike_in_save(SaveMoment.WRITING, SaveMoment.SEALING)
+        return call()
+
+    def _end_step(self, call: Call) -> Any:
+        should_exit = call()
+        self._strike_if_sealed()
+        self._strike(FaultPhase.VOTE)
+        return should_exit
+
+    def _strike_if_sealed(self) -> None:
+        if self._unsealed is not None:
+            from megatron.training.async_utils import is_empty_async_queue
+
+            if is_empty_async_queue():
+                self._strike_in_save(SaveMoment.SEALED)
+                self._unsealed = None
+
+    def _strike_in_save(self, *moments: SaveMoment) -> None:
+        if self._unsealed is not None:
+            for moment in moments:
+                self._striker.strike(FaultPhase.CHECKPOINT, self._unsealed, moment=moment)
+
+
+def _master_weights(optimizer: Any) -> Tensor:
+    """The first of the tensors that the optimizer updates on this rank."""
+    weights: Tensor = next(each for group in optimizer.param_groups for each in group["params"])
+    return weights

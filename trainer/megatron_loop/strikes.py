@@ -1,0 +1,105 @@
+"""Carries out injected faults in a rank of Megatron's loop.
+
+`adapter.fault_points` says where in Megatron's loop each phase is. A fault strikes once, but a GPU
+that it has made slow or wrong stays so: the worker hands such a fault to its later ranks.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from typing import Any, Final
+
+import torch
+from torch import Tensor
+
+from everstep.elastic.faults.in_worker import FaultHook
+from everstep.elastic.faults.injection import injected
+from everstep.elastic.faults.schema import (
+    WRONG_NUMBERS,
+    Fault,
+    FaultInjection,
+    FaultPhase,
+    SaveMoment,
+)
+from everstep.elastic.protocol.messages import FaultFired, NewFault, Struck
+from everstep.elastic.worker.link import AgentLink, Received
+from everstep.trainer.megatron_loop.seat import Seat
+
+DEFAULT_BIT: Final = 20
+
+
+class Strikes:
+    """The `adapter.fault_points.Striker` of a rank."""
+
+    def __init__(self, seat: Seat, link: AgentLink) -> None:
+        self._seat, self._link, spec = seat, link, seat.spec
+        self._now = spec.clock.now
+        self._hook = FaultHook(seat.faults, seat.node, spec.started_at, self._announce)
+        self._lasting = list(seat.lasting_faults)
+        self._step = seat.plan.resume_step
+
+    def receive(self, message: Received) -> None:
+        """Take a message of the agent, in the link's thread."""
+        if isinstance(message, NewFault) and (fault := injected(message)) is not None:
+            self._hook.add(fault)
+        elif isinstance(message, Struck):
+            self._hook.forget([message.fault])
+            self._hook.follow_node(message.fault, self._step)
+
+    def is_due(self, phase: FaultPhase, step: int, run: int = 1) -> bool:
+        """Whether a fault names this phase of the step."""
+        if self._hook.is_empty:
+            return False
+        fault = self._hook.due(self._seat.place, step, phase, self._now(), run=run)
+        return fault is not None and fault.phase is phase
+
+    def strike(
+        self, phase: FaultPhase, step: int, run: int = 1, moment: SaveMoment = SaveMoment.STAGING
+    ) -> None:
+        """Carry out the fault that is due, if any."""
+        self._step = step
+        if not self._hook.is_empty:
+            self._hook.strike(self._seat.place, step, phase, self._now(), moment, run)
+
+    def slowed(self, step: int, work: Callable[[], Any]) -> Any:
+        """Do `work`, and then leave the GPU idle for as long as a slow one would need more."""
+        fault = self._lasts(step, FaultInjection.SLOW)
+        if fault is None or torch.cuda.is_current_stream_capturing():
+            return work()
+        torch.cuda.current_stream().synchronize()
+        began = time.monotonic()
+        result = work()
+        torch.cuda.current_stream().synchronize()
+        time.sleep((time.monotonic() - began) * ((fault.argument("factor") or 1.0) - 1.0))
+        return result
+
+    def wrong_factor(self, step: int) -> float:
+        """What this GPU multiplies the output of its next forward pass by."""
+        fault = self._lasts(step, *WRONG_NUMBERS) or self._take(step, *WRONG_NUMBERS)
+        return 1.0 if fault is None else fault.argument("factor") or math.nan
+
+    def flip_bit(self, step: int, weights: Callable[[], Tensor]) -> None:
+        """Change a bit of the first of the master `weights`, if that is due."""
+        if (fault := self._take(step, FaultInjection.BITFLIP)) is not None:
+            given = fault.argument("bit")
+            first = weights().detach().view(-1)[:1].view(torch.uint8)
+            byte, bit = divmod(DEFAULT_BIT if given is None else int(given), 8)
+            first[byte % len(first)] ^= 1 << bit
+
+    def _take(self, step: int, *kinds: FaultInjection) -> Fault | None:
+        if self._hook.is_empty:
+            return None
+        return self._hook.take(kinds, self._seat.place, step, self._now())
+
+    def _lasts(self, step: int, *kinds: FaultInjection) -> Fault | None:
+        for fault in self._lasting:
+            if fault.kind in kinds and step < (fault.heal_at_step or math.inf):
+                return fault
+        return None
+
+    def _announce(self, fault: Fault, step: int, phase: FaultPhase) -> None:
+        self._link.send(FaultFired(fault.id, self._seat.spec.member, step, phase, self._now()))
+        if fault.lasts:
+            self._lasting.append(fault)
