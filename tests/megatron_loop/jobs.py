@@ -5,7 +5,6 @@ same results as a stock run.
 """
 
 import os
-import re
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -120,8 +119,3 @@ def check_same_bits(job, stock, *, outcome="completed", first_step=0):
     assert not differences, differences[:5]
     assert not results.reports_beyond(stock, job.reports)
     assert not job.run.left_over
-
-
-def validation_losses(text):
-    """The lines of Megatron's log with the results of evaluations, each once."""
-    return sorted(set(re.findall(r"validation loss at .*\|", text)))
