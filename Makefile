@@ -87,10 +87,19 @@ $(ENGINE)/.version-$(ENGINE_VERSION): | $(CONDA_STAMP)
 
 engine-install: $(ENGINE)/.version-$(ENGINE_VERSION) ## Install Transformer Engine for the GPU emulator
 
+# The oldest megatron-core that Megatron's loop supports, in a folder of its own.
+OLDEST := .venv-oldest
+OLDEST_MEGATRON := 0.19.2
+$(OLDEST)/.version-$(OLDEST_MEGATRON): | $(CONDA_STAMP)
+	rm -rf $(OLDEST)
+	$(CONDA)/bin/python -m pip install --no-deps --target $(OLDEST) megatron-core==$(OLDEST_MEGATRON)
+	touch $@
+
 CONDA_PYTEST := PYTHONPATH=$(CURDIR)/src $(CONDA)/bin/python -m pytest -q
-conda-test: conda-install engine-install ## Test Megatron-LM's scripts, Transformer Engine and models on the newest megatron-core
+conda-test: conda-install engine-install $(OLDEST)/.version-$(OLDEST_MEGATRON) ## Test Megatron-LM's scripts, Transformer Engine and models on the newest megatron-core
 	$(CONDA)/bin/python -m pip install $$(grep -E '^(hypothesis|pytest)==' constraints.txt)
 	$(CONDA_PYTEST) -m 'chaos or not chaos' tests/scripts/test_megatron_lm.py \
+		tests/scripts/test_megatron_lm_loop.py \
 		tests/released/test_released_megatron_lm.py tests/gloo/test_models.py \
 		tests/gloo/test_models_beside_megatron.py -k 'megatron_lm or beside or regains or uneven_shards or fast_paths'
 	$(CONDA_PYTEST) tests/engine tests/stock tests/megatron_loop

@@ -45,7 +45,11 @@ class Case:
             for flag, values in self.flags.items()
             if not _OF_DATA.fullmatch(flag)
         }
-        flags |= {"--mock-data": [], "--tokenizer-type": ["NullTokenizer"]}
+        # Megatron refuses mock data for fill-in-the-middle. A dry run opens no data.
+        flags |= (
+            {"--data-path": [f"{folder}/data"]} if "--fim-data" in flags else {"--mock-data": []}
+        )
+        flags["--tokenizer-type"] = ["NullTokenizer"]
         return replace(self, flags={"--vocab-size": ["50257"]} | flags)
 
 

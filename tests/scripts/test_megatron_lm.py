@@ -164,7 +164,8 @@ REFUSED = {
 @pytest.mark.parametrize("name", TAKEN)
 def test_a_launch_line_becomes_a_job(tmp_path, name):
     line, settings, note = TAKEN[name]
-    run = run_script(tmp_path, "--nproc-per-node 8", SCRIPT, BASE, STEPS, line, "--dry-run")
+    options = "--nproc-per-node 8 --loop everstep"
+    run = run_script(tmp_path, options, SCRIPT, BASE, STEPS, line, "--dry-run")
     assert run.exit_code == 0 and re.search(note.replace(":", ".*:"), run.output), run.output
     job = yaml.safe_load(run.output[run.output.index("\njob: ") :])
     assert {key: job[key.split(".")[0]][key.split(".")[1]] for key in settings} == settings
@@ -173,7 +174,7 @@ def test_a_launch_line_becomes_a_job(tmp_path, name):
 
 @pytest.mark.parametrize("line", REFUSED)
 def test_each_argument_that_cannot_be_kept_is_named(tmp_path, line):
-    run = run_script(tmp_path, "--dry-run", SCRIPT, BASE, STEPS, line)
+    run = run_script(tmp_path, "--dry-run --loop everstep", SCRIPT, BASE, STEPS, line)
     refusal = run.output.partition("refused: ")[2]
     assert run.exit_code == 2 and REFUSED[line] in refusal, run.output
     assert all(flag in refusal for flag in line.split() if flag.startswith("--"))
@@ -202,4 +203,5 @@ def provider(pre_process=True, post_process=True):
 def test_a_model_provider_is_followed_or_refused(tmp_path, kind, then, words):
     text = SCRIPT.read_text().replace("callbacks=[LastWords()]", "provider")
     (tmp_path / "mine.py").write_text(PROVIDER.format(kind, then) + text)
-    assert words in run_script(tmp_path, "--dry-run", tmp_path / "mine.py", BASE, STEPS).output
+    run = run_script(tmp_path, "--dry-run --loop everstep", tmp_path / "mine.py", BASE, STEPS)
+    assert words in run.output

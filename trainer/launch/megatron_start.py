@@ -23,7 +23,7 @@ from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.run_files.earlier_run import EarlierRun, read_config, read_earlier
 from everstep.elastic.run_files.lines import read_lines
 from everstep.elastic.run_files.run_dir import JOURNAL, STEPS
-from everstep.elastic.snapshots.files import newest_on_disk
+from everstep.elastic.snapshots.files import folder_of, newest_on_disk
 from everstep.health.words import counted
 from everstep.trainer.config.megatron import LoadConfig
 from everstep.trainer.config.run import RunConfig
@@ -72,8 +72,8 @@ class MegatronStart(Resumable):
         """What was found, and after which iteration the job starts; None: nothing was."""
         how = f"it resumes after iteration {self.iteration}, from {self.source}"
         if self.snapshot_on_disk is not None:
-            step, folder = self.snapshot_on_disk.step, self.snapshot_on_disk.folder
-            how = f"it resumes after iteration {step + 1}, from {self.save}/{folder}"
+            step, folder = self.snapshot_on_disk.step, folder_of(self.save, self.snapshot_on_disk)
+            how = f"it resumes after iteration {step + 1}, from {folder}"
         elif not self.iteration:
             weights = f", with the weights in {self.source}" if self.source else ""
             how = f"it starts with the first iteration{weights}"
@@ -131,9 +131,9 @@ def start_problems(found: MegatronStart, config: RunConfig, run_dir: Path) -> It
         )
     elif found.snapshot_on_disk is not None and (earlier is None or earlier.job is None):
         yield (
-            f"--save {found.save} has {found.snapshot_on_disk.folder}, the newest state of a run "
-            f"that is not in {run_dir}; give that run's --run-dir, or remove the snapshot, or "
-            "choose another --save"
+            f"{folder_of(found.save, found.snapshot_on_disk)} has the newest state of a run that "
+            f"is not in {run_dir}; give that run's --run-dir, or remove the snapshot, or choose "
+            "another --save"
         )
     elif not (found.saved is None or found.resumes or _is_same(load, found.save)):
         yield (

@@ -1,0 +1,66 @@
+"""Checks that `everstep megatron --dry-run` accepts every launch line that Megatron accepts.
+
+    python -m benchmarks.megatron_suite CHECKOUT [--lines DIR] [--only PATTERN]
+
+The lines are the training cases of the functional suite of a Megatron-LM checkout, or the files
+``*.args`` of a folder. Their data and tokenizer are replaced by mock data. The exit code is 1 if
+the dry run refuses a line that Megatron's own parser and validation accept on this machine.
+"""
+
+from __future__ import annotations
+
+import argparse
+import re
+import sys
+import tempfile
+from collections import Counter
+from pathlib import Path
+
+from benchmarks.megatron_suite.cases import Case, line_cases, suite_cases
+from benchmarks.megatron_suite.dry_runs import outcome_of, preload
+
+WRONGLY_REFUSED = "REFUSED, though Megatron accepts it"
+
+
+def check_dry_runs(cases: list[Case], checkout: Path, loop: str) -> bool:
+    """Print a line for each case, and the totals; returns whether none is wrongly refused."""
+    preload(checkout)
+    totals = Counter[str]()
+    with tempfile.TemporaryDirectory() as folder:
+        for case in cases:
+            outcome = outcome_of(case.with_mock_data(Path(folder)), checkout, loop)
+            if outcome.loop is not None:
+                kind = f"accepted for {outcome.loop}'s loop"
+                details = "".join(re.findall(r"not checked to its end: .*", outcome.said))
+            elif outcome.stock:
+                kind, details = "refused by Megatron too", outcome.stock
+            else:
+                kind, details = WRONGLY_REFUSED, outcome.said.strip().splitlines()[-1]
+            totals[kind] += 1
+            print(f"{case.name}: {kind}{': ' * bool(details)}{details[:300]}", flush=True)
+    print(f"\n{len(cases)} lines")
+    for kind, count in totals.most_common():
+        print(f"{count:5} {kind}")
+    return WRONGLY_REFUSED not in totals
+
+
+def main() -> int:
+    """Returns the exit code."""
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("checkout", type=Path, help="a checkout of Megatron-LM")
+    parser.add_argument("--lines", type=Path, metavar="DIR", help="read these instead of its suite")
+    parser.add_argument("--only", default="", metavar="PATTERN", help="the names that match")
+    parser.add_argument("--loop", default="auto", choices=("auto", "megatron", "everstep"))
+    options = parser.parse_args()
+    checkout = options.checkout.resolve()
+    found = line_cases(options.lines) if options.lines else suite_cases(checkout)
+    cases = [case for case in found if re.search(options.only, case.name)]
+    if not cases:
+        parser.error(f"{options.lines or checkout} has no launch line that matches")
+    return 0 if check_dry_runs(cases, checkout, options.loop) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,291 @@
+"""A job on Megatron's loop: its settings, its preflight checks, and where a start of it begins.
+
+The script's flags are given as the launcher has read them, so Megatron is not needed.
+"""
+
+import json
+import os
+import zipfile
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import torch
+import yaml
+
+from everstep.elastic.allocation.allocation import Allocation
+from everstep.elastic.checkpoint.megatron_tracker import TRACKER, TRAIN_STATE, latest_iteration
+from everstep.elastic.protocol.snapshots import SnapshotId
+from everstep.elastic.snapshots.files import folder_of, share_name
+from everstep.trainer.config.file import ConfigError, load, overridden
+from everstep.trainer.config.script import Script
+from everstep.trainer.launch import megatron_job, preflight
+from everstep.trainer.launch.megatron_job import Flags, job_settings
+from everstep.trainer.launch.prepare import Existing, Role, RunRefused, newest_saved, prepare
+from everstep.trainer.model.job_shape import job_shape
+from everstep.trainer.script import snapshot
+
+
+class Job:
+    """Four replicas at TP2 on two nodes, with --save and a run directory in `folder`."""
+
+    def __init__(self, folder):
+        self.folder, self.save, self.run_dir = folder, folder / "save", folder / "save/run"
+        self.script = Script(str(folder / "pretrain.py"), (), 8)
+        Path(self.script.path).touch()
+        self.settings = {
+            "script": {"world_size": 8},
+            "parallel": {"tensor": 2, "pipeline": 1, "replicas": 4},
+            "megatron": {},
+            "train": {"steps": 100, "global_batch_size": 8, "micro_batch_size": 1, "seq_length": 8},
+            "checkpoint": {"location": str(self.save), "every_steps": 10},
+        }
+
+    def flags(self, _script=None):
+        return Flags(self.settings, [], (), ())
+
+    def config(self, *overrides, allocation=None):
+        health = overridden(overrides).get("health", {})
+        tree = job_settings(self.script, self.flags(), health) | {"cluster": {"nodes": 2}}
+        (self.folder / "job.yaml").write_text(yaml.safe_dump(tree))
+        return load(self.folder / "job.yaml", overrides, allocation)
+
+    def prepare(self, *overrides, role=None, **load_flags):
+        snapshot.release()
+        paths = {name: str(each) for name, each in load_flags.items() if isinstance(each, Path)}
+        self.settings["megatron"]["load"] = load_flags | paths
+        config = self.config(*overrides)
+        return prepare(config, (), self.run_dir, role or Role.launcher(config, Existing.GO_ON))
+
+    def start(self, **load_flags):
+        rules = self.prepare(**load_flags).run.shape.megatron
+        return rules.first_step, rules.resumes
+
+    def has_run(self, steps, *events, loop="megatron", outcome="saved"):
+        self.run_dir.mkdir(parents=True, exist_ok=True)
+        entries = [{"event": "start", "job": "pretrain"}, *({"event": each} for each in events)]
+        (self.run_dir / "journal.jsonl").write_text("".join(f"{json.dumps(e)}\n" for e in entries))
+        (self.run_dir / "steps.jsonl").write_text(f'{{"step": {steps - 1}}}\n' if steps else "")
+        (self.run_dir / "summary.json").write_text(json.dumps({"outcome": outcome}))
+        (self.run_dir / "config.yaml").write_text(f"script: {{loop: {loop}}}")
+
+    def has_snapshot(self, snapshot_id):
+        (folder := Path(folder_of(str(self.save), snapshot_id))).mkdir(parents=True)
+        (folder / share_name(0, 1, "token")).touch()
+
+
+def saved(folder, iteration):
+    folder.mkdir(parents=True, exist_ok=True)
+    (folder / TRACKER).write_text(f"{iteration}\n")
+    return folder
+
+
+@pytest.fixture
+def job(tmp_path, monkeypatch):
+    made = Job(tmp_path)
+    monkeypatch.setattr(megatron_job, "read_flags", made.flags)
+    monkeypatch.setattr(preflight, "count_accelerators", lambda: 8)
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    yield made
+    snapshot.release()
+
+
+def test_the_run_has_the_workers_of_megatrons_loop_and_the_users_code(job, monkeypatch):
+    monkeypatch.delenv("OMP_NUM_THREADS")
+    run = job.prepare().run
+    assert run.worker_main.args[1].__module__ == "everstep.trainer.megatron_loop.entry"
+    assert run.preload[0] == "everstep.trainer.megatron_loop.preload"
+    assert list(run.code.digests) == ["pretrain.py"]
+    assert list(run.inputs) == ["config.yaml"] and not run.curves
+    assert os.environ["OMP_NUM_THREADS"] == "1", "as under torchrun"
+
+
+def test_the_configuration_that_a_run_keeps_is_a_job_file(job):
+    prepared = job.prepare()
+    (job.folder / "kept.yaml").write_bytes(prepared.run.inputs["config.yaml"])
+    assert load(job.folder / "kept.yaml").model_dump() == prepared.config.model_dump()
+
+
+@pytest.mark.parametrize(
+    ("latest", "flags", "first_step"),
+    [
+        (None, {}, 0),
+        (50, {}, 50),
+        (50, {"step": 30}, 30),
+        (50, {"finetune": True}, 0),
+        ("release", {}, 0),
+        (50, {"iteration": 7}, 7),
+        (None, {"iteration": 7}, 0),
+        (50, {"pretrained": "/weights"}, 50),
+        (None, {"pretrained": "/weights"}, 0),
+    ],
+)
+def test_a_new_run_starts_where_megatron_would(job, latest, flags, first_step):
+    if latest is not None:
+        saved(job.folder / "old", latest)
+    assert job.start(folder=job.folder / "old", **flags) == (first_step, False)
+
+
+@pytest.mark.parametrize(("non_persistent", "first_step"), [(40, 50), (55, 55)])
+def test_a_non_persistent_checkpoint_counts_if_it_is_newer(job, non_persistent, first_step):
+    old, other = saved(job.folder / "old", 50), saved(job.folder / "other", non_persistent)
+    assert job.start(folder=old, non_persistent=other) == (first_step, False)
+
+
+def test_a_run_that_has_saved_resumes_from_there_whatever_the_flags_say(job):
+    flags = {"folder": saved(job.folder / "old", 50), "finetune": True, "step": 50}
+    job.has_run(5)
+    assert job.start(**flags) == (0, False)
+    saved(job.save, 20)
+    assert job.start(**flags) == job.start() == (20, True)
+    found = job.prepare(**flags).found
+    assert f"resumes after iteration 20, from {job.save}" in found.describe(job.run_dir)
+    assert found.restart({}).fields["checkpoint"] == "iter_0000020"
+    assert newest_saved(job.config(), job.run_dir).step == 19
+
+
+def test_a_checkpoint_that_the_user_brought_in_save_is_loaded_as_the_flags_say(job):
+    flags = {"folder": saved(job.save, 50), "finetune": True}
+    assert job.start(**flags) == (0, False)
+    job.has_run(5)
+    assert job.start(**flags) == (0, False)
+    job.has_run(12, "checkpoint")
+    saved(job.save, 10)
+    assert job.start(**flags) == (10, True)
+
+
+def test_checkpoints_in_save_that_a_new_run_would_not_load_are_refused(job):
+    saved(job.save, 50)
+    with pytest.raises(RunRefused, match=f"iteration 50, .* give --load {job.save} to resume"):
+        job.prepare(folder=saved(job.folder / "old", 3))
+    agent = Role(range(1, 2))
+    assert job.prepare(role=agent).run.shape.megatron.first_step == 0, "only controllers look"
+
+
+@pytest.mark.parametrize(("step", "is_used"), [(19, False), (20, True)])
+def test_a_snapshot_on_disk_is_loaded_if_it_is_newer_than_the_checkpoint(job, step, is_used):
+    saved(job.save, 20)
+    job.has_snapshot(written := SnapshotId(3, step))
+    job.has_run(step + 1, "checkpoint")
+    assert job.prepare().run.shape.megatron.snapshot_on_disk == (written if is_used else None)
+    assert newest_saved(job.config(), job.run_dir).step == step
+
+
+def test_the_snapshot_of_another_run_is_refused(job):
+    job.has_snapshot(SnapshotId(3, 7))
+    with pytest.raises(RunRefused, match="give that run's --run-dir"):
+        job.prepare()
+
+
+def test_a_complete_run_is_done_until_it_gets_more_iterations(job):
+    saved(job.save, 100)
+    job.has_run(100, "checkpoint", outcome="completed")
+    config, _, found = job.prepare()
+    assert found.is_done(config)
+    job.settings["train"] |= {"steps": 150, "global_batch_size": 16}
+    config, run, found = job.prepare()
+    assert not found.is_done(config) and run.shape.megatron.first_step == 100
+
+
+def test_a_run_that_has_trained_stays_on_its_loop(job):
+    job.has_run(0, loop="everstep")
+    assert job.start() == (0, False)
+    job.has_run(3, loop="everstep")
+    with pytest.raises(RunRefused, match=r"began with --loop everstep, .* another --save"):
+        job.prepare()
+
+
+def test_the_train_state_is_trusted_before_the_tracker_unless_it_is_cut_short(tmp_path):
+    state = {"step": torch.tensor(70_000), "consumed_train_samples": torch.tensor(5)}
+    torch.save(state, saved(tmp_path, 60_000) / TRAIN_STATE)
+    assert latest_iteration(tmp_path) == 70_000
+    os.truncate(tmp_path / TRAIN_STATE, 100)
+    assert not zipfile.is_zipfile(tmp_path / TRAIN_STATE)
+    assert latest_iteration(tmp_path) == 60_000
+
+
+def test_a_damaged_tracker_is_named(job):
+    with pytest.raises(RunRefused, match=f"{TRACKER} has 'soon'; write the iteration"):
+        job.prepare(folder=saved(job.folder / "old", "soon"))
+
+
+@pytest.mark.parametrize(
+    ("setting", "words"),
+    [
+        ("train.learning_rate=0.1", "train.learning_rate: has no meaning on Megatron's loop"),
+        ("model.num_layers=2", "the script builds the model"),
+        ("checkpoint.keep=5", "--save-retain-interval"),
+        ("checkpoint.local.directory=/fast", "snapshots in host memory"),
+        ("sdc.every_steps=3", "--check-weight-hash-across-dp-replicas-interval"),
+        ("parallel.replicas=2", "checked for 8 ranks, and the job has 4"),
+        ("megatron.min_replicas=5", "set it to 4 or less"),
+        ("checkpoint.location=here", "without --save"),
+    ],
+)
+def test_a_setting_that_cannot_work_here_is_refused_with_the_remedy(job, setting, words):
+    with pytest.raises(ConfigError, match=words):
+        job.config(setting)
+
+
+def test_a_job_file_that_contradicts_its_script_is_refused(job):
+    with pytest.raises(RunRefused, match=r"train.steps: is 7, .* --train-iters .* is 100"):
+        job.prepare("train.steps=7")
+
+
+def test_everstep_s_loop_refuses_the_section():
+    from builders import DEMO
+
+    with pytest.raises(ConfigError, match=r"megatron.min_replicas: only Megatron's loop has it"):
+        load(DEMO, ["megatron.min_replicas=2"])
+
+
+def test_deadlines_that_are_left_out_follow_those_that_are_given(job):
+    assert job.config().health.progress_initial_seconds == 3600
+    assert job.config("health.progress_initial_seconds=5").health.progress_floor_seconds == 5
+    assert job.config("health.rebuild_timeout_seconds=200").health.quiesce_timeout_seconds == 300
+
+
+@pytest.mark.parametrize(
+    ("section", "fewest", "why"),
+    [
+        ({}, 1, ""),
+        ({"replicas_together": 2}, 2, "span 2 replicas"),
+        ({"replicas_together": 2, "min_replicas": 3}, 4, "megatron.min_replicas is 3"),
+        ({"why_not_fewer": "--sft counts padding", "min_replicas": 2}, 4, "--sft"),
+    ],
+)
+def test_how_far_a_job_may_shrink(job, section, fewest, why):
+    job.settings["megatron"] = section
+    rules = job_shape(job.config()).megatron
+    assert rules.fewest_replicas == fewest and why in rules.why_not_fewer
+
+
+def test_a_job_keeps_its_replicas_in_any_allocation(job):
+    def fitted(nodes, *overrides):
+        given = replace(Allocation("job 1", nodes, 0, "n0", 4, "n0"), is_elastic=True)
+        config = job.config(*overrides, allocation=given)
+        return config.parallel.replicas, config.cluster.nodes, config.cluster.spare_devices
+
+    assert fitted(3) == (4, 3, 4)
+    assert fitted(1, "cluster.start_timeout_seconds=60") == (4, 2, 0)
+    with pytest.raises(ConfigError, match=r"set cluster.start_timeout_seconds to begin with fewer"):
+        fitted(1)
+
+
+@pytest.mark.parametrize(("gpus", "words"), [(0, "runs on GPUs"), (4, "4 GPUs for 8 ranks")])
+def test_too_few_gpus_are_refused(job, monkeypatch, gpus, words):
+    monkeypatch.setattr(preflight, "count_accelerators", lambda: gpus)
+    with pytest.raises(RunRefused, match=words):
+        job.prepare()
+
+
+def test_snapshots_that_cannot_fit_into_host_memory_are_refused(job):
+    with pytest.raises(RunRefused, match=r"x 8 ranks on this node x 3 slots x 2 .* estimated"):
+        job.prepare(f"megatron.state_bytes={10**15}")
+
+
+@pytest.mark.parametrize("save", ["{}/pretrain.py/save", "msc://bucket/save"])
+def test_a_save_that_is_no_writable_folder_is_refused(job, save):
+    job.settings["checkpoint"]["location"] = save = save.format(job.folder)
+    with pytest.raises(RunRefused, match=f"--save {save}: .* choose another folder"):
+        job.prepare()
