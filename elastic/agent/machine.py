@@ -530,7 +530,7 @@ class AgentMachine:
 
     def _fence(self, fence: Fence) -> list[Effect]:
         member = fence.member
-        if fence.kind is FaultKind.HANG and self._has_answered(member):
+        if fence.kind is FaultKind.HANG and not fence.is_certain and self._has_answered(member):
             # Its answer only waits for another worker of the node, which is fenced too.
             return self._report_answers()
         signal = Fenced(member.device, member.incarnation, fence.kind, fence.evidence)

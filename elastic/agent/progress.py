@@ -25,6 +25,7 @@ from everstep.elastic.protocol.messages import (
     ScriptEnded,
     ScriptRaised,
     ScriptReport,
+    Sealed,
     ShareWritten,
     StepDone,
     UserCodeSlow,
@@ -125,6 +126,8 @@ def updated_status(status: WorkerStatus, report: WorkerReport) -> WorkerStatus:
             return replace(status, refused=report)
         case ScriptEnded() | ScriptRaised():
             return replace(status, script=report)
+        case Sealed():
+            return replace(status, sealed=report)
         case Anomaly(needs_controller=True):
             return replace(status, anomaly=report)
         case _:

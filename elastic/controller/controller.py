@@ -36,6 +36,7 @@ from everstep.elastic.controller.events import (
     Tick,
 )
 from everstep.elastic.controller.generations import Job
+from everstep.elastic.controller.megatron_job import MegatronJob
 from everstep.elastic.controller.phases import OVER, Phase, ProtocolError
 from everstep.elastic.controller.same_error import ATTEMPTS
 from everstep.elastic.controller.saves import NO_SAVES
@@ -63,9 +64,14 @@ from everstep.elastic.protocol.messages import (
     ProbeChanged,
     SaveFailed,
     SaveSkipped,
+    ScriptEnded,
+    ScriptRaised,
     Sealed,
     ShareWritten,
     SignsDropped,
+    SnapshotDamaged,
+    SnapshotInterval,
+    SnapshotWritten,
     StepDone,
     StopRequested,
     UserCodeSlow,
@@ -92,7 +98,7 @@ class Controller:
         reruns: RerunConfig = BY_DEFAULT,
     ) -> None:
         self._recorded = recorded
-        self._job = Job(
+        self._job = (Job if shape.megatron is None else MegatronJob)(
             shape,
             devices,
             limits,
@@ -168,6 +174,8 @@ class Controller:
         """Add the ready workers; announce if the agent began anew and former workers are needed."""
         job = self._job
         saved = job.tiers[Tier.LOCAL].record_parts(event.parts)
+        if event.life > (job.members.life(event.node) or 0):
+            job.quiescence.forget_memory(event.node)
         ended = job.members.add_record(event)
         for device in filter(job.members.is_ready, event.devices):
             job.quarantine.record_return(device, now)
@@ -206,7 +214,8 @@ class Controller:
         if is_real and job.same_error.is_hopeless(event.failure, step, max(job.plans)):
             return result + job.halt(
                 f"{ATTEMPTS} attempts of step {step} crashed with the same error, so replacing "
-                "workers does not help"
+                "workers does not help",
+                now,
             )
         if is_new:
             result += job.quarantine.record_failure(event.failure, now)
@@ -282,6 +291,14 @@ class Controller:
                     result += job.refuse_checkpoint(note, now)
                 case Anomaly():
                     result += job.record_anomaly(note, now)
+                case (
+                    ScriptEnded()
+                    | ScriptRaised()
+                    | SnapshotInterval()
+                    | SnapshotDamaged()
+                    | SnapshotWritten()
+                ) if isinstance(job, MegatronJob):
+                    result += job.record_script_report(note, now)
                 case PhaseDone() if note.generation == job.generation:
                     result += job.record_phase(note)
                 case ConnectionLost() if note.generation == job.generation:
@@ -335,7 +352,9 @@ class Controller:
 
     def _end_or_improve(self, now: float) -> list[Effect]:
         job = self._job
-        return job.complete_if_done(now) or job.halt_if_diverged() or self._draining.improve(now)
+        if ending := job.complete_if_done(now) or job.halt_if_diverged(now):
+            return ending
+        return self._draining.improve(now)
 
     def _checkpoints_found(self, event: CheckpointsFound, now: float) -> list[Effect]:
         """Record which checkpoints there are."""

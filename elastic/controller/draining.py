@@ -150,7 +150,7 @@ class Draining:
         # Called with every event; the same until there is another plan or the newest one runs.
         known = (max(job.plans, default=0), job.ran)
         if known != self._in_use[0]:
-            self._in_use = known, frozenset(member.device.node for member in job.involved())
+            self._in_use = known, job.nodes_in_use()
         meeting_at = job.plan.rendezvous if job.plan and known[0] != job.ran else None
         effects: list[Effect] = []
         for agent in draining:

@@ -31,6 +31,7 @@ from everstep.elastic.controller.doubts import Doubts
 from everstep.elastic.controller.ending import Ending, end
 from everstep.elastic.controller.events import Effect, ForgetPlan, JournalEntry, Send
 from everstep.elastic.controller.journal_entries import (
+    EntryId,
     describe_first,
     failure_entry,
     hang_entry,
@@ -70,6 +71,7 @@ from everstep.elastic.protocol.messages import (
     SaveRequested,
     ShareWritten,
     WholePlan,
+    WorkerStatus,
 )
 from everstep.elastic.protocol.plan import Doubt, NoPlan, Plan
 from everstep.elastic.protocol.plan_history import KEPT_PLANS, newest_return, publication
@@ -109,9 +111,6 @@ class Job:
         self.phases = Phases()
         # The workers that the newest plan places, and these with its donors.
         self.placed, self._participants = _members(plan)
-        known = {m: step for m, step in committed.items() if m in self.placed}
-        before = plan.resume_step - 1 if plan else -1
-        self.commits = Commits(self.placed, known, shape.steps - 1, before)
         # The newest generation that went back to a checkpoint: steps of earlier ones do not count.
         self.history_since = newest_return(self.plans)
         self._first_generation = min(self.plans, default=self.generation)
@@ -133,7 +132,6 @@ class Job:
         self.ending: Ending | None = None
         self.tiers = Tiers(checkpoints, shape.workers, self.members, now)
         self.saves = self.tiers[Tier.SHARED]
-        self.tiers.follow(self.plans, self.placed)
         # By the node and the life of the agent in which it was injected.
         self._agent_faults: dict[tuple[int, int | None], ComponentFault] = {}
         # The newest announcement, until its plan is made.
@@ -151,6 +149,21 @@ class Job:
         # From the newest plan that took the state from peers until all workers ran it.
         self.change_seconds = 0.0
         self._gathers = False
+        self._last_step = shape.steps - 1
+        self._prepare(checkpoints, now)
+        self.tiers.follow(self.plans, self.placed)
+        known = {m: step for m, step in committed.items() if m in self.placed}
+        before = plan.resume_step - 1 if plan else -1
+        self.commits = Commits(self.placed, known, self._last_step, before)
+
+    def _prepare(self, checkpoints: CheckpointConfig, now: float) -> None:
+        """Set up what a subclass adds or replaces."""
+
+    def recall(
+        self, statuses: Collection[WorkerStatus], journaled: Collection[EntryId], now: float
+    ) -> list[Effect]:
+        """Learn what a subclass needs to know beyond `elastic.controller.takeover`."""
+        return []
 
     def record_incident(self, incident: Incident) -> bool:
         """Returns whether that is news: an agent writes a report again if the store does not
@@ -168,6 +181,10 @@ class Job:
         """The workers that the newest plan needs: until it runs, its donors too."""
         plan = self.plan
         return self.placed if plan and plan.generation == self.ran else self._participants
+
+    def nodes_in_use(self) -> frozenset[int]:
+        """The nodes that may not leave."""
+        return frozenset(member.device.node for member in self.involved())
 
     def suspect(self, member: Member, now: float, building: str = "") -> None:
         """`member` lost a connection in this generation; `building`: with which error, if that was
@@ -226,8 +243,23 @@ class Job:
         """
         self.generation += 1
         self._gathers = gathers
+        if (exhausted := self._exhausted(cause, urgent)) is not None:
+            return self.halt(exhausted, now)
+        if self._announced is not None:
+            # Not every agent may have received the announcement that this one replaces.
+            ask_agents |= self._announced.ask_agents
+            sever_all |= self._announced.sever_all
+        reason = f"{cause}: {'stop at once' if urgent else 'stop after the step in flight'}"
+        lost = tuple(sorted(self.involved() - self.members.alive()))
+        quiesce = Quiesce(self.generation, urgent, lost, reason, ask_agents, sever_all)
+        entry = self.quiesce(quiesce, now)
+        self.phases.move(Move.ANNOUNCE)
+        return [Send(quiesce), entry, *self.plan_if_quiesced(now)]
+
+    def _exhausted(self, cause: str, urgent: bool) -> str | None:
+        """Count the recovery that begins; returns why the job halts, if it is one too many."""
         if self.generation - self._first_generation > self.limits.max_recoveries:
-            return self.halt(
+            return (
                 f"{cause}, after {self.limits.max_recoveries} recoveries; "
                 "raise health.max_recoveries to go on"
             )
@@ -241,20 +273,11 @@ class Job:
                     saves.record_failure()
             self._newest_at_announcement = newest
         if self._fruitless > self.limits.max_fruitless_recoveries:
-            return self.halt(
+            return (
                 f"{cause}, after {self.limits.max_fruitless_recoveries} recoveries in a row "
                 "without a committed step; the journal and the workers' logs say what fails again"
             )
-        if self._announced is not None:
-            # Not every agent may have received the announcement that this one replaces.
-            ask_agents |= self._announced.ask_agents
-            sever_all |= self._announced.sever_all
-        reason = f"{cause}: {'stop at once' if urgent else 'stop after the step in flight'}"
-        lost = tuple(sorted(self.involved() - self.members.alive()))
-        quiesce = Quiesce(self.generation, urgent, lost, reason, ask_agents, sever_all)
-        entry = self.quiesce(quiesce, now)
-        self.phases.move(Move.ANNOUNCE)
-        return [Send(quiesce), entry, *self.plan_if_quiesced(now)]
+        return None
 
     def quiesce(self, quiesce: Quiesce, now: float) -> JournalEntry:
         """Await the answers of all involved workers that are alive."""
@@ -319,7 +342,7 @@ class Job:
         """
         if not self.saves.is_listed:
             return self.halt(
-                f"{self.saves.location_fails}, and the job may have to go on from one of them"
+                f"{self.saves.location_fails}, and the job may have to go on from one of them", now
             )
         missing = ", ".join(map(str, self.members.missing()))
         waited = duration(self._start_seconds)
@@ -339,7 +362,7 @@ class Job:
                     "see their logs, raise health.spawn_timeout_seconds, or set "
                     "cluster.start_timeout_seconds to begin with fewer"
                 )
-            return self.halt(f"{late}, {there} were; {remedy}")
+            return self.halt(f"{late}, {there} were; {remedy}", now)
         return [JournalEntry("late_start", {"reason": f"{late}; {remedy}"}), *self._plan_now(now)]
 
     def await_first_agent(self, now: float) -> None:
@@ -352,7 +375,6 @@ class Job:
         return len(self.members.workers().keys() - self.members.leaving())
 
     def _plan_now(self, now: float) -> list[Effect]:
-        answers = self.quiescence.answers
         if not self.plans:
             # No checkpoint of an earlier run, whole or not, has a name that this one will use.
             on_disks = (part.checkpoint.generation for part in self.tiers.parts())
@@ -362,15 +384,20 @@ class Job:
             if self._may_get_workers(now, self.limits.corroboration_seconds):
                 return []
             if self.saves.is_listed:
-                return self.halt(plan.reason)
+                return self.halt(plan.reason, now)
             if not self.quiescence.is_late(now):
                 return []
-            return self.halt(f"{plan.reason}, as far as is known: {self.saves.location_fails}")
+            return self.halt(f"{plan.reason}, as far as is known: {self.saves.location_fails}", now)
         if plan.goes_back and (waits := self._await_disks(plan.resume_step, now)) is not None:
             return waits
-        self._short_since, self._planned_at = None, now
         if plan.checkpoint is not None and plan.checkpoint == self.tiers.newest_on_disks():
             plan = replace(plan, sources=sources(self.members.parts, plan.checkpoint))
+        return self._publish(plan, now)
+
+    def _publish(self, plan: Plan, now: float) -> list[Effect]:
+        """Make `plan` the newest one, which the workers are to adopt."""
+        answers = self.quiescence.answers
+        self._short_since, self._planned_at = None, now
         plan = self.doubts.hand_to(plan, self.members.workers())
         published, before = publication(self.plans, plan), self.plan
         lost_steps = max(0, self._reported(plan) + 1 - plan.resume_step)
@@ -385,7 +412,7 @@ class Job:
         held = answers.committed if plan.source_layout else {}
         for member in (took_part - self.placed).union(plan.newcomers):
             held.pop(member, None)
-        self.commits = Commits(self.placed, held, self.shape.steps - 1, plan.resume_step - 1)
+        self.commits = Commits(self.placed, held, self._last_step, plan.resume_step - 1)
         if plan.goes_back:
             self.history_since = plan.generation
             self.skipped.take_back(plan.resume_step)
@@ -617,14 +644,15 @@ class Job:
         """Go back to a checkpoint of sound state."""
         settings = self.anomalies.settings
         if not self.saves.is_on:
-            return self.halt(f"{cause}, and no checkpoints are saved to go back to")
+            return self.halt(f"{cause}, and no checkpoints are saved to go back to", now)
         if not self.saves.is_listed:
-            return self.halt(f"{cause}, and {self.saves.location_fails}")
+            return self.halt(f"{cause}, and {self.saves.location_fails}", now)
         if not self.anomalies.may_roll_back(anomaly.step):
             return self.halt(
                 f"{cause}, after {settings.max_rollbacks} rollbacks within "
                 f"{settings.rollback_window_steps} steps; look at the data, lower "
-                "train.learning_rate, or raise rerun.max_rollbacks"
+                "train.learning_rate, or raise rerun.max_rollbacks",
+                now,
             )
         checkpoint = self.saves.newest_before(anomaly.sound_before) or INITIAL
         entries = self.doubts.roll_back(
@@ -651,7 +679,7 @@ class Job:
         self.ending = Ending(self.phases, outcome, reason, step - 1, deadline)
         return self.end_if_saved(now)
 
-    def halt_if_diverged(self) -> list[Effect]:
+    def halt_if_diverged(self, now: float) -> list[Effect]:
         """End the job if too many steps in a row had no update."""
         steps = self.skipped.in_a_row
         if len(steps) < self.shape.max_skipped_updates:
@@ -659,16 +687,20 @@ class Job:
         return self.halt(
             f"{len(steps)} updates in a row (steps {steps[0]} to {steps[-1]}) were skipped, "
             "because loss or gradients were not finite; lower train.learning_rate, or raise "
-            "train.max_skipped_updates"
+            "train.max_skipped_updates",
+            now,
         )
 
-    def halt(self, reason: str) -> list[Effect]:
+    def halt(self, reason: str, now: float) -> list[Effect]:
         """End the job, because it cannot go on; the reason ends with what failed first."""
         if self.ending is not None:
             return self.ending.end(self.saves, reason)
-        if self._first_failure is not None:
-            reason += f"; {describe_first(self._first_failure)}"
+        reason = self._with_first_failure(reason)
         return [JournalEntry("halt", {"reason": reason}), *end(self.phases, "halted", reason)]
+
+    def _with_first_failure(self, reason: str) -> str:
+        first = self._first_failure
+        return reason if first is None else f"{reason}; {describe_first(first)}"
 
     def step_in_flight(self) -> int:
         """The step after the last one known to be committed."""

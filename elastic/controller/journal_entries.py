@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, TypeAlias
 
+from everstep.elastic.checkpoint.manifest import Tier
 from everstep.elastic.controller.events import JournalEntry
 from everstep.elastic.controller.phases import Phase
 from everstep.elastic.planning.explain import few
@@ -55,6 +56,8 @@ _IDENTIFYING_FIELDS: Mapping[str, tuple[str, ...]] = {
     "straggler": ("device", "step"),
     "anomaly": ("id",),
     "runs_compared": ("step",),
+    "script_error": ("generation", "step", "error"),
+    "snapshot_written": ("generation", "step"),
     "drained": ("node", "life"),
     "damaged_file": ("problem",),
     "checkpoint": ("step", "generation", "tier"),
@@ -276,8 +279,22 @@ def plan_entry(
             ],
             "digest": plan.digest,
             **_teams(plan),
+            **_snapshots(plan),
         },
     )
+
+
+def _snapshots(plan: Plan) -> dict[str, object]:
+    """What the ranks of Megatron's own loop load, and on how many nodes they keep snapshots."""
+    if (snapshots := plan.snapshots) is None:
+        return {}
+    return {
+        "state_source": plan.state_source,
+        "snapshot": snapshots.restore.step if snapshots.restore else None,
+        "snapshot_folder": snapshots.folder or None,
+        "snapshot_copies": 2 if snapshots.buddies else 1,
+        "saves_first": snapshots.saves_first,
+    }
 
 
 def _teams(plan: Plan) -> dict[str, object]:
@@ -308,6 +325,11 @@ def restored_entry(plan: Plan) -> JournalEntry:
         "checkpoint": checkpoint.folder if checkpoint is not None else None,
         "tier": plan.tier if checkpoint is not None else "initial",
     }
+    if (snapshots := plan.snapshots) is not None and snapshots.restore is not None:
+        fields["checkpoint"] = snapshots.restore.folder
+        fields["tier"] = Tier.SHARED if snapshots.folder else "memory"
+    elif snapshots is not None and checkpoint is not None:
+        fields["checkpoint"] = f"iter_{plan.resume_step:07}"
     return JournalEntry("restored", fields)
 
 

@@ -146,6 +146,24 @@ class Membership:
         now."""
         return self.lacks_agent or any(agent.starting for agent in self._agents.values())
 
+    @property
+    def agents(self) -> Mapping[int, AgentRecord]:
+        """The newest record of each node that has an agent: a view, which changes with them."""
+        return MappingProxyType(self._agents)
+
+    def starting(self) -> set[DeviceId]:
+        """The devices without a ready worker on the nodes that may be starting one.
+
+        An agent reports a failure before its next record says whether it replaces the worker.
+        """
+        return {
+            device
+            for agent in self._agents.values()
+            if not agent.draining and (agent.starting or not self._gone.isdisjoint(agent.ready))
+            for device in agent.devices
+            if device in self._devices and device not in self._ready
+        }
+
     def is_ready(self, device: DeviceId) -> bool:
         """Whether a worker is ready on the device."""
         return device in self._ready

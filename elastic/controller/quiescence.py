@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from everstep.elastic.planning.situation import Answers
 from everstep.elastic.protocol.messages import NodeReport
+from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId
 from everstep.elastic.protocol.topology import Member
 
 
@@ -40,6 +41,9 @@ class Quiescence:
         self.lost = set(lost)
         self._unsound = unsound
         self.answers = Answers()
+        self.snapshots: dict[int, tuple[HeldSnapshot, ...]] = {}
+        """What each node that has reported holds in its memory, under Megatron's own loop."""
+        self._began_at = now
         self.timeout_seconds = timeout_seconds
         self._deadline = now + timeout_seconds
         self._silent_nodes: set[int] = set()
@@ -64,7 +68,22 @@ class Quiescence:
                     else answer
                 )
                 self.answers.add_answer(counted, member)
+        self.snapshots[report.node] = report.snapshots
         self.record_agent_alive(report.node)
+
+    def forget_memory(self, node: int) -> None:
+        """The node has a new agent, which holds none of the snapshots that were reported."""
+        self.snapshots.pop(node, None)
+
+    def forget_share(self, node: int, snapshot: SnapshotId, rank: int) -> None:
+        """The node has dropped its copy of a rank's share."""
+        if node in self.snapshots:
+            self.snapshots[node] = tuple(
+                replace(held, ranks=tuple(each for each in held.ranks if each != rank))
+                if held.snapshot == snapshot
+                else held
+                for held in self.snapshots[node]
+            )
 
     def record_agent_alive(self, node: int) -> None:
         """The agent of `node` answered."""
@@ -77,8 +96,13 @@ class Quiescence:
 
     def postpone(self, seconds: float) -> None:
         """Extend all deadlines by a time in which no report could arrive."""
+        self._began_at += seconds
         self._deadline += seconds
         self._agent_deadline += seconds
+
+    def waited(self, now: float) -> float:
+        """The seconds since the announcement in which reports could arrive."""
+        return now - self._began_at
 
     def is_late(self, now: float) -> bool:
         """Whether the deadline of the workers has passed."""

@@ -175,6 +175,10 @@ class Saves:
         self._excluded.add(checkpoint)
         return is_new
 
+    def is_excluded(self, checkpoint: CheckpointId) -> bool:
+        """Whether a worker could not go on from this one."""
+        return checkpoint in self._excluded
+
     def take_back(self, generation: int, step: int) -> None:
         """`generation` takes `step` and all after it again: what was saved of them before does not
         belong to the job's history any more."""

@@ -228,6 +228,7 @@ def take_over(job: Job, event: TakeOver, now: float) -> list[Effect]:
     for record in recorded.nodes:
         result += job.tiers[Tier.LOCAL].record_parts(record.parts)
     job.go_on_ending(recorded.save_requests.get(Tier.SHARED))
+    result += job.recall(recorded.statuses.values(), event.journaled, now)
     if recorded.generation:
         fields = {"generation": job.generation, "step": job.step_in_flight()}
         result.append(JournalEntry("took_over", fields))
@@ -285,6 +286,9 @@ def _await_answers(
 def _continue_adoption(job: Job, recorded: JobSnapshot, now: float) -> list[Effect]:
     """The newest plan is published: find out how far its workers are in adopting it."""
     job.phases.move(Move.PLAN)
+    if job.shape.megatron is not None:
+        # Megatron builds its groups without a timeout that would help.
+        job.watch_stalls()
     result: list[Effect] = [*newest_plan_entries(recorded, job.shape.sizes)]
     involved = job.involved()
     current = [

@@ -35,7 +35,7 @@ class Tuning:
         ends or the next failure is expected, which may undo it.
         """
         job, plan = self._job, self._job.plan
-        if plan is None or job.ending or plan.stages == 1 or plan.throughput == 1:
+        if plan is None or plan.snapshots or job.ending or plan.stages == 1 or plan.throughput == 1:
             return []
         if self._gain[0] != (known := (job.generation, job.members.changes)):
             situation = job.situation(now).with_degraded()

@@ -60,6 +60,7 @@ from everstep.elastic.planning.reshard_moves import (
 from everstep.elastic.planning.salvage import plan_salvage
 from everstep.elastic.planning.situation import Answers, Situation
 from everstep.elastic.planning.throughput import relative_slowness, throughput_model
+from everstep.elastic.planning.whole_replicas import choose_whole_replicas, microbatches
 from everstep.elastic.protocol.expert_moves import lost_experts
 from everstep.elastic.protocol.plan import Action, NoPlan, PartMoves, Plan, StateSource
 from everstep.elastic.protocol.topology import Assignment, Member
@@ -79,16 +80,16 @@ def plan_generation(shape: JobShape, situation: Situation) -> Plan | NoPlan:
     if situation.rollback is not None:
         plan: Plan | NoPlan = NoPlan(situation.rollback, lacks_state=True)
     else:
-        plan = _plan_with_best(shape, situation, _plan_from_memory)
+        plan = plan_with_best(shape, situation, _plan_from_memory)
     if isinstance(plan, Plan) or not plan.lacks_state:
         return plan
     if situation.checkpoint is None:
         return NoPlan(f"{plan.reason}, and there are no checkpoints")
     state = saved_state(situation.checkpoint, plan.reason)
-    return _plan_with_best(shape, situation, partial(_plan, state=state))
+    return plan_with_best(shape, situation, partial(_plan, state=state))
 
 
-def _plan_with_best(
+def plan_with_best(
     shape: JobShape,
     situation: Situation,
     make: Callable[[JobShape, Situation], Plan | NoPlan],
@@ -117,7 +118,10 @@ def _plan_with_best(
 
 
 def _has_one_copy(shape: JobShape, plan: Plan) -> bool:
-    """Whether the state is held once, in a job that could hold it more often."""
+    """Whether the state is held once, in a job that could hold it more often. Under Megatron's own
+    loop the second copy is a snapshot, however many replicas there are."""
+    if shape.megatron is not None:
+        return False
     return shape.copies_in(plan.rows) == 1 < shape.copies_in(range(shape.replicas))
 
 
@@ -178,6 +182,9 @@ def _placed_newcomers(
     if isinstance(choice, NoPlan):
         return 0, ()
     rows = choice.placement.rows
+    if shape.megatron and microbatches(shape, len(rows)) >= microbatches(shape, len(present.rows)):
+        # All ranks would restart, and a step would take as long as before.
+        return 0, ()
     placed = {member for row in rows.values() for _, member in row}
     return shape.copies_in(rows), tuple(sorted(placed.intersection(idle)))
 
@@ -242,6 +249,10 @@ def _choose_now(
     leaving: Sequence[Assignment],
 ) -> Choice | NoPlan:
     """The placement if the workers of `present` stop now, without the `leaving` ones."""
+    if shape.megatron is not None:
+        staying = present.members.difference(map(itemgetter(1), leaving))
+        workers = {member.device: member for member in chain(staying, idle)}
+        return choose_whole_replicas(shape, present.rows, workers, situation.homes)
     available = survivors_in_place(shape, present.rows, leaving, idle, situation.homes)
     shape = shape.from_step(present.resume_step)
     return choose(shape, available, relative_slowness(shape, situation.replica_speeds))

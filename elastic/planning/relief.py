@@ -17,6 +17,7 @@ from everstep.elastic.planning.planner import layout_now
 from everstep.elastic.planning.replica_speed import ReplicaSpeed
 from everstep.elastic.planning.situation import Situation
 from everstep.elastic.planning.team_pace import by_group, group_costs
+from everstep.elastic.planning.whole_replicas import throughput
 from everstep.elastic.protocol.plan import Plan
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import EXPERT, EXPERT_BLOCK
@@ -34,7 +35,7 @@ def kinds_of_work(shape: JobShape, plan: Plan) -> dict[DeviceId, Hashable]:
     known: dict[Hashable, list[int]] = {}
     stages = shape.stage_works
     has_experts = any(each.of(EXPERT) or each.of(EXPERT_BLOCK) for each in stages)
-    for layout, samples in zip(plan.layout.replicas, _roles(plan), strict=True):
+    for layout, samples in zip(plan.layout.replicas, _roles(shape, plan), strict=True):
         shards = None if layout.degree == shape.tensor else layout.replica
         for (_, stage, slot), member in plan.rows[layout.replica]:
             if (works := known.get((shards, stage))) is None:
@@ -46,10 +47,14 @@ def kinds_of_work(shape: JobShape, plan: Plan) -> dict[DeviceId, Hashable]:
     return kinds
 
 
-def _roles(plan: Plan) -> Sequence[Hashable]:
+def _roles(shape: JobShape, plan: Plan) -> Sequence[Hashable]:
     """What decides the work of each replica, beside its layout: its samples, and in a team the
     whole team, and which of its experts are here."""
     teams = plan.teams
+    if (rules := shape.megatron) is not None:
+        # All run as many microbatches, but some experts get more tokens than others.
+        kinds = rules.replicas_together if rules.replicas_together > rules.context else 1
+        return [replica % kinds for replica in plan.rows]
     if teams is None:
         return plan.batch_split
     roles: list[Hashable] = []
@@ -117,6 +122,9 @@ def _step(
     shares: Sequence[int] = (),
 ) -> float:
     """The job's time for a sample, with these shares or the best ones."""
+    if shape.megatron is not None:
+        placed = (member.device for row in rows.values() for _, member in row)
+        return max(slowness.get(device, 1.0) for device in placed) / throughput(shape, len(rows))
     speeds = speeds_by_devices(shape, layout, rows, slowness)
     costs = [each.seconds_per_sample for each in speeds.values()]
     shares = shares or split_batch(shape, layout, speeds)

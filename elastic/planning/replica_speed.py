@@ -5,7 +5,7 @@ first step of a generation does not count, as buffers are new and caches cold, n
 it, which was computed in another. Later ones enter an exponential moving average, which starts anew
 when the replica's layout changes; until then the figure of the old layout stands, and the planner
 scales it by the work of the new one. The replicas of a team wait for each other, and have no
-figure.
+figure; nor have those of Megatron's own loop.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class ReplicaSpeeds:
         if plan is None or report.step <= plan.resume_step:
             return
         share = self._shares_of(plan).get(report.replica)
-        if share is None or plan.teams:
+        if share is None or plan.teams or plan.snapshots:
             return
         layout, samples = share
         steps = self._seconds.setdefault(report.replica, {})

@@ -84,11 +84,15 @@ class WholePlan(msgspec.Struct, frozen=True, tag=True, array_like=True):
 class Fence(msgspec.Struct, frozen=True, tag=True, array_like=True):
     """Controller: kill this process; what is wrong with it is a failure of this `kind`, and the
     `evidence` says what it did. Key ``commands/fence/<device>``.
+
+    A worker that is fenced as hung is spared if it has answered the last announcement, unless the
+    hang `is_certain`.
     """
 
     member: Member
     kind: FaultKind
     evidence: str
+    is_certain: bool = False
 
 
 class Leave(msgspec.Struct, frozen=True, tag=True, array_like=True):
@@ -114,7 +118,8 @@ class SaveRequested(msgspec.Struct, frozen=True, tag=True, array_like=True):
     For workers of `generation` whose newest save is that of step `after` or an earlier one. `last`:
     the job ends with it, so all workers stop after the step that is saved, and only write. Where no
     step follows, as the job's last one is committed, they save that one at once, without a vote.
-    `at` is a time of the job's clock.
+    `at` is a time of the job's clock. `outcome` is for the next leader of a job on Megatron's own
+    loop: the job ends so, unless it ends as saved.
     """
 
     generation: int
@@ -123,6 +128,7 @@ class SaveRequested(msgspec.Struct, frozen=True, tag=True, array_like=True):
     last: bool = False
     at: float = 0.0
     tier: Tier = Tier.SHARED
+    outcome: str = "interrupted"
 
 
 class Seal(msgspec.Struct, frozen=True, tag=True, array_like=True):
@@ -641,7 +647,7 @@ class WorkerStatus(msgspec.Struct, frozen=True, array_like=True):
     a connection in that generation. `committed` is the last step that it reported (-1: none), of
     generation `committed_in`; `written` its newest share in each tier of checkpoints, `refused` the
     checkpoint that it could not go on from last, and `anomaly` what it gave a step up for last.
-    `script` is how its script ended last, under Megatron's loop.
+    Under Megatron's loop, `script` is how its script ended last, and `sealed` its last checkpoint.
     """
 
     member: Member
@@ -654,6 +660,7 @@ class WorkerStatus(msgspec.Struct, frozen=True, array_like=True):
     refused: CheckpointRefused | None = None
     anomaly: Anomaly | None = None
     script: ScriptEnded | ScriptRaised | None = None
+    sealed: Sealed | None = None
 
 
 class NodeProgress(msgspec.Struct, frozen=True, tag=True, array_like=True):

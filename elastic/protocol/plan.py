@@ -239,7 +239,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
                 ref.slot in replicas.get(ref.replica, ()) for ref in left
             ),
             "each replica has a share of the batch": len(self.batch_split) == len(replicas)
-            and min(self.batch_split) >= (self.teams is None),
+            and min(self.batch_split) >= (self.teams is None and self.snapshots is None),
             "state has a source exactly if it is not initialised": (self.source_layout is None)
             == (self.source_generation == 0),
             "a checkpoint is named exactly if the state comes from one": (

@@ -23,6 +23,10 @@ class SnapshotId(NamedTuple):
         """The name of its folder, if agents write it to disk."""
         return f"snapshot-{self.step:09}-g{self.generation}"
 
+    def folder_in(self, save: str) -> str:
+        """The path of that folder, in a job with this --save."""
+        return f"{save.rstrip('/')}/everstep/{self.folder}"
+
 
 class HeldSnapshot(msgspec.Struct, frozen=True, array_like=True):
     """The `ranks` whose shares of a snapshot a node has whole, of `world_size` in all."""

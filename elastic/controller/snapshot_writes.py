@@ -1,0 +1,85 @@
+"""Snapshots that the agents write to disk, because no ranks can run to save a checkpoint.
+
+Pure. One holder of each rank's share writes it. If a writer is lost or finds its copy damaged, the
+order is given again to the holders that are left, once all other writers have answered: an answer
+does not say to which order it belongs.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection
+
+from everstep.elastic.controller.events import Effect, JournalEntry, Send
+from everstep.elastic.planning.megatron_planner import State
+from everstep.elastic.protocol.messages import SnapshotWritten, WriteSnapshot
+from everstep.elastic.protocol.snapshots import SnapshotId
+from everstep.health.words import duration
+
+
+class SnapshotWrites:
+    """The writes into the directory `save`, each of which may take `timeout_seconds`.
+
+    `written` are the complete snapshots there, and `problem` is why the last write failed.
+    """
+
+    def __init__(self, save: str, timeout_seconds: float) -> None:
+        self.written: set[SnapshotId] = set()
+        self.problem = ""
+        self._save, self._timeout_seconds = save, timeout_seconds
+        self._order: WriteSnapshot | None = None
+        self._awaited: set[int] = set()
+        self._deadline = 0.0
+        self._failed: set[WriteSnapshot] = set()
+
+    @property
+    def is_under_way(self) -> bool:
+        """Whether agents are writing."""
+        return self._order is not None
+
+    def states(self) -> list[State]:
+        """The written snapshots, as ranks can load them."""
+        return [State(each.step, each, folder=each.folder_in(self._save)) for each in self.written]
+
+    def begin(self, state: State, now: float) -> list[Effect]:
+        """Have a snapshot in memory written, unless the same agents have failed to do so."""
+        assert state.snapshot is not None
+        writers, load = [], Counter[int]()
+        for holders in state.holders:
+            writers.append(min(holders, key=load.__getitem__))
+            load[writers[-1]] += 1
+        order = WriteSnapshot(state.snapshot, tuple(writers), state.snapshot.folder_in(self._save))
+        if order in self._failed:
+            return []
+        self._order, self._awaited, self.problem = order, set(writers), ""
+        self._deadline = now + self._timeout_seconds
+        return [Send(order)]
+
+    def record(self, answer: SnapshotWritten) -> None:
+        """An agent has done its part, or cannot."""
+        if self._order and self._order.snapshot == answer.snapshot and answer.node in self._awaited:
+            self._awaited.remove(answer.node)
+            if answer.problem:
+                self.problem = f"node{answer.node}: {answer.problem}"
+
+    def check(self, holding: Collection[int], now: float) -> list[Effect]:
+        """End the write if no answer is awaited any more. `holding` are the nodes that still have
+        their memory."""
+        order = self._order
+        if order is None:
+            return []
+        if lost := self._awaited.difference(holding):
+            self._awaited -= lost
+            self.problem = f"node{min(lost)} was lost before it had written its part"
+        if self._awaited and now < self._deadline:
+            return []
+        if self._awaited:
+            waited = duration(self._timeout_seconds)
+            self.problem = f"node{min(self._awaited)} has not written its part after {waited}"
+        self._order = None
+        fields = {**order.snapshot._asdict(), "folder": order.folder}
+        if self.problem:
+            self._failed.add(order)
+            return [JournalEntry("snapshot_not_written", fields | {"reason": self.problem})]
+        self.written.add(order.snapshot)
+        return [JournalEntry("snapshot_written", fields)]
