@@ -11,7 +11,7 @@ import msgspec
 from xxhash import xxh3_64
 
 BLOCK_BYTES = 1 << 20
-"""A block that was just received is still in the CPU's cache when it is hashed."""
+"""Smaller blocks cost more calls, and larger ones make a reader fetch more than it needs."""
 DIGEST_BYTES = 8
 MOST_BUFFER_BYTES = 1 << 40
 MOST_INDEX_BYTES = 256 << 20

@@ -33,7 +33,7 @@ _FILE = re.compile(r"rank-(\d+)-of-(\d+)-([0-9a-f]+)\.share")
 
 def folder_of(save: str, snapshot: SnapshotId) -> str:
     """Where a snapshot of the job with this --save is written."""
-    return str(Path(save, "everstep", snapshot.folder))
+    return snapshot.folder_in(save)
 
 
 def newest_on_disk(save: str) -> SnapshotId | None:

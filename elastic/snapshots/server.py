@@ -25,6 +25,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from queue import SimpleQueue
 from typing import assert_never
 
 import msgspec
@@ -319,11 +320,8 @@ class SnapshotServer:
             memory = self._cleared(slot, request.size)
             channel.send(Done())
             index = channel.receive_bytes(request.index_size)
-            digests = []
-            for block in blocks_of(memory.view):
-                channel.receive_into(block)
-                digests.append(digest(block))
-            checksums = Checksums(memory.size, b"".join(digests), len(index), digest(index))
+            digests = _receive_and_hash(channel, memory.view)
+            checksums = Checksums(memory.size, digests, len(index), digest(index))
             if channel.receive(Described).checksums != checksums:
                 self._notify_of_damage(SnapshotId(slot.generation, request.step), slot.rank)
                 raise Refused(
@@ -458,6 +456,22 @@ class SnapshotServer:
         except Damaged:
             self._drop(order.snapshot, rank, share)
             raise
+
+
+def _receive_and_hash(channel: Channel, buffer: memoryview) -> bytes:
+    """Fill `buffer`, and return the digests of its blocks. Hashing takes half as long as receiving,
+    so another thread does it meanwhile."""
+    arrived: SimpleQueue[memoryview | None] = SimpleQueue()
+    digests: list[bytes] = []
+    hashing = _start_thread(lambda: digests.extend(map(digest, iter(arrived.get, None))))
+    try:
+        for block in blocks_of(buffer):
+            channel.receive_into(block)
+            arrived.put(block)
+    finally:
+        arrived.put(None)
+        hashing.join()
+    return b"".join(digests)
 
 
 def _start_thread(work: Callable[[], object], name: str = "snapshots") -> threading.Thread:
