@@ -10,13 +10,16 @@ the cause:
   own last step, or else the minority.
 - A worker has not come, and waits for nobody.
 - All have come, and it does not end: the network has lost a message, or a device stands still.
+
+Ranks of Megatron's loop do not know in which operation they wait, but only whether they do. Named
+are those that do not (`_among_ranks`).
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
 from everstep.health.events import DeviceId
@@ -44,7 +47,11 @@ class Wait:
 @dataclass(frozen=True, slots=True)
 class Whereabouts:
     """Where a worker stands. `stack` has the innermost frames of its Python first, and `recorded`
-    what NCCL's flight recorder says. `is_rare`: it does what few steps do, such as compiling."""
+    what NCCL's flight recorder says. `is_rare`: it does what few steps do, such as compiling.
+
+    A `rank` of Megatron's loop has no `wait`. It `is_waiting` if its GPU has unfinished work, or it
+    is in a call that needs other ranks. Its channels are process groups.
+    """
 
     device: DeviceId
     stack: tuple[str, ...] = ()
@@ -53,10 +60,17 @@ class Whereabouts:
     strays: bool = False
     is_rare: bool = False
     recorded: str = ""
+    rank: int | None = None
+    is_waiting: bool = False
+
+    @property
+    def name(self) -> str:
+        """Its device, and its rank in Megatron."""
+        return str(self.device) if self.rank is None else f"rank {self.rank} ({self.device})"
 
     def __str__(self) -> str:
-        waits = f"waits in {self.wait}," if self.wait else "stands"
-        return " ".join((str(self.device), waits, "at", *self.stack[:1], self.recorded)).strip()
+        waits = f"waits in {self.wait}," if self.wait else "waits" if self.is_waiting else "stands"
+        return " ".join((self.name, waits, "at", *self.stack[:1], self.recorded)).strip()
 
 
 class Cause(StrEnum):
@@ -80,7 +94,7 @@ class Hang:
         nearest = sorted(
             self.others, key=lambda each: _depth(each.wait.channel) if each.wait else 0
         )
-        names = ", ".join(str(each.device) for each in self.named) or "one of them"
+        names = ", ".join(each.name for each in self.named) or "one of them"
         words = {
             Cause.MISMATCH: f"{names} took another path through the code than the others",
             Cause.STUCK: f"{names} did not arrive",
@@ -97,6 +111,8 @@ _Workers = Mapping[_Number, Sequence[Whereabouts]]
 
 def diagnose(workers: Sequence[Whereabouts]) -> Hang | None:
     """The cause, from all workers of a job; None: they do not say enough."""
+    if any(each.rank is not None for each in workers):
+        return _among_ranks(sorted(workers, key=lambda each: each.rank or 0))
     waiting, absent = _operations(workers)
     order = sorted(waiting, key=lambda each: (_depth(each[0]), each))
     circle = _in_circles(absent)
@@ -128,6 +144,48 @@ def diagnose(workers: Sequence[Whereabouts]) -> Hang | None:
         # To name the first few of many would blame them.
         return _hang(Cause.NETWORK, (), held[0])
     return _hang(Cause.NETWORK, [*named.values()], ()) if named else None
+
+
+def _among_ranks(ranks: Sequence[Whereabouts]) -> Hang:
+    """Whoever is named is fenced, so in doubt nobody is. `others` then show where to look."""
+    ahead, behind = _compare_groups(ranks)
+    ranks = [replace(each, recorded=behind.get(each.device, "")) for each in ranks]
+    # First come those for which others wait in a collective, and which wait for nobody in one.
+    ranks.sort(key=lambda each: (each.device in ahead, each.device not in behind))
+    standing = [each for each in ranks if not each.is_waiting]
+    waiting = [each for each in ranks if each.is_waiting]
+    if not standing:
+        return _hang(Cause.NETWORK, (), waiting)
+    # An idle GPU is no fault in a rank whose host waits for a collective that it has begun.
+    stuck = [each for each in standing if each.device not in ahead] or standing
+    # What stops ranks on several nodes, or all ranks, is the script or a file system.
+    is_local = len({each.device.node for each in stuck}) == 1
+    if is_local and (len(stuck) < len(ranks) or len(ranks) == 1):
+        return _hang(Cause.STUCK, stuck, waiting)
+    return _hang(Cause.STUCK, (), [*stuck, *waiting])
+
+
+def _compare_groups(ranks: Sequence[Whereabouts]) -> tuple[set[DeviceId], dict[DeviceId, str]]:
+    """The ranks that have begun more collectives than another member of one of their groups, and
+    those that have begun fewer, each with a remark that says so."""
+    groups: defaultdict[str, list[Whereabouts]] = defaultdict(list)
+    for each in ranks:
+        for group in each.begun:
+            groups[group].append(each)
+    ahead: set[DeviceId] = set()
+    behind: dict[DeviceId, str] = {}
+    # The smallest group says most.
+    for group, members in sorted(groups.items(), key=lambda each: len(each[1])):
+        counts = [each.begun[group] for each in members]
+        fewest, most = min(counts), max(counts)
+        first = members[counts.index(most)]
+        for each, count in zip(members, counts, strict=True):
+            if count > fewest:
+                ahead.add(each.device)
+            if count < most:
+                remark = f"after {count} collectives in {group}, of which rank {first.rank} began"
+                behind.setdefault(each.device, f"{remark} {most}")
+    return ahead, behind
 
 
 def _behind_its_group(standing: Sequence[Whereabouts]) -> Hang | None:

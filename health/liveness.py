@@ -149,9 +149,11 @@ class Liveness:
             return None
         known, is_stuck = self._whereabouts(), isinstance(signal, NoProgress)
         own = tuple(each for each in known if each.device == signal.device and is_stuck)
-        others = tuple(each for each in known if each.device != signal.device and each.wait)
+        waiting = (each for each in known if each.wait or each.is_waiting)
+        others = tuple(each for each in waiting if each.device != signal.device)
+        rank = next((each.rank for each in known if each.device == signal.device), None)
         cause = Cause.STUCK if is_stuck else Cause.SILENT
-        return Hang(cause, own or (Whereabouts(signal.device),), others)
+        return Hang(cause, own or (Whereabouts(signal.device, rank=rank),), others)
 
     def _whereabouts(self) -> tuple[Whereabouts, ...]:
         newest = (worker.newest for worker in self._workers.values())

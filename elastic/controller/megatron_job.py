@@ -148,8 +148,10 @@ class MegatronJob(Job):
         if not result or anomaly.generation != max(self.plans):
             return result
         cause = f"{describe(anomaly)}: {anomaly.reason}"
-        if anomaly.is_open:
-            self.doubts.open = Doubt(anomaly.step, anomaly.kind, anomaly.suspects, has_moved=False)
+        if anomaly.remedy is Remedy.REDO:
+            # After a transient error the same GPUs take the step again.
+            suspects = anomaly.suspects if anomaly.is_open else ()
+            self.doubts.open = Doubt(anomaly.step, anomaly.kind, suspects, has_moved=False)
             self._restart_for = cause
         elif anomaly.remedy is Remedy.ROLLBACK:
             self._rollback, self._restart_for = (anomaly.sound_before, cause), cause

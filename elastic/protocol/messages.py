@@ -366,7 +366,8 @@ class StepDone(msgspec.Struct, frozen=True, tag=True, array_like=True):
     that its replica owns, and `mirror_digests` of those that it holds as first mirror, and so on.
     `valid_seconds` went into validation. `own_seconds` of forward and backward were no waits.
     Where teams own the experts, `expert_digests` are those of its own, and of each mirror.
-    `printed` is what a script's callback wrote to stdout and stderr.
+    `printed` is what a script's callback wrote to stdout and stderr. Under Megatron's loop,
+    training stood still for `save_seconds` before the step, to save a checkpoint.
     """
 
     generation: int
@@ -387,6 +388,7 @@ class StepDone(msgspec.Struct, frozen=True, tag=True, array_like=True):
     own_seconds: float = 0.0
     expert_digests: tuple[int, ...] = ()
     printed: str = ""
+    save_seconds: float = 0.0
 
 
 class UserCodeSlow(msgspec.Struct, frozen=True, tag=True, array_like=True):
@@ -517,6 +519,8 @@ class Anomaly(msgspec.Struct, frozen=True, tag=True, array_like=True):
     began_at: float
     at: float
     sound_before: int = 0
+    has_stopped: bool = False
+    """Under Megatron's loop: the ranks wait to be ended, whatever the remedy is."""
 
     @property
     def id(self) -> str:
@@ -526,7 +530,7 @@ class Anomaly(msgspec.Struct, frozen=True, tag=True, array_like=True):
     @property
     def needs_controller(self) -> bool:
         """Whether the controller has to do something about it."""
-        return self.is_open or self.remedy in _BY_CONTROLLER
+        return self.has_stopped or self.is_open or self.remedy in _BY_CONTROLLER
 
     @property
     def is_open(self) -> bool:

@@ -28,7 +28,7 @@ RARE = re.compile(
 
 def whereabouts(device: DeviceId, groups: ProcessGroups, recorder: FlightRecorder) -> Whereabouts:
     """Those of the worker on `device`."""
-    frames = _frames()
+    frames = training_frames()
     wait = None
     if (operation := groups.trail.waits_in) is not None:
         within, channel, number, name, elements = operation
@@ -51,7 +51,8 @@ def whereabouts(device: DeviceId, groups: ProcessGroups, recorder: FlightRecorde
     )
 
 
-def _frames() -> list[str]:
+def training_frames() -> list[str]:
+    """The Python frames of the training, innermost first, each as ``file:line function``."""
     # On a GPU backward runs in a thread of torch, which Python has not started.
     started = {each.ident for each in threading.enumerate() if "Dummy" not in each.name}
     tops, main = sys._current_frames(), threading.main_thread().ident

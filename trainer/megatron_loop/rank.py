@@ -36,6 +36,7 @@ from everstep.health.heartbeat import Activity
 from everstep.ntp.comm.process_groups import connection_error
 from everstep.trainer.megatron_loop.adapter import arguments, fewer_replicas, workarounds
 from everstep.trainer.megatron_loop.adapter.loop import CheckpointUnusable
+from everstep.trainer.megatron_loop.reruns import Reruns
 from everstep.trainer.megatron_loop.seat import Seat
 from everstep.trainer.megatron_loop.snapshots import WeightsNotFinite
 from everstep.trainer.megatron_loop.steps import Paused, Steps
@@ -80,6 +81,7 @@ def _run(seat: Seat, link: AgentLink, watch: Watch) -> None:
     # Megatron measures --exit-duration-in-mins by the wall clock.
     job_started = time.time() - (spec.clock.now() - spec.started_at)  # noqa: TID251
     steps = Steps(seat, link, watch, job_started)
+    Reruns(seat, link, watch, steps)
     watch.install()
 
     def receive(message: Received) -> None:

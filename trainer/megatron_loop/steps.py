@@ -69,7 +69,7 @@ class Steps:
         self.votes: Votes
         self._vote: Future[Result] | None = None
         self._votes_cast = 0
-        self._step_began = self._evaluation_began = 0.0
+        self.step_began = self._evaluation_began = 0.0
         self._done = seat.plan.resume_step - 1
         """The newest step that is done."""
         self._has_snapshot: list[bool] = []
@@ -100,6 +100,7 @@ class Steps:
         """Load the snapshot, if the plan names one."""
         seat, self._state = self._seat, state
         self._phase_done(RecoveryPhase.REBUILD)
+        self._watch.time_model(state.model)
         self._watch.show(Activity.RESHARD)
         if seat.snapshots.restore is None:
             self._check_host_memory()
@@ -152,7 +153,7 @@ class Steps:
         if self._seat.snapshots.saves_first:
             self._loop.finish_saving()
             raise SystemExit
-        self._step_began = self._seat.spec.clock.now()
+        self.step_began = self._seat.spec.clock.now()
         self._watch.show(Activity.COMPUTING, step)
 
     def update_begins(self) -> None:
@@ -164,7 +165,7 @@ class Steps:
     def step_logged(self, step: int, logged: Logged) -> None:
         """Keep the figures until the step is committed."""
         self._done = step
-        self._reports.add(step, logged, self._step_began, self._watch.own_seconds())
+        self._reports.add(step, logged, self.step_began, self._watch.own_seconds())
 
     @contextmanager
     def evaluating(self) -> Iterator[None]:
@@ -301,7 +302,7 @@ class Steps:
     def script_ended(self) -> None:
         """The script has ended well here. Once it has on all ranks, report what is left."""
         seat = self._seat
-        self._watch.show(Activity.AWAITING_PLAN)
+        self._watch.show(Activity.SAVING)
         self._count_vote()
         self._share_figures("end")
         self._reports.report(self._done)

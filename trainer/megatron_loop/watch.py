@@ -1,32 +1,111 @@
-"""Tells the agent what a rank is doing."""
+"""Tells the agent what a rank is doing, and how fast its GPU is. It also lets faults strike.
+
+everstep does not see when Megatron waits for other ranks. So a rank reports all its time as a wait,
+and no agent kills it for taking too long. If all ranks wait for longer than they have learned to,
+the controller names the culprit from their `whereabouts`. Each microbatch that is read counts as
+progress. Only the wait for the data loader is a rank's own, with health.data_timeout_seconds.
+"""
 
 from __future__ import annotations
 
+import os
+import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final
+
+import torch
+from torch import nn
 
 from everstep.elastic.faults.schema import FaultPhase
 from everstep.elastic.worker.heartbeat import HeartbeatSender
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.hangs import Whereabouts
-from everstep.health.heartbeat import Activity
+from everstep.health.heartbeat import Activity, ActivityLog, Heartbeat
+from everstep.trainer.megatron_loop.adapter import data_waits
+from everstep.trainer.megatron_loop.adapter.attention import around_core_attention
 from everstep.trainer.megatron_loop.adapter.fault_points import FaultPoints
+from everstep.trainer.megatron_loop.own_time import OwnTime
 from everstep.trainer.megatron_loop.seat import Seat
 from everstep.trainer.megatron_loop.strikes import Strikes
+from everstep.trainer.megatron_loop.whereabouts import Locator
+
+COLD_STEPS: Final = 2
+"""The first steps of a process compile kernels and make connections, and predict nothing."""
+ENVIRONMENT: Final = {
+    # NCCL's watchdog would abort the ranks that wait for a lost or stuck one, and their GPUs would
+    # be blamed. everstep ends such waits.
+    "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
+    "TORCH_NCCL_DESYNC_DEBUG": "0",
+    "TORCH_NCCL_ENABLE_MONITORING": "0",
+}
+
+
+class RankLog(ActivityLog):
+    """A log in which all time is a wait, but that for the data loader."""
+
+    def __init__(self, seat: Seat) -> None:
+        member, now = seat.spec.member, time.monotonic()
+        super().__init__(member.device, member.incarnation, now)
+        self._named = Whereabouts(member.device, rank=seat.rank, is_waiting=True)
+        self.reads_since: float | None = None
+        self._training_thread = threading.get_ident()
+        self.waits_since = now
+        self.wait(now)
+
+    def begin(
+        self, activity: Activity, step: int, now: float, *, generation: int, cold: bool
+    ) -> None:
+        """The activity under way ends, and another begins."""
+        self.resume(now)
+        super().begin(activity, step, now, generation=generation, cold=cold)
+        self.wait(now)
+        self.waits_since = now
+
+    @contextmanager
+    def reading(self) -> Iterator[None]:
+        """The block reads a microbatch."""
+        if threading.get_ident() != self._training_thread:
+            yield
+            return
+        self.reads_since = time.monotonic()
+        try:
+            yield
+        finally:
+            now = self.waits_since = time.monotonic()
+            self.resume(now)
+            self.wait(now)
+            self.reads_since = None
+
+    def heartbeat(self, now: float) -> Heartbeat:
+        """The heartbeat to send now. It names the rank, in case it is the last one."""
+        since = self.reads_since
+        beat = replace(super().heartbeat(now), whereabouts=self._named)
+        if since is None:
+            return beat
+        reading = replace(beat.current, activity=Activity.DATA, own_seconds=max(0.0, now - since))
+        return replace(beat, current=reading, waiting_seconds=None)
 
 
 class Watch:
     """The heartbeats of a rank. Making it starts them."""
 
     def __init__(self, seat: Seat, link: AgentLink) -> None:
-        self._seat, self._strikes = seat, Strikes(seat, link)
+        os.environ.update(ENVIRONMENT)
+        self._seat, spec = seat, seat.spec
+        self._strikes, self._own_time = Strikes(seat, link), OwnTime()
+        self._log, self._locator = RankLog(seat), Locator(seat)
         self.step = seat.plan.resume_step
+        self._steps_begun = 0
         self._activity = Activity.REBUILD
-        spec = seat.spec
-        self._heartbeats = HeartbeatSender(spec.member, link, spec.health.heartbeat_seconds)
         self.show(Activity.REBUILD)
-        self._heartbeats.start(lambda: Whereabouts(spec.member.device), spec.clock)
+        seconds = spec.health.heartbeat_seconds, spec.health.slow_user_code_seconds
+        heartbeats = HeartbeatSender(spec.member, link, *seconds)
+        heartbeats.log = self._log
+        heartbeats.start(self._locate, spec.clock)
 
     def receive(self, message: Received) -> None:
         """Take a message of the agent, in the link's thread."""
@@ -34,14 +113,27 @@ class Watch:
 
     def install(self) -> None:
         """Wrap Megatron's functions, after everstep's other wrappers."""
+        self._locator.stream = torch.cuda.current_stream()
+        data_waits.install(self._log.reading)
         FaultPoints(self._strikes, self.step)
 
+    def time_model(self, chunks: Sequence[nn.Module]) -> None:
+        """Measure the speed of the GPU in this model."""
+
+        def timed(work: Callable[[], Any]) -> Any:
+            return self._own_time.timed(partial(self._strikes.slowed, self.step, work))
+
+        around_core_attention(chunks, timed)
+
     def show(self, activity: Activity, step: int | None = None) -> None:
-        """The training thread begins an activity."""
-        self._activity, self.step = activity, self.step if step is None else step
-        generation = self._seat.plan.generation
-        self._heartbeats.log.begin(
-            activity, self.step, time.monotonic(), generation=generation, cold=True
+        """The training thread begins an activity; with a `step`, that step too."""
+        if step is not None:
+            self.step, self._steps_begun = step, self._steps_begun + 1
+            self._locator.stream = torch.cuda.current_stream()
+            self._own_time.step_begins()
+        self._activity, generation = activity, self._seat.plan.generation
+        self._log.begin(
+            activity, self.step, time.monotonic(), generation=generation, cold=self._is_cold
         )
         if activity is Activity.RESHARD:
             self._strikes.strike(FaultPhase.RESHARD, self.step)
@@ -55,6 +147,20 @@ class Watch:
         self.show(before)
 
     def own_seconds(self) -> Callable[[], float]:
-        """At the end of a step: a function for another thread that returns how long this GPU
-        worked in it, without waits for others; 0 if that is not known."""
-        return float
+        """At the end of a step: a function for another thread that returns how long this GPU took
+        for a piece of work that is the same on its peers; 0 if that is not known."""
+        return self._own_time.step_ends()
+
+    @property
+    def _is_cold(self) -> bool:
+        return self._steps_begun <= COLD_STEPS
+
+    def _locate(self) -> Whereabouts:
+        """In the heartbeat thread. No save predicts the next: a file system has its bad minutes."""
+        health, is_saving = self._seat.spec.health, self._activity is Activity.SAVING
+        is_unlearned = is_saving or self._is_cold
+        least = health.progress_initial_seconds if is_unlearned else health.progress_floor_seconds
+        has_lasted = time.monotonic() - self._log.waits_since > least / 2
+        return self._locator.whereabouts(
+            is_rare=is_saving, is_reading=self._log.reads_since is not None, has_lasted=has_lasted
+        )

@@ -61,6 +61,7 @@ class ProcessGroupNCCL:
         self._make = Operations(rank, size)
         self._communicators = {}
         self._batch = None
+        self._collectives = 0
         self._is_aborted = False
         self._has_watchdog = os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING") != "0"
         if os.environ.get("TORCH_NCCL_DUMP_ON_TIMEOUT") != "0":
@@ -74,6 +75,10 @@ class ProcessGroupNCCL:
 
     def name(self):
         return "nccl"
+
+    def _get_sequence_number_for_group(self):
+        """How many collectives were enqueued. A batch is one, and a single message is none."""
+        return self._collectives
 
     def allreduce(self, tensors, opts=None):
         return self.allreduce_coalesced(tensors, opts or dist.AllreduceOptions())
@@ -124,6 +129,7 @@ class ProcessGroupNCCL:
 
     def barrier(self, opts=None):
         operation = self._make.all_reduce(torch.zeros(1, device="cuda"), dist.ReduceOp.SUM)
+        self._collectives += 1
         return Work(self._communicator().launch([operation]), blocks_host=True)
 
     def send(self, tensors, dstRank, tag):  # noqa: N803
@@ -171,6 +177,7 @@ class ProcessGroupNCCL:
             return None
         if _OPEN.depth or not operations:
             return Work(torch.cuda.current_stream())
+        self._collectives += 1
         asynchronous = getattr(opts, "asyncOp", True)
         stream = self._communicator().launch(operations, asynchronous=asynchronous)
         outputs = [tensor for each in operations for tensor in each.writes]

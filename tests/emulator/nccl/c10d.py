@@ -10,6 +10,7 @@ METHODS = {
     **{name: name for name in ("allreduce", "allreduce_coalesced", "reduce", "broadcast")},
     **{name: name for name in ("allgather", "reduce_scatter", "alltoall", "gather", "scatter")},
     **{name: name for name in ("send", "recv", "barrier", "name", "abort", "shutdown")},
+    "_get_sequence_number_for_group": "_get_sequence_number_for_group",
     "all_gather_single": "_allgather_base",
     "all_gather_single_coalesced": "allgather_into_tensor_coalesced",
     "reduce_scatter_single": "_reduce_scatter_base",

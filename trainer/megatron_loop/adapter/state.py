@@ -18,6 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from everstep.trainer.megatron_loop.adapter.optimizer_state import OptimizerState, Owners, leaves
+from everstep.trainer.megatron_loop.adapter.rerun import load_spike_history, spike_history
 
 PRIVATE = (
     "megatron.core.tensor_parallel.random:convert_cuda_rng_state",
@@ -53,7 +54,7 @@ class TrainingState:
     def __init__(self, model: list[Any], optimizer: Any, scheduler: Any) -> None:
         self.position, dense, experts = _place_in_the_job(model)
         self.optimizer = OptimizerState(model, optimizer, dense, experts)
-        self.iteration, self.flops = 0, 0.0
+        self.model, self.iteration, self.flops = model, 0, 0.0
         self._modules = {
             f"chunk {number} {name}": module
             for number, chunk in enumerate(model)
@@ -88,6 +89,7 @@ class TrainingState:
             "loss scalers": [_plain(vars(scaler)) for scaler in self._scalers],
             "extra state": copy.deepcopy(extra) | self._fp8_recipes,
             "random": _random_states(),
+            "spikes": spike_history(),
         }
 
     def load(self, values: dict[str, Any], tensors: dict[str, Tensor]) -> None:
@@ -111,6 +113,7 @@ class TrainingState:
             self._modules[name].set_extra_state(extra)
         self._load_tensors(tensors)
         self._random = values["random"]
+        load_spike_history(*values["spikes"])
 
     def load_random_states(self) -> None:
         """Restore these too. That comes last, as building data loaders may draw numbers."""

@@ -1,0 +1,41 @@
+"""Finds the part of a forward pass that shows how fast one GPU is, whatever the others do."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import partial, wraps
+from typing import Any
+
+from torch import nn
+
+PRIVATE = ("megatron.core.transformer.dot_product_attention:DotProductAttention.forward",)
+
+_CLASSES = ("DotProductAttention", "TEDotProductAttention")
+"""Other kinds of attention may communicate."""
+_SHARING = ("hybrid_context_parallel", "dynamic_context_parallel")
+
+Wrapper = Callable[[Callable[[], Any]], Any]
+
+
+def around_core_attention(chunks: Iterable[nn.Module], wrapper: Wrapper) -> None:
+    """Send each call of core attention to `wrapper`, if it is the same work on all replicas and
+    holds no collective. It has none with tensor or expert parallelism, unlike the linear layers."""
+    for chunk in chunks:
+        for module in chunk.modules():
+            if type(module).__name__ in _CLASSES and not _shares_sequences(module.config):
+                # Hooks would be around the hooks in which Megatron waits for parameters.
+                module.forward = _wrapped(module.forward, wrapper)
+
+
+def _shares_sequences(config: Any) -> bool:
+    return config.context_parallel_size > 1 or any(getattr(config, n, False) for n in _SHARING)
+
+
+def _wrapped(forward: Callable[..., Any], wrapper: Wrapper) -> Callable[..., Any]:
+    @wraps(forward)
+    def wrapped(*given: Any, **named: Any) -> Any:
+        call = partial(forward, *given, **named)
+        # The work on packed sequences depends on their lengths.
+        return call() if named.get("packed_seq_params") is not None else wrapper(call)
+
+    return wrapped

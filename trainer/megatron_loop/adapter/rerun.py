@@ -1,0 +1,166 @@
+"""Tells a `Judge` what Megatron's rerun state machine and its check of the weights have found.
+
+Megatron checks results, and repeats a step in place, as it always does. Only where it would exit,
+the judge takes over.
+"""
+
+from __future__ import annotations
+
+import math
+from enum import Enum, auto
+from typing import Any, NamedTuple, Protocol
+
+from everstep.elastic.protocol.anomalies import AnomalyKind
+from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+
+PRIVATE = (
+    "megatron.core.rerun_state_machine:EXIT_CODE_RESUME_TO_DISAMBIGUATE",
+    "megatron.core.rerun_state_machine:RerunErrorInjector.error_injection_type",
+    "megatron.core.rerun_state_machine:RerunErrorInjector.injected_error_type",
+    "megatron.core.rerun_state_machine:RerunErrorInjector.maybe_inject",
+    "megatron.core.rerun_state_machine:RerunStateMachine.checkpoint_requested",
+    "megatron.core.rerun_state_machine:RerunStateMachine.failed_validation_call",
+    "megatron.core.rerun_state_machine:RerunStateMachine.first_iteration_complete",
+    "megatron.core.rerun_state_machine:RerunStateMachine.initial_result",
+    "megatron.core.rerun_state_machine:RerunStateMachine.large_value_counts",
+    "megatron.core.rerun_state_machine:RerunStateMachine.max_values",
+    "megatron.core.rerun_state_machine:RerunStateMachine.rerun_requested",
+    "megatron.core.rerun_state_machine:RerunStateMachine.should_checkpoint_and_exit",
+    "megatron.core.rerun_state_machine:RerunStateMachine.should_run_forward_backward",
+    "megatron.training.training:check_param_hashes_across_dp_replicas",
+    "megatron.training.training:train_step",
+)
+
+
+class Finding(Enum):
+    """What became of a step's checks; all ranks find the same.
+
+    PASSED: no result was rejected. TOLERATED: one was, by a check that is not fatal. TRANSIENT: the
+    rerun in place gave another result. REPEATED: it gave the same.
+    """
+
+    PASSED = auto()
+    TOLERATED = auto()
+    TRANSIENT = auto()
+    REPEATED = auto()
+
+
+class Checked(NamedTuple):
+    """The `finding` of a `step`, and what this rank `rejected`, if that has led to the finding."""
+
+    step: int
+    finding: Finding
+    rejected: AnomalyKind | None
+
+
+class Judge(Protocol):
+    """What decides in Megatron's place. Where a method returns, Megatron continues."""
+
+    def step_checked(self, checked: Checked) -> None:
+        """The passes of a step are done, and the update is next."""
+
+    def weights_differ(self, step: int, sound_before: int) -> None:
+        """The replicas of this rank have different weights after `step`. They had the same after
+        the step before `sound_before`."""
+
+
+class RerunMachine:
+    """Megatron's machine in this process. Make it before the script runs.
+
+    `is_recovery`: the job has run before. `repeated` is a step that is taken again for its result.
+    """
+
+    def __init__(self, judge: Judge, is_recovery: bool, repeated: int | None) -> None:
+        from megatron.core import rerun_state_machine as megatron
+        from megatron.training import training
+
+        self._judge, self._is_recovery, self._repeated = judge, is_recovery, repeated
+        self._megatron = megatron
+        self._step: int | None = None
+        self._runs = 0
+        around(training, "train_step", self._train_step)
+        around(training, "check_param_hashes_across_dp_replicas", self._check_weights)
+        around(megatron.RerunStateMachine, "should_run_forward_backward", self._count_run)
+        around(megatron.RerunStateMachine, "should_checkpoint_and_exit", self._decide_exit)
+        if repeated is not None:
+            around(megatron.RerunErrorInjector, "maybe_inject", self._inject)
+
+    def _train_step(self, call: Call) -> Any:
+        if self._step is None and self._is_recovery:
+            # Megatron checks nothing in the first step of a process, but the job is past its first.
+            self._megatron.get_rerun_state_machine().first_iteration_complete = True
+        self._step, self._runs = call.arguments["iteration"], 0
+        return call()
+
+    def _count_run(self, call: Call) -> Any:
+        runs = call()
+        self._runs += bool(runs)
+        return runs
+
+    def _decide_exit(self, call: Call) -> Any:
+        machine, megatron = call.arguments["self"], self._megatron
+        if self._step is None or machine.get_mode() != megatron.RerunMode.VALIDATE_RESULTS:
+            return call()
+        # A checkpoint that torchrun's job left for a rerun is Megatron's own business.
+        is_megatrons = "RERUNNING" in machine.state.name and "CHECKPOINT" in machine.state.name
+        decided = _, should_exit, code = call()
+        if is_megatrons:
+            return decided
+        if not should_exit:
+            finding = Finding.TOLERATED if self._runs > 1 else Finding.PASSED
+        elif code == megatron.EXIT_CODE_RESUME_TO_DISAMBIGUATE:
+            finding = Finding.REPEATED
+        else:
+            finding = Finding.TRANSIENT
+        is_cause = machine.checkpoint_requested if finding is Finding.REPEATED else self._runs > 1
+        rejected = _kind_of(machine) if is_cause and machine.rerun_requested else None
+        self._judge.step_checked(Checked(self._step, finding, rejected))
+        return decided
+
+    def _check_weights(self, call: Call) -> Any:
+        from megatron.training import get_args
+
+        are_same = call()
+        # Before the first step they are as they were loaded, and Megatron's error says so.
+        if not are_same and self._step is not None:
+            interval = get_args().check_weight_hash_across_dp_replicas_interval
+            self._judge.weights_differ(self._step, self._step // interval * interval)
+        return are_same
+
+    def _inject(self, call: Call) -> Any:
+        """--error-injection-rate draws from a random state that was restored, so an error that it
+        ascribes to a GPU would follow the step to any other."""
+        injector, is_injected = call.arguments["self"], call()
+        is_of_data = injector.error_injection_type == self._megatron.RerunDiagnostic.CORRECT_RESULT
+        if self._step != self._repeated or is_of_data:
+            return is_injected
+        injector.injected_error_type = None
+        return False
+
+
+def spike_history() -> tuple[dict[str, int], dict[str, float]]:
+    """What Megatron's checks for large values have learned so far."""
+    from megatron.core.rerun_state_machine import get_rerun_state_machine
+
+    machine = get_rerun_state_machine()
+    return dict(machine.large_value_counts), dict(machine.max_values)
+
+
+def load_spike_history(counts: dict[str, int], largest: dict[str, float]) -> None:
+    """Continue with what `spike_history` returned."""
+    from megatron.core.rerun_state_machine import get_rerun_state_machine
+
+    machine = get_rerun_state_machine()
+    machine.large_value_counts, machine.max_values = dict(counts), dict(largest)
+
+
+def _kind_of(machine: Any) -> AnomalyKind:
+    try:
+        value = float(machine.initial_result)
+    except (TypeError, ValueError, RuntimeError):
+        # A script may check anything.
+        value = 0.0
+    if not math.isfinite(value):
+        return AnomalyKind.NAN if math.isnan(value) else AnomalyKind.INF
+    is_of_gradient = "grad" in machine.failed_validation_call.caller.message
+    return AnomalyKind.GRAD_NORM if is_of_gradient else AnomalyKind.SPIKE

@@ -1,0 +1,148 @@
+"""Repeats a step from its snapshot where Megatron's rerun state machine would end the job.
+
+The ranks report an anomaly, and wait to be ended. The controller starts new ones from the snapshot
+before the step, with other GPUs in the place of the suspects if there are any, and tells them of
+the step as the plan's `doubt`. What Megatron's checks find then settles it (`verdict`).
+"""
+
+from __future__ import annotations
+
+import threading
+from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn
+
+from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
+from everstep.elastic.protocol.messages import Anomaly
+from everstep.elastic.protocol.plan import Doubt
+from everstep.elastic.protocol.topology import Member
+from everstep.elastic.worker.link import AgentLink
+from everstep.health.heartbeat import Activity
+from everstep.trainer.megatron_loop.adapter.rerun import Checked, Finding, RerunMachine
+from everstep.trainer.megatron_loop.seat import Seat
+
+if TYPE_CHECKING:
+    from everstep.trainer.megatron_loop.steps import Steps
+    from everstep.trainer.megatron_loop.watch import Watch
+
+_NOT_FINITE: Final = (AnomalyKind.NAN, AnomalyKind.INF)
+_KINDS: Final = (*_NOT_FINITE, AnomalyKind.SPIKE, AnomalyKind.GRAD_NORM)
+MOST_RANKS_NAMED: Final = 8
+
+
+class Verdict(NamedTuple):
+    """What a finding means. `reason` continues a sentence that names the ranks, if any."""
+
+    diagnosis: Diagnosis
+    remedy: Remedy
+    suspects: tuple[Member, ...]
+    reason: str
+
+
+def verdict(
+    finding: Finding, rejecting: tuple[Member, ...], doubt: Doubt | None, knows_history: bool
+) -> Verdict | None:
+    """What follows from the `finding` of a step, whose result the `rejecting` ranks refused.
+
+    `doubt` is that of the plan, if it is about this step. `knows_history`: the checks for large
+    values remember the steps before. None: all is well.
+    """
+    undecided, halt = Diagnosis.UNDECIDED, Remedy.HALT
+    if finding is Finding.TOLERATED:
+        return Verdict(undecided, Remedy.CONTINUE, (), "the check is not fatal")
+    if finding is Finding.PASSED:
+        if doubt is None or not doubt.suspects:
+            return None
+        if not knows_history and doubt.kind not in _NOT_FINITE:
+            reason = "it cannot be checked again, as no snapshot had the values of earlier steps"
+            return Verdict(undecided, Remedy.CONTINUE, (), reason)
+        if doubt.has_moved:
+            reason = "the result was wrong twice on the same GPUs, and right on others"
+            return Verdict(Diagnosis.PERSISTENT, Remedy.FENCE, doubt.suspects, reason)
+        reason = "the result was wrong twice, and right in new processes on the same GPUs"
+        return Verdict(Diagnosis.TRANSIENT, Remedy.CONTINUE, doubt.suspects, reason)
+    if doubt is not None and doubt.has_moved:
+        reason = "so it was on other GPUs; look at the data and the learning rate"
+        return Verdict(Diagnosis.CORRECT, halt, (), reason)
+    if finding is Finding.TRANSIENT:
+        if doubt is not None:
+            reason = "so it was before the restart, with other values; look at the data"
+            return Verdict(Diagnosis.CORRECT, halt, (), reason)
+        reason = "the rerun in place gave another result, so the step is taken again"
+        return Verdict(Diagnosis.TRANSIENT, Remedy.REDO, rejecting, reason)
+    if doubt is not None and doubt.suspects:
+        reason = "it repeats, and there are no other GPUs to try; add a spare, and start again"
+        return Verdict(undecided, halt, rejecting, reason)
+    reason = "the rerun in place gave the same result, so other GPUs are to take the step"
+    return Verdict(undecided, Remedy.REDO, rejecting, reason)
+
+
+class Reruns:
+    """The `adapter.rerun.Judge` of a rank. Make it before the script runs."""
+
+    def __init__(self, seat: Seat, link: AgentLink, watch: Watch, steps: Steps) -> None:
+        self._seat, self._link, self._watch, self._steps = seat, link, watch, steps
+        plan = seat.plan
+        self._has_snapshot = seat.snapshots.restore is not None
+        is_recovery = self._has_snapshot or plan.checkpoint is not None
+        RerunMachine(self, is_recovery, plan.doubt.step if plan.doubt else None)
+
+    def step_checked(self, checked: Checked) -> None:
+        """Report what was wrong. If Megatron would exit, this does not return."""
+        seat, (step, finding, _) = self._seat, checked
+        doubt = seat.plan.doubt if seat.plan.doubt and seat.plan.doubt.step == step else None
+        if finding is Finding.PASSED and doubt is None:
+            return
+        ends = finding in (Finding.TRANSIENT, Finding.REPEATED)
+        if ends:
+            self._steps.commit_what_was_taken()
+        if doubt is not None and finding is Finding.PASSED:
+            kind, ranks = doubt.kind, {}
+        else:
+            kind, ranks = self._agree(checked)
+        found = verdict(finding, tuple(ranks.values()), doubt, self._has_snapshot)
+        if found is not None and seat.speaks_for_all:
+            named = [f"rank {rank} ({member.device})" for rank, member in ranks.items()]
+            more = [f"{len(named) - MOST_RANKS_NAMED} more"] * (len(named) > MOST_RANKS_NAMED)
+            where = ", ".join([*named[:MOST_RANKS_NAMED], *more])
+            begins = f"Megatron rejected a result of iteration {step + 1} on {where}; " * bool(
+                where
+            )
+            self._report(step, 0, kind, found._replace(reason=begins + found.reason))
+        if ends:
+            self._await_end()
+
+    def weights_differ(self, step: int, sound_before: int) -> NoReturn:
+        """Have the job roll back. The ranks that saw no difference wait in Megatron's barrier."""
+        seat = self._seat
+        if not self._has_snapshot:
+            # Megatron checked the state that it began with too.
+            sound_before = max(sound_before, seat.plan.resume_step)
+        reason = (
+            f"Megatron found different weight hashes in the replicas of rank {seat.rank} after "
+            f"iteration {step + 1}; they were the same after iteration {sound_before}"
+        )
+        found = Verdict(Diagnosis.UNDECIDED, Remedy.ROLLBACK, (), reason)
+        self._report(step, 1, AnomalyKind.WEIGHTS, found, sound_before)
+        self._await_end()
+
+    def _agree(self, checked: Checked) -> tuple[AnomalyKind, dict[int, Member]]:
+        """The gravest kind that any rank rejected, and the ranks that rejected a result."""
+        seat, plan = self._seat, self._seat.plan
+        members = dict(sorted((plan.megatron_rank(at), member) for at, member in plan.placement))
+        own = [checked.rejected.value, str(seat.rank)] if checked.rejected else []
+        choices = [*(kind.value for kind in _KINDS), *map(str, members)]
+        words = self._steps.votes.cast(f"rerun {checked.step}", choices, own).result().words
+        kind = next((each for each in _KINDS if each.value in words), AnomalyKind.SPIKE)
+        return kind, {rank: member for rank, member in members.items() if str(rank) in words}
+
+    def _report(
+        self, step: int, number: int, kind: AnomalyKind, found: Verdict, sound_before: int = 0
+    ) -> None:
+        spec, generation = self._seat.spec, self._seat.plan.generation
+        times = self._steps.step_began, spec.clock.now()
+        rest = sound_before, found.remedy not in (Remedy.CONTINUE, Remedy.FENCE)
+        self._link.send(Anomaly(generation, spec.member, step, number, kind, *found, *times, *rest))
+
+    def _await_end(self) -> NoReturn:
+        self._watch.show(Activity.AWAITING_PLAN)
+        while True:
+            threading.Event().wait()
