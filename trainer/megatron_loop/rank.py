@@ -21,6 +21,7 @@ import torch
 import torch.distributed as dist
 from setproctitle import setproctitle
 
+from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.faults.in_worker import InjectedFault
 from everstep.elastic.protocol.messages import (
     CheckpointRefused,
@@ -73,6 +74,7 @@ def _run(seat: Seat, link: AgentLink, watch: Watch) -> None:
     script = config.script.called
     assert script is not None
     setproctitle(f"everstep {config.job} {spec.member} rank {seat.rank}")
+    os.environ.update(_torchrun_variables(seat))
     torch.cuda.set_device(seat.gpu)
     workarounds.install()
     arguments.install()
@@ -101,8 +103,21 @@ def _run(seat: Seat, link: AgentLink, watch: Watch) -> None:
     steps.script_ended()
 
 
+def _torchrun_variables(seat: Seat) -> dict[str, str]:
+    nodes = [member.device.node for _, member in seat.plan.placement]
+    numbers = {
+        "RANK": seat.rank,
+        "WORLD_SIZE": seat.world_size,
+        "LOCAL_RANK": seat.gpu,
+        "LOCAL_WORLD_SIZE": nodes.count(seat.node),
+        "GROUP_RANK": sorted(set(nodes)).index(seat.node),
+        "GROUP_WORLD_SIZE": len(set(nodes)),
+    }
+    return {name: str(number) for name, number in numbers.items()}
+
+
 def _meet(seat: Seat) -> dist.TCPStore:
-    """Start the store of this generation in rank 0, and set the variables that torchrun sets."""
+    """Start the store of this generation in rank 0, and tell torch where it is."""
     spec, key = seat.spec, f"{seat.plan.generation}/master"
     meeting = RendezvousStore(seat.plan.rendezvous, FOREVER.total_seconds(), spec.token)
     if seat.rank == 0:
@@ -113,18 +128,7 @@ def _meet(seat: Seat) -> dist.TCPStore:
         store = dist.TCPStore(host, int(port), None, False, FOREVER)
     # The agent keeps a generation's keys only while one of its ranks is connected.
     atexit.register(meeting.close)
-    nodes = [member.device.node for _, member in seat.plan.placement]
-    os.environ.update(
-        MASTER_ADDR=host,
-        MASTER_PORT=port,
-        RANK=str(seat.rank),
-        WORLD_SIZE=str(seat.world_size),
-        LOCAL_RANK=str(seat.gpu),
-        LOCAL_WORLD_SIZE=str(nodes.count(seat.node)),
-        GROUP_RANK=str(sorted(set(nodes)).index(seat.node)),
-        GROUP_WORLD_SIZE=str(len(set(nodes))),
-        TORCHELASTIC_USE_AGENT_STORE="True",
-    )
+    os.environ.update(MASTER_ADDR=host, MASTER_PORT=port, TORCHELASTIC_USE_AGENT_STORE="True")
     return store
 
 
@@ -141,6 +145,10 @@ def _report_of(error: BaseException, seat: Seat, step: int) -> WorkerMessage:
     if isinstance(error, CheckpointUnusable):
         assert seat.plan.checkpoint is not None
         return CheckpointRefused(generation, member, seat.plan.checkpoint, _told(error))
+    if isinstance(error, SnapshotLost) and seat.snapshots.folder and seat.snapshots.restore:
+        # No agent has it, so none would report the damage.
+        on_disk = CheckpointId(seat.snapshots.restore.step, seat.snapshots.restore.generation)
+        return CheckpointRefused(generation, member, on_disk, _told(error), Tier.LOCAL)
     frames = users_frames(error)
     is_of_snapshots = isinstance(error, SnapshotLost | ConnectionError) and not _raised_in(error)
     if lost := error if is_of_snapshots else connection_error(error):

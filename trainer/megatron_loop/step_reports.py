@@ -44,8 +44,12 @@ class StepReports:
 
     def take_over(self, unreported: tuple[StepDone, ...]) -> None:
         """Report the steps that came with a snapshot too."""
+        seat, now = self._seat, self._seat.spec.clock.now()
         for done in unreported:
-            own = replace(done, member=self._seat.spec.member, own_seconds=0.0)
+            own = replace(done, member=seat.spec.member, own_seconds=0.0)
+            if seat.snapshots.folder:
+                # It may be of an earlier start, whose plans the controller does not know.
+                own = replace(own, generation=seat.plan.generation, started_at=now, at=now)
             self._waiting[done.step] = self._thread.submit(replace, own)
 
     def add_evaluation(self, losses: dict[str, Tensor], seconds: float) -> None:
