@@ -1,4 +1,4 @@
-"""Watches Megatron's training loop in this process, through three of its functions.
+"""Watches Megatron's training loop in this process, through four of its functions.
 
 Until training ends it launches nothing and never waits for the GPU, so it changes no bit and hides
 no race. It does not depend on who started the process.
@@ -7,6 +7,7 @@ no race. It does not depend on who started the process.
 import inspect
 from functools import wraps
 
+import torch
 from megatron.core.utils import unwrap_model
 from megatron.training import training
 
@@ -19,7 +20,9 @@ class Recorder:
 
     def __init__(self):
         self._logged, self._traces, self._weights, self._optimizer_state = {}, {}, {}, {}
+        self._between, self._peak_bytes = {}, 0
         _wrap("train", self._train)
+        _wrap("checkpoint_and_decide_exit", self._end_step)
         _wrap("train_step", self._train_step)
         _wrap("training_log", self._training_log)
 
@@ -31,7 +34,14 @@ class Recorder:
             )
             for number, (losses, *metrics) in self._logged.items()
         }
-        return Rank(steps, self._weights, self._optimizer_state, self._traces)
+        return Rank(
+            steps,
+            self._weights,
+            self._optimizer_state,
+            self._traces,
+            self._between,
+            self._peak_bytes,
+        )
 
     def _train(self, call, model, optimizer, **_):
         """Megatron has gathered the weights of the last update when `train` returns or exits."""
@@ -49,7 +59,15 @@ class Recorder:
 
     def _training_log(self, call, iteration, loss_dict, grad_norm, learning_rate, loss_scale, **_):
         self._logged[iteration] = (dict(loss_dict), grad_norm, learning_rate, loss_scale)
-        return call()
+        with traced() as self._between[iteration]:
+            return call()
+
+    def _end_step(self, call, iteration, **_):
+        with traced() as operators:
+            result = call()
+        self._between[iteration] += operators
+        self._peak_bytes = max(self._peak_bytes, torch.cuda.max_memory_allocated())
+        return result
 
     def _copy_state(self, model, optimizer):
         tensors = dict(_named_tensors(model))

@@ -28,13 +28,16 @@ class Step:
 class Rank:
     """One process. Steps count from 1, and tensors are this rank's shards after the last one.
 
-    `traces` has what each call of Megatron's `train_step` launched: no logging, evaluation or save.
+    `traces` has what each call of Megatron's `train_step` launched, and `between` what its logging
+    and its save launched afterwards. `peak_bytes` is the most GPU memory that the steps allocated.
     """
 
     steps: dict[int, Step]
     weights: dict[str, torch.Tensor]
     optimizer_state: dict[str, torch.Tensor]
     traces: dict[int, list[Operator]]
+    between: dict[int, list[Operator]]
+    peak_bytes: int
 
 
 @dataclass(frozen=True)

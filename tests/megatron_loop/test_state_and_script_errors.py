@@ -1,0 +1,38 @@
+"""State that changes in the forward pass, weights that are not finite, and a script's own bugs."""
+
+from pathlib import Path
+
+from everstep.trainer.cli.exit_codes import ExitCode
+from tests.megatron_loop.jobs import check_same_bits, kill, run_job
+from tests.stock.jobs import SMALL, TUNED
+
+OPTIONS = {"script": Path(__file__).with_name("pretrain_troubled.py"), "transformer_engine": True}
+
+
+def test_buffers_extra_state_and_amax_history_are_those_of_the_steps_end(
+    stock, tmp_path, monkeypatch
+):
+    monkeypatch.setenv("TROUBLE", "drift")
+    job = run_job(tmp_path, SMALL, TUNED, faults=[kill(4, "backward", heal_at_step=0)], **OPTIONS)
+    check_same_bits(job, stock(SMALL, TUNED, ranks=2, environment={"TROUBLE": "drift"}, **OPTIONS))
+    assert job.entries("plan")[-1]["snapshot"] >= 2
+
+
+def test_weights_that_are_not_finite_are_never_committed(stock, tmp_path, monkeypatch):
+    """Megatron is told not to look, so only the snapshot can notice."""
+    monkeypatch.setenv("TROUBLE", "nan")
+    job = run_job(tmp_path, SMALL, TUNED, "--no-check-for-nan-in-loss-and-grad", **OPTIONS)
+    check_same_bits(job, stock(SMALL, TUNED, ranks=2, transformer_engine=True))
+    (error,) = job.entries("script_error")
+    assert "not finite" in error["error"] and error["step"] == 3
+    assert job.entries("plan")[-1]["snapshot"] == 2
+
+
+def test_an_error_that_repeats_halts_the_job_with_a_checkpoint(tmp_path, monkeypatch):
+    monkeypatch.setenv("TROUBLE", "raise")
+    job = run_job(tmp_path, SMALL, TUNED, "--save saved --save-interval 100", **OPTIONS)
+    assert (job.run.summary["outcome"], job.run.exit_code) == ("halted", ExitCode.HALTED)
+    assert job.run.output.count("in look_up_the_label") == 1, job.run.output
+    assert not job.entries("failure") and not job.entries("quarantined")
+    assert (tmp_path / "saved/latest_checkpointed_iteration.txt").read_text() == "3"
+    assert [line["step"] for line in job.run.steps] == [0, 1, 2]
