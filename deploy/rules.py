@@ -61,6 +61,8 @@ class Thresholds:
     """Of one device, within six hours."""
     checkpoint_age: float = 7200.0
     """Of the newest checkpoint at the common location."""
+    snapshot_interval: float = 1.5
+    """Steps from one snapshot to the next, under Megatron's loop."""
     store: float = 1.0
     """That the store takes to answer."""
 
@@ -126,9 +128,13 @@ def alerts(selector: str, limits: Thresholds) -> Iterator[Alert]:
         "{{ $labels.job }} has ended before its last step",
         "It cannot go on by itself. `everstep status` and the journal have the reason.",
     )
+    usual = of_job("everstep_usual_step_seconds")
+    interval = of_job("everstep_snapshot_interval_steps")
     yield Alert(
         "EverstepNotStepping",
-        f"{silence} > clamp_min(10 * {of_job('everstep_usual_step_seconds')}, {limits.silence:g})\n"
+        f"{silence} > clamp_min(10 * {usual}, {limits.silence:g})\n"
+        # Under Megatron's loop, steps are committed with their snapshots.
+        f"  unless {silence} < 10 * {usual} * {interval}\n"
         f"  unless {over}\n  unless {phase('starting')}",
         "0m",
         "critical",
@@ -222,6 +228,15 @@ def alerts(selector: str, limits: Thresholds) -> Iterator[Alert]:
         "warning",
         "The newest checkpoint of {{ $labels.job }} is old",
         "If all processes are killed, the job repeats the last {{ $value | humanizeDuration }}.",
+    )
+    yield Alert(
+        "EverstepSnapshotsRare",
+        f"{interval} > {limits.snapshot_interval:g}\n"
+        f"  and {of_job('everstep_snapshot_copies')} > 1\n  unless {over}",
+        "15m",
+        "warning",
+        "The network cannot keep up with the snapshots of {{ $labels.job }}",
+        "A snapshot is taken every {{ $value }} steps, and a failure repeats about as many.",
     )
     yield Alert(
         "EverstepNotFinite",

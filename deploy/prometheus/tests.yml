@@ -165,6 +165,18 @@ tests:
         eval_time: 150m
         exp_samples: [{labels: '{alertname="EverstepCheckpointOld", job="fires"}', value: 1}]
 
+  - name: EverstepSnapshotsRare
+    interval: 1m
+    input_series:
+      - {series: 'everstep_snapshot_interval_steps{job="fires"}', values: '1x5 2.5x30'}
+      - {series: 'everstep_snapshot_copies{job="fires"}', values: '2x35'}
+      - {series: 'everstep_snapshot_interval_steps{job="nearly"}', values: '1x5 2.5x10 1.1x20'}
+      - {series: 'everstep_snapshot_copies{job="nearly"}', values: '2x35'}
+    promql_expr_test:
+      - expr: sum by (alertname, job) (ALERTS{alertstate="firing", alertname="EverstepSnapshotsRare"})
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="EverstepSnapshotsRare", job="fires"}', value: 1}]
+
   - name: EverstepNotFinite
     interval: 1m
     input_series:

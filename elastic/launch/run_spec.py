@@ -147,7 +147,9 @@ def make_candidate(
             run.inputs,
             FollowedDir(run.run_dir).open_file,
         )
-        about = {"workers": len(run.devices), "booted_at": clock.booted_at}
+        about: dict[str, Any] = {"workers": len(run.devices), "booted_at": clock.booted_at}
+        if run.shape.megatron is not None:
+            about["loop"] = "megatron"
         if recorder.is_new:
             started = {"job": run.job, "format": FORMAT, **about, "settings": run.settings}
             if run.code is not None:

@@ -18,10 +18,11 @@ import gc
 import math
 import os
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from threading import Thread
 from typing import Any, TypeVar
 
 from everstep.elastic.agent.agent import Agent
@@ -84,8 +85,16 @@ async def serve_controller(
         await tell_if_over(store, run.job, notify)
         clock = await join_clock(store, run.job)
         metrics = ProcessMetrics(run, run.metrics.port)
-        listener = metrics.beside(NoticeSender(store, run.job).listen)
-        candidate = make_candidate(run, store, name, listener, clock)
+        notices = NoticeSender(store, run.job)
+
+        def listen(event: str, fields: Mapping[str, Any]) -> None:
+            notices.listen(event, fields)
+            # No rank prints it, and without a launcher nobody else shows the journal.
+            if event == "script_error" and not run.is_launched:
+                text = "the script raised an exception in step {step} on {member}:\n{traceback}"
+                Thread(target=notify, args=(text.format_map(fields),), daemon=True).start()
+
+        candidate = make_candidate(run, store, name, metrics.beside(listen), clock)
         kube_nodes = KubeNodes(
             store, run.job, name, run.cluster.nodes, run.kubernetes, candidate.note, notify
         )

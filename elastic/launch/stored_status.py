@@ -49,6 +49,7 @@ async def stored_status(store: Store, job: str, now: float) -> JobStatus:
     if slow and is_slow and condition not in ENDED:
         condition, reason = Condition(slow.activity), described(slow)
     placed = {each.member for each in plan.placement} if plan is not None else set()
+    snapshots = plan.snapshots if plan is not None else None
     return JobStatus(
         job=job,
         condition=condition,
@@ -80,6 +81,8 @@ async def stored_status(store: Store, job: str, now: float) -> JobStatus:
         ledger={},
         leader=leader.decode() if leader is not None else None,
         standbys=tuple(name for name in sorted(names) if name.encode() != leader),
+        loop="everstep" if snapshots is None else "megatron",
+        snapshot_copies=None if snapshots is None else 2 if snapshots.buddies else 1,
     )
 
 

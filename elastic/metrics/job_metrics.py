@@ -106,6 +106,7 @@ class JobMetrics:
                 *self._time(),
                 *self._trouble(),
                 *self._devices(),
+                *self._snapshots(),
                 *self._names(),
             ]
 
@@ -117,6 +118,7 @@ class JobMetrics:
                 self._highest = fields["step"]
                 self._steps.add(fields["seconds"])
                 counted["tokens"] += fields["tokens"]
+                self._stall_seconds += fields.get("save_seconds", 0.0)
             case "restart":
                 # The names of failures may begin again.
                 self._known.clear()
@@ -270,6 +272,14 @@ class JobMetrics:
         yield gauges(
             "last_failure_timestamp_seconds", "When something failed last, and what.", "line", last
         )
+
+    def _snapshots(self) -> Iterator[Metric]:
+        figures = self._figures
+        if copies := figures.plan and figures.plan.get("snapshot_copies"):
+            text = "Megatron's loop: nodes that have each snapshot; 1: the job has a single node."
+            yield gauge("snapshot_copies", text, copies)
+            text = "Megatron's loop: steps from one snapshot to the next; above 1, copies lag."
+            yield gauge("snapshot_interval_steps", text, figures.snapshot_interval)
 
     def _devices(self) -> Iterator[Metric]:
         figures, plan = self._figures, self._figures.plan

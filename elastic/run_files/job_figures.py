@@ -32,6 +32,8 @@ _NAMES = """
     running runs_compared signs_dropped stalled start store_outage taken_back took_over
     wall_clock_set workers_ready device_speeds hang straggler calibrated
     callback_output user_code_returned user_code_slow
+    replacement_awaited script_error snapshot_damaged snapshot_interval snapshot_not_written
+    snapshot_written waiting_for_devices
 """
 EVENTS = frozenset(_NAMES.split())
 """What a journal of this version may tell of."""
@@ -66,6 +68,8 @@ ENDED = tuple(Condition)[tuple(Condition).index(Condition.COMPLETED) :]
 """How a job may have ended."""
 PHASES = ("starting", "quiescing", "rebuilding", "resharding", "resuming", "running", *ENDED)
 """Those of `elastic.controller.events.Phase`, and how a job may have ended."""
+_AT_ITS_STEP = ("resumed", "non_finite")
+"""Entries that have the time of their step, which Megatron's loop reports steps later."""
 _NEXT_PHASE = {"rebuild": "resharding", "reshard": "resuming"}
 
 
@@ -82,6 +86,7 @@ class JobFigures:
     """
 
     job: str = ""
+    loop: str = "everstep"
     condition: Condition = Condition.STARTING
     since: float = 0.0
     reason: str = "its workers start"
@@ -108,6 +113,12 @@ class JobFigures:
     hang: Entry | None = None
     slow_user_code: Entry | None = None
     """The entry of a wait for data, or of a slow callback, that is under way."""
+    snapshot_interval: float = 1.0
+    """Under Megatron's loop, a snapshot is taken every so many steps."""
+    script_error: Entry | None = None
+    """The newest one since the job was started last."""
+    waits_until: float = 0.0
+    """Until when the job waits for devices, if it does."""
     unknown: Counter[str] = field(default_factory=Counter)
     clock_skew: float = 0.0
     """Seconds by which times went back from one entry to the next, or a wall clock was set, at
@@ -126,8 +137,9 @@ class JobFigures:
         at: float = fields["at"]
         self.last_at = max(self.last_at, at)
         self.ledger.add(event, fields)
-        self.clock_skew = max(self.clock_skew, self._journal_at - at)
-        self._journal_at = at
+        if self.loop == "everstep" or event not in _AT_ITS_STEP:
+            self.clock_skew = max(self.clock_skew, self._journal_at - at)
+            self._journal_at = at
         if event in TOLD:
             self.told.append(fields)
         match event:
@@ -173,6 +185,13 @@ class JobFigures:
                 self.slow_user_code = fields
             case "user_code_returned":
                 self.slow_user_code = None
+            case "snapshot_interval":
+                self.snapshot_interval = fields["steps"]
+            case "script_error":
+                self.script_error = fields
+            case "waiting_for_devices":
+                self.waits_until = at + fields["seconds"]
+                self.reason = f"it waits for GPUs: {fields['reason']}"
             case "pod_trouble":
                 self.pods[fields["node"]] = fields["reason"]
             case "quarantined":
@@ -208,6 +227,7 @@ class JobFigures:
                 "a newer everstep"
             )
         self.job = fields.get("job", self.job)
+        self.loop, self.script_error = fields.get("loop", "everstep"), None
         self.workers = fields.get("workers", self.workers)
         self.started_at = fields["at"]
         for known in (
@@ -228,6 +248,7 @@ class JobFigures:
 
     def _adopt(self, plan: Entry) -> None:
         self.plan, self.phase = plan, "rebuilding"
+        self.snapshot_interval, self.waits_until = 1.0, 0.0
         for place, member in plan["slots"].items():
             self.active += (member is not None) - (self.members.get(place) is not None)
             self.members[place] = member

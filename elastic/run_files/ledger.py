@@ -29,6 +29,8 @@ from everstep.elastic.run_files.running_median import RunningMedian
 Entry = Mapping[str, Any]
 FULL = 0.9999
 """Throughput of a plan from which on no device is missing; it is written with four digits."""
+LATE_STEPS = 2.0
+"""Under Megatron's loop a step is committed so many snapshots after it is done."""
 
 
 class State(StrEnum):
@@ -96,6 +98,7 @@ class _Commit(NamedTuple):
     has_all: bool = True
     rest: State = State.REDO
     valid_seconds: float = 0.0
+    save_seconds: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,9 +119,11 @@ class Recovery:
 @dataclass(slots=True)
 class Ledger:
     """The accounts of one run. `add` takes the entries of the journal and the lines of steps, whose
-    event is ``step``, in the order in which they were written."""
+    event is ``step``, in the order in which they were written. Lines may come `late_steps` after
+    their steps, also after the entries of a recovery that followed these."""
 
     recoveries: list[Recovery] = field(default_factory=list)
+    late_steps: float = 0.0
     _totals: dict[State, float] = field(default_factory=lambda: dict.fromkeys(State, 0.0))
     _settled_to: float = math.nan
     _launched_at: float = math.inf
@@ -158,7 +163,8 @@ class Ledger:
         work = sum(seconds for each, seconds in spans if each is WORK)
         for each, seconds in spans:
             totals[each] += seconds if each is not WORK else 0.0
-        productive = min(work, (1 if self._next is None else 2) * self._usual.value or work)
+        unsettled = self.late_steps + (1 if self._next is None else 2)
+        productive = min(work, unsettled * self._usual.value or work)
         totals[State.PRODUCTIVE] += productive
         totals[State.SLOW] += work - productive
         return totals
@@ -191,6 +197,8 @@ class Ledger:
                 self._stall(fields["step"], fields.get("stall_seconds", 0.0))
             case "taken_back":
                 self._take_back(fields["step"])
+            case "snapshot_interval":
+                self.late_steps = LATE_STEPS * fields["steps"]
             case "restart" if self._has_begun:
                 self._start_again(fields["at"])
             case "finish" if self._has_begun:
@@ -221,6 +229,7 @@ class Ledger:
     def _plan(self, plan: Entry) -> None:
         # Plans of earlier versions lack some of these.
         self._throughputs[plan["generation"]] = plan.get("throughput", 1.0)
+        self.late_steps = LATE_STEPS if "snapshot_copies" in plan else 0.0
         if not self._has_begun:
             self._settled_to = min(self._launched_at, plan["at"])
         samples = plan.get("kept_samples", 0) + plan["redone_samples"]
@@ -237,8 +246,9 @@ class Ledger:
         ):
             return
         has_all = self._throughputs.get(line["generation"], 1.0) >= FULL
+        valid, save = line.get("valid_seconds", 0.0), line.get("save_seconds", 0.0)
         self._settle_next(
-            _Commit(line["at"], step, has_all, valid_seconds=line.get("valid_seconds", 0.0))
+            _Commit(line["at"], step, has_all, valid_seconds=valid, save_seconds=save)
         )
 
     def _start_again(self, at: float) -> None:
@@ -284,6 +294,9 @@ class Ledger:
     def _settle(self, commit: _Commit) -> None:
         """All until this moment is known."""
         until = max(commit.at, self._settled_to)
+        if self.late_steps and commit.step is not None and commit.at < self._settled_to:
+            # A snapshot has brought it along from the start before, whose time is settled.
+            return
         if self._is_plain(commit):
             self._settle_work((until,), commit.has_all)
             return
@@ -312,7 +325,7 @@ class Ledger:
     def _is_plain(self, commit: _Commit) -> bool:
         """Whether a step follows the settled ones with nothing in between, as nearly all do."""
         is_next = self._state is WORK and commit.step == len(self._worth[WORK])
-        return is_next and not self._marks and not commit.valid_seconds
+        return is_next and not self._marks and not commit.valid_seconds and not commit.save_seconds
 
     def _settle_work(self, commits: Iterable[float], has_all: bool) -> None:
         """Settle plain steps, by the times of their commits."""
@@ -367,6 +380,8 @@ class Ledger:
         work += interrupted * (1.0 - dropped)
         yield State.VALIDATION, min(work, commit.valid_seconds)
         work = max(0.0, work - commit.valid_seconds)
+        yield State.CHECKPOINT, min(work, commit.save_seconds)
+        work = max(0.0, work - commit.save_seconds)
         if commit.has_all and not before:
             self._usual.add(work)
         productive = min(work, self._usual.value or work)

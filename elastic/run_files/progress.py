@@ -19,9 +19,10 @@ class Progress(msgspec.Struct, frozen=True):
     """The figures at `step`, from 0, of a job of `steps`. What is not known is None.
 
     `valid_loss` is the newest one, of `valid_step`. The others that are not of one step are of the
-    last ones of the newest generation: `tokens_per_second` without validation, `seconds_left` with
-    it. `data_share` of their time training waited for data. `slowest_replica` computed longest in
-    `slowest_share` of them, and then `slowest_ratio` times as long as the others.
+    last ones of the newest generation: `tokens_per_second` without validation and saves,
+    `seconds_left` with validation. `data_share` of their time training waited for data.
+    `slowest_replica` computed longest in `slowest_share` of them, and then `slowest_ratio` times as
+    long as the others.
     """
 
     step: int
@@ -63,7 +64,7 @@ class RecentSteps:
         last, valid = lines[-1], validated[-1]
         # The first step of a generation has the recovery in it, and cold caches.
         lines = [each for each in lines if each.get("generation") == last.get("generation")][1:]
-        seconds = fmean([each["seconds"] - each.get("valid_seconds", 0.0) for each in lines] or [0])
+        seconds = fmean([each["seconds"] - _pauses(each) for each in lines] or [0])
         between = valid.get("step", 0) - validated[0].get("step", 0)
         pace = seconds + (valid.get("valid_seconds", 0.0) / between if between else 0.0)
         slowest = [each["slowest"] for each in lines if each.get("slowest")]
@@ -89,3 +90,8 @@ class RecentSteps:
             slowest_share=len(ratios) / len(slowest) if slowest else None,
             slowest_ratio=median(ratios) if slowest else None,
         )
+
+
+def _pauses(line: Entry) -> float:
+    """The seconds of a line that went into validation, or into a save of Megatron's."""
+    return float(line.get("valid_seconds", 0.0) + line.get("save_seconds", 0.0))

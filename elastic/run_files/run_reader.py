@@ -42,6 +42,7 @@ _Shown = msgspec.defstruct(
         ("loss_scale", Any, None),
         ("valid_loss", Any, None),
         ("valid_seconds", Any, 0.0),
+        ("save_seconds", Any, 0.0),
         ("data_seconds", Any, 0.0),
         ("slowest", Any, None),
         ("metrics", Any, None),
@@ -92,7 +93,7 @@ class RunReader:
 
     def batches(self) -> Iterator[tuple[str, list[Entry]]]:
         """The same, with consecutive steps of one generation together; of these only the first may
-        have been validated."""
+        have been validated, or follow a save."""
         self._journal.may_have_more = self._steps.may_have_more = True
         while True:
             for each in self._journal, self._steps:
@@ -136,6 +137,7 @@ class RunReader:
             and (line.at or inf) < until
             and line.valid_loss is None
             and not line.valid_seconds
+            and not line.save_seconds
         ):
             lines.append(waiting.popleft())
         self._newest, self._last_at = lines[-1].step, lines[-1].at

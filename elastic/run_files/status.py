@@ -42,7 +42,9 @@ class JobStatus(msgspec.Struct, frozen=True):
     one. `ledger` has the seconds in each state. `pods` says what keeps nodes from having an agent.
     `leader` and `standbys` are controllers by name. What is not known is None, or empty: the store
     of a job has no history, and the files of a run do not name controllers. `slowest_nodes` are
-    those of the slowest replica of `progress`.
+    those of the slowest replica of `progress`. Under Megatron's `loop`, snapshots are on
+    `snapshot_copies` nodes and are taken every `snapshot_interval` steps, and `script_error` is the
+    last exception of the script.
     """
 
     job: str
@@ -71,6 +73,10 @@ class JobStatus(msgspec.Struct, frozen=True):
     stragglers: tuple[str, ...] = ()
     hang: str | None = None
     teams: tuple[int, ...] = ()
+    loop: str = "everstep"
+    snapshot_copies: int | None = None
+    snapshot_interval: float | None = None
+    script_error: str | None = None
 
 
 def job_status(figures: JobFigures, now: float, steps: int | None = None) -> JobStatus:
@@ -89,6 +95,7 @@ def job_status(figures: JobFigures, now: float, steps: int | None = None) -> Job
         for place, who in figures.members.items()
         if who and place.startswith(slowest)
     )
+    copies, error = plan.get("snapshot_copies") if plan else None, figures.script_error
     return JobStatus(
         job=figures.job,
         condition=condition,
@@ -119,6 +126,10 @@ def job_status(figures: JobFigures, now: float, steps: int | None = None) -> Job
         slowest_devices=dict(figures.slowest),
         stragglers=tuple(each["reason"] for each in figures.slow.values()),
         hang="in step {step}: {reason}".format_map(figures.hang) if figures.hang else None,
+        loop=figures.loop,
+        snapshot_copies=copies,
+        snapshot_interval=figures.snapshot_interval if copies else None,
+        script_error="in step {step} on {member}: {error}".format_map(error) if error else None,
     )
 
 
@@ -129,10 +140,12 @@ def _condition(figures: JobFigures, now: float) -> tuple[Condition, float, str]:
         return found
     if (slow := figures.slow_user_code) and now < slow["began_at"] + slow["limit_seconds"]:
         return Condition(slow["activity"]), slow["began_at"], slow["reason"]
-    limit = max(SILENT_SECONDS, SILENT_STEPS * figures.ledger.usual_seconds)
+    # Under Megatron's loop, steps are committed with their snapshots.
+    steps = SILENT_STEPS * figures.snapshot_interval
+    limit = max(SILENT_SECONDS, steps * figures.ledger.usual_seconds)
     if figures.condition in (Condition.STARTING, Condition.RECOVERING):
         limit = max(limit, LONGEST_RECOVERY)
-    if now - figures.last_at <= limit:
+    if now - max(figures.last_at, figures.waits_until) <= limit:
         return found
     reason = f"it was {figures.condition} then, and has not ended"
     return Condition.SILENT, figures.last_at, reason

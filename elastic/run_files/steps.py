@@ -53,7 +53,9 @@ class StepLine(msgspec.Struct, frozen=True):
     reported, by the job's clock.
     `degrees` are active slots per replica and per stage. `valid_seconds` is the longest that such a
     rank spent on validation. `slowest` is the replica whose forward and backward took longest, and
-    that time over the median of the others, by the newest report of each; None with one replica.
+    that time over the median of the others, by the newest report of each; None with one replica,
+    and under Megatron's loop, whose steps end on all replicas at once. There, training stood still
+    for `save_seconds` before the step, to save a checkpoint.
     """
 
     step: int
@@ -67,6 +69,7 @@ class StepLine(msgspec.Struct, frozen=True):
     at: float
     valid_seconds: float = 0.0
     slowest: tuple[int, float] | None = None
+    save_seconds: float = 0.0
 
     def entry(self) -> dict[str, Any]:
         """The fields as they are written, in order: those of the figures stand in their place."""
@@ -74,6 +77,7 @@ class StepLine(msgspec.Struct, frozen=True):
         for name, value in asdict(self).items():
             entry |= asdict(value) if isinstance(value, StepFigures) else {name: value}
         rare = {name: entry.pop(name) for name in ("samples", "first_sample")}
+        rare["save_seconds"] = entry.pop("save_seconds") or None
         rare["metrics"] = dict(entry.pop("metrics")) or None
         return entry | {name: value for name, value in rare.items() if value is not None}
 
@@ -128,13 +132,13 @@ class StepAssembler:
         """Add one report, which the store has had since `revision`."""
         computed = report.generation, report.step, report.compute_seconds
         self._computed[report.replica] = max(computed, self._computed.get(report.replica, computed))
-        if report.generation not in self._plans or report.step <= self._after:
+        if report.step <= self._after or (plan := self._plan_of(report)) is None:
             return []
         if is_void(report.generation, report.step, self.taken_back):
             return []
         self._reports.setdefault(report.step, {})[report.member] = report
         plans = self._step_plans.setdefault(report.step, {})
-        plans[report.generation] = self._plans[report.generation]
+        plans[report.generation] = plan
         self._since.setdefault(report.step, revision)
         return self._assemble(report.step) if self._is_due(report.step) else []
 
@@ -154,6 +158,14 @@ class StepAssembler:
     def flush(self) -> list[CommittedStep]:
         """The job is over: everything that is left."""
         return self._assemble(max(self._reports)) if self._reports else []
+
+    def _plan_of(self, report: StepDone) -> Plan | None:
+        """The plan of a step. A snapshot brings steps along whose plan may be forgotten, or be of
+        an earlier start of the job; the oldest plan that loads it stands in for that."""
+        if report.generation in self._plans:
+            return self._plans[report.generation]
+        later = (self._plans[each] for each in sorted(self._plans) if each > report.generation)
+        return next((p for p in later if p.snapshots and report.step < p.resume_step), None)
 
     def _is_due(self, step: int) -> bool:
         reports, plans = self._reports[step], self._step_plans[step]
@@ -193,7 +205,8 @@ class StepAssembler:
             degrees=plan.degrees(),
             at=max(report.at for report in reports),
             valid_seconds=max(report.valid_seconds for report in valid),
-            slowest=self._slowest(generation),
+            slowest=self._slowest(generation) if plan.snapshots is None else None,
+            save_seconds=max(report.save_seconds for report in valid),
         )
         return CommittedStep(line, digests, self._since.pop(step))
 

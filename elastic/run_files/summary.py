@@ -24,6 +24,9 @@ Pure: it reads the entries of the two files and nothing else, which shows that t
 - ``steadiness`` is the time that the committed steps would have taken at the run's median step
   time, over the time they took with everything between them. ``goodput`` is its old name.
 - ``ledger_goodput`` is the goodput of status, report and metrics: a share of the whole run.
+- A job on Megatron's own loop has ``loop``, the ``first_step`` that this run took (later than 0 if
+  it began from a checkpoint of the user's), and the ``script_errors`` that its ranks raised.
+  ``restores`` has the tier ``memory`` where the job went back to an older snapshot.
 - ``ledger`` has the seconds of the run in each state; `elastic.run_files.ledger` explains them.
 """
 
@@ -54,6 +57,7 @@ class SummarizedStep(msgspec.Struct, frozen=True):
     generation: int
     at: float
     valid_seconds: float = 0.0
+    save_seconds: float = 0.0
 
 
 def summarize(
@@ -95,7 +99,21 @@ def summarize(
         "ledger_goodput": goodput(spent),
         "ledger": {state: round(seconds, 4) for state, seconds in spent.items()},
         "outcome": outcome,
-    } | ({"determinism": _determinism(runs)} if runs else {})
+        **({"determinism": _determinism(runs)} if runs else {}),
+        **_of_megatron_loop(journal, steps),
+    }
+
+
+def _of_megatron_loop(journal: Sequence[Entry], steps: Sequence[SummarizedStep]) -> dict[str, Any]:
+    starts = [entry for entry in journal if entry["event"] in ("start", "restart")]
+    if not starts or starts[-1].get("loop") != "megatron":
+        return {}
+    errors = (entry for entry in journal if entry["event"] == "script_error")
+    return {
+        "loop": "megatron",
+        "first_step": steps[0].step if steps else None,
+        "script_errors": [{n: each[n] for n in ("step", "member", "error")} for each in errors],
+    }
 
 
 def summarize_failures(journal: Sequence[Entry]) -> list[dict[str, Any]]:

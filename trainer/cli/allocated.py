@@ -53,10 +53,9 @@ from everstep.elastic.store.etcd_members import EtcdMembers, check_programs, res
 from everstep.elastic.store.port import StoreRefused, StoreUnavailable
 from everstep.elastic.store.private_etcd import PrivateEtcd, find_etcd
 from everstep.health.node_signals import NodeState
-from everstep.trainer.cli.console import console
 from everstep.trainer.cli.exit_codes import ExitCode
+from everstep.trainer.cli.job_output import shown_job, shown_node
 from everstep.trainer.cli.launch import PASSWORD
-from everstep.trainer.cli.live import view
 from everstep.trainer.cli.parts import KUBE_NODE
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.job_code import join_allocation
@@ -78,13 +77,16 @@ def run_node(allocation: Allocation, read_job: ReadJob, run_dir: Path) -> int:
     """Serve this node until the job ends there; returns the exit code."""
     outlive_terminal()
     run_dir = run_dir.absolute()
-    with os.fdopen(os.dup(STDERR), "w", errors="replace") as output:
+    with (
+        os.fdopen(os.dup(STDERR), "w", errors="replace") as output,
+        os.fdopen(os.dup(STDOUT), "wb") as stdout,
+    ):
         if allocation.node:
             log = open_log(run_dir / "logs" / f"agent{allocation.node}.log")
             os.dup2(log, STDOUT)
             os.dup2(log, STDERR)
         try:
-            end, tells = _take_part(allocation, read_job, run_dir)
+            end, tells = _take_part(allocation, read_job, run_dir, stdout.fileno())
         except OSError as error:
             says = f"refused: {allocation.node_name} cannot use --run-dir {run_dir}: {error}"
             end, tells = End(ExitCode.REFUSED, says), not allocation.node
@@ -96,8 +98,11 @@ def run_node(allocation: Allocation, read_job: ReadJob, run_dir: Path) -> int:
     return end.exit_code
 
 
-def _take_part(allocation: Allocation, read_job: ReadJob, run_dir: Path) -> tuple[End, bool]:
-    """How it ended for this node, and whether this one is to tell the user."""
+def _take_part(
+    allocation: Allocation, read_job: ReadJob, run_dir: Path, stdout: int
+) -> tuple[End, bool]:
+    """How it ended for this node, and whether this one is to tell the user. `stdout` is the job's
+    output, also where the node's own goes to its log."""
     is_first = not allocation.node
     _say(f"{allocation.name}: {allocation.nodes} nodes check the job, and meet in {run_dir}")
     for warning in missing_options(os.environ) if is_first and allocation.is_slurm else ():
@@ -128,15 +133,20 @@ def _take_part(allocation: Allocation, read_job: ReadJob, run_dir: Path) -> tupl
     if job is None:
         return _NodeLeft(ExitCode.UNDRAINED, f"{card.name} takes no part: {card.problem}"), True
     host = (own or reachable([card, *roll.cards])[0]).host
-    return _serve(_work(allocation, job, folder, roll, host, is_late=own is None), job)
+    return _serve(_work(allocation, job, folder, roll, host, is_late=own is None), job, stdout)
 
 
-def _serve(work: NodeWork, job: Prepared) -> tuple[End, bool]:
+def _serve(work: NodeWork, job: Prepared, stdout: int) -> tuple[End, bool]:
     name, is_first = work.allocation.node_name, not work.allocation.node
     before = _steps_bytes(job)
     try:
-        with _shown(job) if is_first else ExitStack():
-            result = asyncio.run(serve_node(work, _say))
+        with ExitStack() as showing:
+            if is_first:
+                say = showing.enter_context(_shown(job))
+            else:
+                node = work.allocation.node
+                showing.enter_context(shown_node(job.config, job.run.logs, node, stdout, _say))
+            result = asyncio.run(serve_node(work, say if is_first else _say))
     except (ValueError, OSError, ProcessRefused, StoreRefused, StoreUnavailable) as error:
         if work.is_late or _steps_bytes(job) != before:
             # The job runs, and goes on without this node.
@@ -294,12 +304,12 @@ def _judged(result: Stop | End, job: Prepared, work: NodeWork, *, has_trained: b
 
 
 @contextmanager
-def _shown(job: Prepared) -> Iterator[None]:
-    """Show what the files of the run record, within the block."""
+def _shown(job: Prepared) -> Iterator[Callable[[str], None]]:
+    """Show what the files of the run record, within the block. Yields what says more."""
     config, run_dir, over = job.config, job.run.run_dir, threading.Event()
     if sentence := job.found.describe(run_dir):
         _say(sentence)
-    with view(console(), config.job, config.parallel, config.train.steps) as listener:
+    with shown_job(config, config.job, job.run.logs, (0,)) as listener:
         tail = RunTail(run_dir, listener)
 
         def follow() -> None:
@@ -308,8 +318,13 @@ def _shown(job: Prepared) -> Iterator[None]:
             tail.deliver()
 
         (following := threading.Thread(target=follow, daemon=True)).start()
+
+        def say(sentence: str) -> None:
+            # The ranks' lines may fill the output's pipe, and the agent must not wait for that.
+            listener("launcher", {"says": sentence})
+
         try:
-            yield
+            yield say if config.on_megatron_loop else _say
         finally:
             over.set()
             following.join(5.0)

@@ -85,10 +85,12 @@ def loss_chart(losses: Losses, failures: Sequence[int], other: Losses | None = N
     low, high = min(finite), max(finite)
     margin = 0.05 * (high - low) or 0.5
     low, high = low - margin, high + margin
-    last = max(1, own[-1].step, *(each.step for each in beneath[-1:]))
+    # A run may begin from a checkpoint of a late iteration.
+    first = min(each.step for each in (*own[:1], *beneath[:1]))
+    last = max(first + 1, *(each.step for each in (*own[-1:], *beneath[-1:])))
 
     def x(step: float) -> float:
-        return LEFT + (WIDTH - LEFT - RIGHT) * step / last
+        return LEFT + (WIDTH - LEFT - RIGHT) * max(0, step - first) / (last - first)
 
     def y(loss: float) -> float:
         return top + (height - top - bottom) * (high - loss) / (high - low)
@@ -105,8 +107,8 @@ def loss_chart(losses: Losses, failures: Sequence[int], other: Losses | None = N
         across = f'x1="{LEFT}" x2="{WIDTH - RIGHT}" y1="{y(loss):.1f}" y2="{y(loss):.1f}"'
         body.append(f'<line class="grid" {across}/>')
         body.append(text(LEFT - 8, y(loss) + 4, f"{loss:g}", "dim small end"))
-    for step in _ticks(0, last):
-        body.append(text(x(step), height - 14, f"{step:g}", "dim small middle"))
+    for step in _ticks(first, last):
+        body.append(text(x(step), height - 14, f"{step:.12g}", "dim small middle"))
     for step in sorted(set(failures[-MOST_POINTS:])):
         title = f"<title>a failure in step {step}</title>"
         down = f'x1="{x(step):.1f}" x2="{x(step):.1f}" y1="{top}" y2="{height - bottom}"'

@@ -12,6 +12,8 @@ Where steps have left samples to the next one (`train.batch_tolerance`), samples
 step must begin where the one before it ended, and is held against the step of the other run that
 has its middle sample. Losses of unlike batches differ by more than rounding.
 
+A run on Megatron's loop may begin from a checkpoint of any iteration. It is compared from there on.
+
 A file has each step once, also where a run went back to a checkpoint; one that repeats a step is
 damaged. A comparison without evidence (a run with no committed step) is refused rather than called
 equal.
@@ -23,6 +25,7 @@ import math
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
@@ -54,6 +57,7 @@ class Comparison:
         outcome_a: how a ended, from its summary.json; "no summary" without one.
         outcome_b: how b ended, likewise.
         first_batch_step: first step whose batch begins elsewhere in b, or has another size.
+        from_step: where the later run began, if the steps before that were left out.
         settings: those that differ, with both values; None unless both have a config.yaml.
     """
 
@@ -72,6 +76,7 @@ class Comparison:
     outcome_b: str
     settings: Mapping[str, tuple[object, object]] | None
     first_batch_step: int | None = None
+    from_step: int | None = None
 
     @property
     def equal(self) -> bool:
@@ -111,6 +116,10 @@ def compare_runs(a: Path, b: Path, tolerance: float) -> Comparison:
     steps_a, steps_b = _read_steps(a / "steps.jsonl"), _read_steps(b / "steps.jsonl")
     config_a, config_b = read_config(a), read_config(b)
     common = sorted(steps_a.keys() & steps_b.keys())
+    begins, later = max((min(steps_a), config_a), (min(steps_b), config_b), key=itemgetter(0))
+    has_moved_in = later.get("script", {}).get("loop") == "megatron" and begins in common
+    from_step = begins if has_moved_in and min(steps_a) != min(steps_b) else None
+    missing = [step for step in steps_a.keys() ^ steps_b.keys() if step >= (from_step or 0)]
     pairs = {step: (steps_a[step], steps_b[step]) for step in common}
     same_samples = {step: x.sample_digest == y.sample_digest for step, (x, y) in pairs.items()}
     same_batch: dict[int, bool] = {}
@@ -137,7 +146,7 @@ def compare_runs(a: Path, b: Path, tolerance: float) -> Comparison:
         tolerance=tolerance,
         steps_a=len(steps_a),
         steps_b=len(steps_b),
-        first_missing_step=min(steps_a.keys() ^ steps_b.keys(), default=None),
+        first_missing_step=min(missing, default=None),
         max_loss_difference=0.0 if worst is None else finite[worst],
         max_loss_step=worst,
         first_loss_step=_first({step: value <= tolerance for step, value in finite.items()}),
@@ -149,6 +158,7 @@ def compare_runs(a: Path, b: Path, tolerance: float) -> Comparison:
         outcome_b=_read_outcome(b / "summary.json"),
         settings=dict(differing(config_a, config_b)) if config_a and config_b else None,
         first_batch_step=_first(same_batch),
+        from_step=from_step,
     )
 
 
@@ -189,6 +199,8 @@ def render(found: Comparison) -> Table:
         title="The runs are equal" if found.equal else "The runs differ",
     )
     counts = f"{found.steps_a} and {found.steps_b}"
+    if found.from_step is not None:
+        counts += f"; compared from step {found.from_step}, where one run began"
     if found.first_missing_step is not None:
         counts += f"; only one run has step {found.first_missing_step}"
     table.add_row("committed steps", counts, "yes")

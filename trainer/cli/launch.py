@@ -33,8 +33,8 @@ from everstep.elastic.run_files.run_dir import (
 )
 from everstep.elastic.store.port import StoreRefused, StoreUnavailable
 from everstep.elastic.store.private_etcd import EtcdMissing
-from everstep.trainer.cli.console import console
 from everstep.trainer.cli.exit_codes import ExitCode
+from everstep.trainer.cli.job_output import shown_job
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.prepare import Existing, Role, RunRefused, prepare
 from everstep.trainer.launch.resume import (
@@ -98,8 +98,6 @@ def _owner(run: RunSpec) -> Owner:
 
 def _run(run: RunSpec, config: RunConfig, found: Resumable, title: str) -> RunResult:
     """Run a job whose directory is held. Raises RunRefused if it cannot start after all."""
-    from everstep.trainer.cli.live import view
-
     run_dir = run.run_dir
     try:
         reopen(run_dir) if found.earlier else claim(run_dir)
@@ -113,7 +111,7 @@ def _run(run: RunSpec, config: RunConfig, found: Resumable, title: str) -> RunRe
                 raise
     except OSError as error:
         raise RunRefused(str(error)) from None
-    with view(console(), title, config.parallel, config.train.steps) as listener:
+    with shown_job(config, title, run.logs, range(config.cluster.nodes)) as listener:
         if sentence := found.describe(run_dir):
             listener("launcher", {"says": sentence})
         try:

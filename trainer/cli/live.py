@@ -29,7 +29,7 @@ from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.progress import RecentSteps
 from everstep.health.words import counted, duration, gist
 from everstep.ntp.layout.groups import Coordinate
-from everstep.trainer.cli.progress_words import delays_of, figures_of, line_of
+from everstep.trainer.cli.progress_words import delays_of, figures_of, line_of, snapshots_of
 
 PLAIN_EVERY_STEPS = 10
 WAITING_LINES = 10_000
@@ -71,6 +71,13 @@ SENTENCES = {
         "{seconds:.0f} s to return, or the job goes on with step {resume_step}"
     ),
     "last_checkpoint_awaited": "{reason}; the job ends once its last checkpoint is written",
+    "snapshot_damaged": (
+        "node{node}: its copy of rank {rank}'s snapshot of step {step} is damaged, and is not used"
+    ),
+    "snapshot_written": "the snapshot of step {step} is saved in {folder}",
+    "snapshot_not_written": "the snapshot of step {step} cannot be saved in {folder}: {reason}",
+    "waiting_for_devices": "waiting up to {seconds:.0f} s for GPUs: {reason}",
+    "script_error": "the script raised an exception in step {step} on {member}:\n{traceback}",
     "fault_not_injected": "fault {fault} never struck: nobody was in its place in time",
     "fault_refused": (
         "somebody injected fault {fault} ({component}) through the "
@@ -81,27 +88,31 @@ SENTENCES = {
 
 
 @contextlib.contextmanager
-def view(console: Console, title: str, parallel: ParallelConfig, steps: int) -> Iterator[Listener]:
+def view(
+    console: Console, title: str, parallel: ParallelConfig, steps: int, loop: str = "everstep"
+) -> Iterator[Listener]:
     """A listener for the journal's entries; shows the job until the block ends."""
-    lines = _Lines(console, title, steps)
+    lines = _Lines(console, title, steps, loop)
     if not console.is_terminal or console.is_dumb_terminal:
         with lines.writing():
             yield lines.listen
         return
-    panel = _Panel(title, parallel, steps)
+    panel = _Panel(title, parallel, steps, loop)
 
     def listen(event: str, fields: Mapping[str, Any]) -> None:
         # The panel has one line for an event. These have several, and are printed above it.
-        (lines if event in ("callback_output", "anomaly") else panel).listen(event, fields)
+        is_long = event in ("callback_output", "anomaly", "script_error")
+        (lines if is_long else panel).listen(event, fields)
 
     with Live(panel, console=console, refresh_per_second=8, transient=False), lines.writing():
         yield listen
 
 
 class _Lines:
-    """One line per event worth reading, and one every few steps."""
+    """One line per event worth reading, and one every few steps unless Megatron logs these."""
 
-    def __init__(self, console: Console, title: str, steps: int) -> None:
+    def __init__(self, console: Console, title: str, steps: int, loop: str) -> None:
+        self._shows_steps = loop != "megatron"
         self._console = console
         self._title = title
         self._steps = steps
@@ -111,7 +122,7 @@ class _Lines:
 
     def listen(self, event: str, fields: Mapping[str, Any]) -> None:
         """Take one entry of the journal."""
-        if event == "step":
+        if event == "step" and self._shows_steps:
             self._recent.add((fields,))
             if fields["step"] % PLAIN_EVERY_STEPS == 0 or fields["step"] == self._steps - 1:
                 self._add(line_of(self._recent.progress(self._steps)))
@@ -147,7 +158,12 @@ class _Lines:
 class _Panel:
     """The state of a job as a panel; rich renders it a few times a second, in a thread."""
 
-    def __init__(self, title: str, parallel: ParallelConfig, steps: int) -> None:
+    def __init__(
+        self, title: str, parallel: ParallelConfig, steps: int, loop: str = "everstep"
+    ) -> None:
+        self._loop = loop
+        self._snapshot_copies: int | None = None
+        self._snapshot_interval = 1.0
         self._title = title
         self._parallel = parallel
         self._steps = steps
@@ -178,9 +194,14 @@ class _Panel:
                 self._slots = {place: member for place, member in slots.items() if member}
                 self._generation = fields["generation"]
                 self._decision = f"{fields['action']}: {fields['reason']}"
+                self._snapshot_copies, self._snapshot_interval = fields.get("snapshot_copies"), 1.0
+            case "snapshot_interval":
+                self._snapshot_interval = fields["steps"]
             case "failure":
                 lost, self._failure = fields["member"], describe(event, fields)
                 self._slots = {place: m for place, m in self._slots.items() if m != lost}
+            case "checkpoint" if self._loop == "megatron":
+                self._saved = f"iteration {fields['step'] + 1}"
             case "checkpoint":
                 where = " (on the nodes' disks)" if fields["tier"] == Tier.LOCAL else ""
                 self._saved = f"step {fields['step']}{where}"
@@ -200,7 +221,7 @@ class _Panel:
         columns = options.max_width - MARGIN_COLUMNS
         progress = self._recent.progress(self._steps)
         figures = (
-            *figures_of(progress).items(),
+            *figures_of(progress, self._loop).items(),
             ("generation", str(self._generation)),
             *([("saved", self._saved)] if self._saved else []),
             ("elapsed", duration(round(time.monotonic() - self._began))),
@@ -216,7 +237,13 @@ class _Panel:
         ]
         if self._generation:
             rows += [self._grid(columns), Text()]
-        notes = {**delays_of(progress), "last failure": self._failure, "decision": self._decision}
+        snapshots = snapshots_of(self._snapshot_copies, self._snapshot_interval)
+        notes = {
+            **delays_of(progress),
+            "snapshots": snapshots,
+            "last failure": self._failure,
+            "decision": self._decision,
+        }
         rows += [Text.assemble((f"{name}  ", "dim"), note) for name, note in notes.items() if note]
         rows += [
             Text(f"  {sentence}", style="dim", no_wrap=True, overflow="ellipsis")
@@ -248,13 +275,15 @@ class _Panel:
             if sum(2 + len(cell) for cell in cells) > room:
                 cells = [Text().join(cell[:1] for cell in cells)]
             degree = Text(f"TP{sum(held)}", style="green" if all(held) else "bold yellow")
+            if self._loop == "megatron" and not all(held):
+                # No replica runs with fewer GPUs there.
+                degree = Text("stopped" if any(held) else "left out", style="bold yellow")
             grid.add_row(Text(name, style="dim"), *cells, degree)
         if len(shown) == len(rows):
             return grid
         whole = f"{len(rows) - len(reduced)} of {len(rows)} at TP{parallel.tensor}"
-        more = (
-            f", {len(reduced) - len(shown)} more are reduced" if len(reduced) > len(shown) else ""
-        )
+        lack = "left out" if self._loop == "megatron" else "reduced"
+        more = f", {len(reduced) - len(shown)} more are {lack}" if len(reduced) > len(shown) else ""
         return Group(grid, Text(whole + more, style="dim"))
 
 
@@ -297,6 +326,13 @@ def describe(event: str, fields: Mapping[str, Any]) -> str | None:
         case "restored":
             source = fields["checkpoint"] or "the start, as there is no checkpoint"
             return f"all workers go on with step {fields['step']}, from {source}{where}"
+        case "snapshot_interval" if fields["steps"] > 1:
+            return f"copies cannot keep up: a snapshot is taken every {fields['steps']:g} steps"
+        case "snapshot_interval":
+            return "a snapshot is taken of every step again"
+        case "replacement_awaited":
+            devices = ", ".join(fields["devices"])
+            return f"waiting up to {fields['seconds']:.0f} s for new workers on {devices}"
         case "drain_requested":
             if not fields["reason"]:
                 return f"node{fields['node']} may work again"

@@ -7,6 +7,7 @@ import os
 import re
 import socket
 from collections.abc import Callable, Mapping
+from contextlib import nullcontext
 from pathlib import Path
 
 from everstep.elastic.agent.events import Departure
@@ -16,6 +17,8 @@ from everstep.elastic.faults.schema import Fault
 from everstep.elastic.launch.signals import outlive_terminal
 from everstep.elastic.launch.stored_job import end_job, request_drain
 from everstep.elastic.linux.system_calls import end_with
+from everstep.elastic.run_files.output import STDOUT
+from everstep.trainer.cli.job_output import shown_node
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.job_code import join_stored_job
 from everstep.trainer.launch.prepare import Role, prepare
@@ -77,9 +80,14 @@ def run_agent(
     run = prepare(config, faults, run_dir, role).run
     own = host or own_address(config.cluster.network, config.store.endpoints[0].rpartition(":")[0])
     kube_node = os.environ.get(KUBE_NODE, "")
-    ended = asyncio.run(
-        serve_agent(run, config.store, node, own, notify, lingers=lingers, kube_node=kube_node)
+    # A launcher shows the ranks' log itself.
+    shown = (
+        nullcontext(notify) if is_launched else shown_node(config, run.logs, node, STDOUT, notify)
     )
+    with shown as say:
+        ended = asyncio.run(
+            serve_agent(run, config.store, node, own, say, lingers=lingers, kube_node=kube_node)
+        )
     return ended if isinstance(ended, Departure) else None
 
 

@@ -7,15 +7,16 @@ import math
 from collections.abc import Sequence
 
 from everstep.elastic.run_files.progress import Progress
-from everstep.health.words import duration
+from everstep.health.words import counted, duration
 
 
-def figures_of(found: Progress | None) -> dict[str, str]:
-    """The figures that are known, by name."""
+def figures_of(found: Progress | None, loop: str = "everstep") -> dict[str, str]:
+    """The figures that are known, by name. Megatron's log counts iterations, from 1."""
     if found is None:
         return {}
     figures = {
         "step": f"{found.step}/{found.steps - 1}" if found.steps else str(found.step),
+        "iteration": str(found.step + 1) if loop == "megatron" else "",
         "loss": _loss(found.loss),
         "tokens/s": f"{found.tokens_per_second:,.0f}" if found.tokens_per_second else "",
         "time left": duration(found.seconds_left) if found.seconds_left else "",
@@ -33,6 +34,31 @@ def figures_of(found: Progress | None) -> dict[str, str]:
 def line_of(found: Progress | None) -> str:
     """The figures as a line of a log."""
     return "  ".join(f"{name} {value}" for name, value in figures_of(found).items())
+
+
+def snapshots_of(copies: int | None, interval: float | None) -> str:
+    """Where the snapshots of Megatron's loop are, and how often they are taken; "" without any."""
+    if not copies:
+        return ""
+    where = (
+        "on two nodes"
+        if copies > 1
+        else "only in the agent's memory on this host: if the host or its agent is lost, the job "
+        "resumes from its last checkpoint"
+    )
+    if interval is None:
+        return where
+    if interval <= 1:
+        return f"of every step, {where}"
+    cause = "the network" if copies > 1 else "copying"
+    return f"only every {interval:g} steps, as {cause} cannot keep up; {where}"
+
+
+def replicas_of(degrees: Sequence[Sequence[int]]) -> str:
+    """The layout of Megatron's loop, whose replicas are all whole."""
+    if not degrees:
+        return ""
+    return f"{counted(len(degrees), 'replica')} of TP{degrees[0][0]} x PP{len(degrees[0])}"
 
 
 def delays_of(found: Progress | None, nodes: Sequence[str] = ()) -> dict[str, str]:

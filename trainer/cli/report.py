@@ -23,7 +23,7 @@ from everstep.health.words import duration
 from everstep.ntp.layout.description import ModelRefused
 from everstep.trainer.cli.charts import Losses, loss_chart, slot_chart
 from everstep.trainer.cli.plan_svg import draw
-from everstep.trainer.cli.progress_words import delays_of, figures_of
+from everstep.trainer.cli.progress_words import delays_of, figures_of, replicas_of, snapshots_of
 from everstep.trainer.cli.status import open_run, status_now
 from everstep.trainer.config.file import ConfigError, load
 from everstep.trainer.model.job_shape import cluster_devices, element_bytes, job_shape
@@ -90,6 +90,14 @@ STATES = {
     State.CALLBACK: "slow callbacks of the script",
     State.HALTED: "between an end and the next start",
 }
+OF_MEGATRON_LOOP = {
+    State.QUIESCE: "until all ranks were stopped",
+    State.PLAN: "until there was a plan, with any wait for GPUs",
+    State.REBUILD: "starting the script, process groups and model",
+    State.RESHARD: "loading the snapshot",
+    State.RESUME: "data loaders, and a first snapshot",
+}
+"""The states that mean something else there."""
 
 
 @dataclass(slots=True)
@@ -100,6 +108,7 @@ class _Run:
     figures: JobFigures = field(default_factory=JobFigures)
     losses: Losses = field(default_factory=Losses)
     told: list[Entry] = field(default_factory=list)
+    script_errors: list[Entry] = field(default_factory=list)
     torn: tuple[str, ...] = ()
 
 
@@ -119,17 +128,21 @@ def report(run_dir: Path, other: Path | None = None) -> str:
         (device, each, figures.slow.get(device, {}).get("reason", ""))
         for device, each in status.slowest_devices.items()
     ]
+    is_megatrons = status.loop == "megatron"
+    errors = [(each["step"], each["member"], each["error"]) for each in run.script_errors]
+    drawings = "" if is_megatrons else _drawings(run_dir, plans)
     parts = [
         _head(status, plans, failures),
         _notes(run),
         _section("Loss", _wide(loss_chart(run.losses, failed_in, beneath)), compared),
         _section("Where the time went", _time(status)),
-        _section("Slots", _wide(slot_chart(plans, figures.last_at))),
+        _section("Ranks" if is_megatrons else "Slots", _wide(slot_chart(plans, figures.last_at))),
         _section("Failures", _kinds(failures, status) + _failures(failures)),
+        _section("Errors of the script", _table(("step", "worker", "error"), (0,), errors)),
         _section("Hangs", _table(("step", "cause", "who, and where"), (0,), hangs)),
         _section("Slowest devices", _table(("device", "times as long", ""), (1,), slowest)),
         _section("Recoveries", _recoveries(figures.ledger.recoveries), NO_WORK),
-        _section("Plans", _plans(plans) + _drawings(run_dir, plans)),
+        _section("Plans", _plans(plans, is_megatrons) + drawings),
         _configuration(run_dir),
     ]
     title = escape(f"{status.job}: {status.condition}")
@@ -154,6 +167,8 @@ def _read(run_dir: Path) -> _Run:
                 run.losses.add(line["step"], line["loss"])
         elif event in TOLD:
             run.told += batch
+        elif event == "script_error":
+            run.script_errors += batch
     run.torn = reader.torn
     return run
 
@@ -172,7 +187,7 @@ def _notes(run: _Run) -> str:
 
 def _head(status: JobStatus, plans: Sequence[Entry], failures: Sequence[dict[str, Any]]) -> str:
     figures = {
-        **figures_of(status.progress),
+        **figures_of(status.progress, status.loop),
         "steps lost": f"{sum(plan['lost_steps'] for plan in plans):,}",
         "steps redone": f"{sum(bool(plan['redone']) for plan in plans):,}",
         "goodput": "?" if status.goodput is None else f"{status.goodput:.1%}",
@@ -183,9 +198,11 @@ def _head(status: JobStatus, plans: Sequence[Entry], failures: Sequence[dict[str
     shown = "".join(
         f"<div><dt>{name}</dt><dd>{escape(value)}</dd></div>" for name, value in figures.items()
     )
+    snapshots = snapshots_of(status.snapshot_copies, status.snapshot_interval)
+    loop = f'<p class="dim">Megatron\'s own loop. Snapshots: {snapshots}.</p>' if snapshots else ""
     return (
         f"<h1>{escape(status.job)}: {status.condition}</h1>"
-        f'<p class="dim">{escape(status.reason)}</p><dl class="figures">{shown}</dl>'
+        f'<p class="dim">{escape(status.reason)}</p>{loop}<dl class="figures">{shown}</dl>'
     )
 
 
@@ -203,7 +220,8 @@ def _time(status: JobStatus) -> str:
     total = sum(status.ledger.values())
     rows: list[str] = []
     before = 0.0
-    for state, meaning in STATES.items():
+    meanings = STATES | OF_MEGATRON_LOOP if status.loop == "megatron" else STATES
+    for state, meaning in meanings.items():
         share = status.ledger.get(state, 0.0) / total if total else 0.0
         if share > 0:
             place = f"margin-left:{before:.2%};width:{share:.2%}"
@@ -254,20 +272,25 @@ def _recoveries(recoveries: Sequence[Recovery]) -> str:
     return _table(head, range(1, len(head)), rows)
 
 
-def _plans(plans: Sequence[Entry]) -> str:
+def _plans(plans: Sequence[Entry], is_megatrons: bool) -> str:
     rows = [
         (
             plan["generation"],
             plan["action"],
-            "+".join("/".join(map(str, stages)) for stages in plan["degrees"])[:60]
-            + (f"; by team {'+'.join(map(str, plan['teams']))}"[:60] if "teams" in plan else ""),
+            replicas_of(plan["degrees"]) if is_megatrons else _active_slots(plan),
             f"{plan.get('throughput', 1.0):.1%}",
             plan["reason"],
         )
         for plan in plans
     ]
-    table = _table(("generation", "action", "active slots", "throughput", "reason"), (0, 3), rows)
+    layout = "layout" if is_megatrons else "active slots"
+    table = _table(("generation", "action", layout, "throughput", "reason"), (0, 3), rows)
     return f"<details><summary>{len(plans)} generations</summary>{table}</details>" if plans else ""
+
+
+def _active_slots(plan: Entry) -> str:
+    teams = f"; by team {'+'.join(map(str, plan['teams']))}"[:60] if "teams" in plan else ""
+    return "+".join("/".join(map(str, stages)) for stages in plan["degrees"])[:60] + teams
 
 
 def _drawings(run_dir: Path, plans: Sequence[Entry]) -> str:

@@ -23,7 +23,13 @@ from everstep.elastic.run_files.status import JobStatus, job_status
 from everstep.elastic.store.job_clock import HostClocks
 from everstep.health.words import duration
 from everstep.trainer.cli.console import console
-from everstep.trainer.cli.progress_words import delays_of, figures_of, line_of
+from everstep.trainer.cli.progress_words import (
+    delays_of,
+    figures_of,
+    line_of,
+    replicas_of,
+    snapshots_of,
+)
 
 if TYPE_CHECKING:
     from everstep.trainer.config.run import RunConfig
@@ -131,19 +137,28 @@ def _rows(status: JobStatus, now: float) -> Iterator[tuple[str, str]]:
         yield "since", f"{duration(max(0.0, now - status.since))}: {status.reason}"
     else:
         yield "why", status.reason
+    is_megatrons = status.loop == "megatron"
+    if is_megatrons:
+        yield "loop", "Megatron's own"
     if status.leader is not None or status.standbys:
         others = f"; {', '.join(status.standbys)} stand by" if status.standbys else ""
         yield "leader", f"{status.leader or 'none'}{others}"
     if status.last_commit_at is not None:
         ago = duration(max(0.0, now - status.last_commit_at))
-        figures = {"step": str(status.step)} | figures_of(status.progress)
+        figures = {"step": str(status.step)} | figures_of(status.progress, status.loop)
         figures["step"] += f" (from 0), committed {ago} ago, generation {status.generation}"
         yield from (figures | delays_of(status.progress, status.slowest_nodes)).items()
-    if status.degrees:
+    if status.degrees and is_megatrons:
+        yield "layout", replicas_of(status.degrees)
+        yield "snapshots", snapshots_of(status.snapshot_copies, status.snapshot_interval)
+    elif status.degrees:
         shown = "+".join("/".join(map(str, stages)) for stages in status.degrees)
         teams = f", {'+'.join(map(str, status.teams))} by team" if status.teams else ""
         yield "active slots", f"{shown} by replica{teams}"
-    if status.vacant:
+    if status.vacant and is_megatrons:
+        replicas = {" ".join(place.split()[:2]): None for place in status.vacant}
+        yield "left out", ", ".join(few(tuple(replicas)))
+    elif status.vacant:
         yield "vacant", ", ".join(few(status.vacant))
     if status.spares:
         yield "spare", ", ".join(few(status.spares))
@@ -158,13 +173,16 @@ def _rows(status: JobStatus, now: float) -> Iterator[tuple[str, str]]:
         yield "goodput", f"{status.goodput:.1%}{last}"
     if status.checkpoint is not None and status.checkpoint_age_seconds is not None:
         ago = duration(status.checkpoint_age_seconds)
-        yield "checkpoint", f"of step {status.checkpoint}, {ago} ago"
+        name = f" (iter_{status.checkpoint + 1:07})" if is_megatrons else ""
+        yield "checkpoint", f"of step {status.checkpoint}{name}, {ago} ago"
     if ranked := list(status.slowest_devices.items())[:3]:
         yield "by device", ", ".join(f"{device} {each:.2f} x" for device, each in ranked)
     for straggler in few(status.stragglers):
         yield "slow", straggler
     if status.hang is not None:
         yield "last hang", status.hang
+    if status.script_error is not None:
+        yield "script error", status.script_error
     for failure in status.failures:
         what = f"{failure['kind']} of {failure['device'] or 'the program'}"
         if failure["at_step"] is not None:

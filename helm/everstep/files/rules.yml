@@ -56,8 +56,10 @@ groups:
       runbook_url: docs/runbook.md#everstephalted
   - alert: EverstepNotStepping
     expr: "time() - max by (cluster, namespace, job) (everstep_last_commit_timestamp_seconds{}) > clamp_min(10\
-      \ * max by (cluster, namespace, job) (everstep_usual_step_seconds{}), 300)\n  unless (max by (cluster,\
-      \ namespace, job) (last_over_time(everstep_phase{phase=~\"completed|saved|interrupted|halted|failed|resume_to_disambiguate|failed_on_result_validation\"\
+      \ * max by (cluster, namespace, job) (everstep_usual_step_seconds{}), 300)\n  unless time() - max\
+      \ by (cluster, namespace, job) (everstep_last_commit_timestamp_seconds{}) < 10 * max by (cluster,\
+      \ namespace, job) (everstep_usual_step_seconds{}) * max by (cluster, namespace, job) (everstep_snapshot_interval_steps{})\n\
+      \  unless (max by (cluster, namespace, job) (last_over_time(everstep_phase{phase=~\"completed|saved|interrupted|halted|failed|resume_to_disambiguate|failed_on_result_validation\"\
       }[1d])) == 1\n    unless max by (cluster, namespace, job) (everstep_phase{phase!~\"completed|saved|interrupted|halted|failed|resume_to_disambiguate|failed_on_result_validation\"\
       }) == 1)\n  unless max by (cluster, namespace, job) (everstep_phase{phase=~\"starting\"}) == 1"
     for: 0m
@@ -169,6 +171,19 @@ groups:
       description: If all processes are killed, the job repeats the last {{ $value | humanizeDuration
         }}.
       runbook_url: docs/runbook.md#everstepcheckpointold
+  - alert: EverstepSnapshotsRare
+    expr: "max by (cluster, namespace, job) (everstep_snapshot_interval_steps{}) > 1.5\n  and max by (cluster,\
+      \ namespace, job) (everstep_snapshot_copies{}) > 1\n  unless (max by (cluster, namespace, job) (last_over_time(everstep_phase{phase=~\"\
+      completed|saved|interrupted|halted|failed|resume_to_disambiguate|failed_on_result_validation\"}[1d]))\
+      \ == 1\n    unless max by (cluster, namespace, job) (everstep_phase{phase!~\"completed|saved|interrupted|halted|failed|resume_to_disambiguate|failed_on_result_validation\"\
+      }) == 1)"
+    for: 15m
+    labels:
+      severity: warning
+    annotations:
+      summary: The network cannot keep up with the snapshots of {{ $labels.job }}
+      description: A snapshot is taken every {{ $value }} steps, and a failure repeats about as many.
+      runbook_url: docs/runbook.md#everstepsnapshotsrare
   - alert: EverstepNotFinite
     expr: sum by (cluster, namespace, job) (increase(everstep:updates_skipped_total[1h])) > 0
     for: 0m

@@ -1,0 +1,199 @@
+"""Passes what the ranks of Megatron's loop print on to the job's output, as torchrun would.
+
+Ranks write to their workers' logs, and a thread reads from there. So nothing but that thread waits
+for a slow terminal, and nothing is lost meanwhile. The logs have every line. The output lacks:
+
+- a line that another rank has just printed too, such as a warning of all ranks;
+- of a restart, Megatron's arguments and what else an earlier start has printed.
+"""
+
+from __future__ import annotations
+
+import os
+import queue
+import re
+import select
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+STARTS, RESTARTS, TRAINS = "starts", "restarts", "trains"
+POLL_SECONDS = 0.2
+PART_BYTES = 256 << 10
+"""So much is read of a log at once. A line that is longer comes in pieces."""
+SAME_SECONDS = 60.0
+"""Lines of different ranks that are equal and at most so far apart are shown once."""
+MOST_REMEMBERED = 50_000
+
+_LOG = re.compile(r"node(\d+)-(\d+)\.(\d+)\.log")
+_MARK = re.compile(r"(.*)=== everstep: rank \d+ (\w+) in generation (\d+) ===")
+_ARGUMENTS = re.compile(r"-{10,} (end of )?arguments -{10,}|  \w+ \.* .*")
+# What torch and its C++ log put before a message: the rank, the time and the process.
+_PREFIX = re.compile(r"^(\[rank\d+\]: ?)?(\[?[IWE]\d{3,4} [\d:.]+ (\d+ )?)?")
+_NUMBERS = re.compile(r"0x[0-9a-f]+|[ \d]+")
+
+
+def mark_of(rank: int, generation: int, doing: str) -> str:
+    """The line with which a rank says in its log that it `STARTS`, `RESTARTS` or `TRAINS`. It
+    knows of a restart only if it loads from memory."""
+    return f"=== everstep: rank {rank} {doing} in generation {generation} ==="
+
+
+class Repeats:
+    """Decides which lines of the logs are shown. Pure."""
+
+    def __init__(self) -> None:
+        self._first_generation: int | None = None
+        self._doing: dict[str, str] = {}
+        self._in_arguments: set[str] = set()
+        self._of_starts: set[int] = set()
+        # By line, oldest first: when it came first, and how often each log has had it since.
+        self._recent: dict[int, tuple[float, Counter[str]]] = {}
+
+    def shown(self, log: str, line: str, now: float) -> str | None:
+        """What to show of the next line of a log; None: nothing."""
+        if "=== everstep" in line and (mark := _MARK.fullmatch(line)):
+            self._first_generation = self._first_generation or int(mark[3])
+            is_again = mark[2] == STARTS and int(mark[3]) > self._first_generation
+            self._doing[log] = RESTARTS if is_again else mark[2]
+            self._in_arguments.discard(log)
+            # A rank may have been killed in the middle of a line.
+            return mark[1] or None
+        doing, message = self._doing.get(log, STARTS), _PREFIX.sub("", line)
+        if doing == RESTARTS and self._is_argument(log, line):
+            return None
+        if doing != TRAINS:
+            # Times and counts differ from start to start.
+            key = hash(_NUMBERS.sub("", message))
+            if doing == RESTARTS and key in self._of_starts:
+                return None
+            if len(self._of_starts) < MOST_REMEMBERED:
+                self._of_starts.add(key)
+        return None if self._is_of_another_rank(log, hash(message), now) else line
+
+    def _is_argument(self, log: str, line: str) -> bool:
+        """Rank 0 may be on another node now, whose output has not had the arguments."""
+        found = _ARGUMENTS.fullmatch(line)
+        if found and line.startswith("-"):
+            (self._in_arguments.discard if found[1] else self._in_arguments.add)(log)
+            return True
+        return bool(found) and log in self._in_arguments
+
+    def _is_of_another_rank(self, log: str, key: int, now: float) -> bool:
+        recent = self._recent
+        while recent:
+            oldest = next(iter(recent))
+            if len(recent) < MOST_REMEMBERED and now - recent[oldest][0] < SAME_SECONDS:
+                break
+            del recent[oldest]
+        _, counts = recent.setdefault(key, (now, Counter()))
+        shown = max(counts.values(), default=0)
+        counts[log] += 1
+        return counts[log] <= shown
+
+
+@dataclass(slots=True)
+class WorkerLogs:
+    """What is added from now on to the logs in `folder` of the workers of `nodes`."""
+
+    folder: Path
+    nodes: Collection[int]
+    _offsets: dict[Path, int] = field(default_factory=dict)
+    _repeats: Repeats = field(default_factory=Repeats)
+    _list_at: float = 0.0
+
+    def __post_init__(self) -> None:
+        for path in self._listed():
+            with suppress(OSError):
+                self._offsets[path] = path.stat().st_size
+
+    def read(self, *, is_last: bool = False) -> Iterator[str]:
+        """The new lines to show, some at a time. `is_last`: also those that have no end."""
+        if is_last or time.monotonic() >= self._list_at:
+            self._offsets = dict.fromkeys(self._listed(), 0) | self._offsets
+        has_more = True
+        while has_more:
+            has_more = False
+            for path in self._offsets:
+                part, now = self._next_part(path, is_last), time.monotonic()
+                has_more |= bool(part)
+                lines = part.decode(errors="replace").removesuffix("\n").split("\n") if part else []
+                shown = (self._repeats.shown(path.name, line, now) for line in lines)
+                if text := "".join(f"{line}\n" for line in shown if line is not None):
+                    yield text
+
+    def _next_part(self, path: Path, is_last: bool) -> bytes:
+        try:
+            if (size := path.stat().st_size) == self._offsets[path]:
+                return b""
+            if size < self._offsets[path]:
+                self._offsets[path] = 0  # Somebody has emptied it.
+            with path.open("rb") as file:
+                file.seek(self._offsets[path])
+                part = file.read(PART_BYTES)
+        except OSError:
+            return b""
+        whole = part.rfind(b"\n") + 1
+        if whole or not (is_last or len(part) == PART_BYTES):
+            part = part[:whole]
+        self._offsets[path] += len(part)
+        return part
+
+    def _listed(self) -> list[Path]:
+        began, found = time.monotonic(), []
+        with suppress(OSError):
+            names = filter(None, map(_LOG.fullmatch, os.listdir(self.folder)))  # noqa: PTH208
+            found = sorted((tuple(map(int, each.groups())), each[0]) for each in names)
+        # Thousands of nodes may share the folder, so the longer it takes, the rarer it is listed.
+        self._list_at = began + 500 * (time.monotonic() - began) * (len(found) > 256)
+        return [self.folder / name for (node, *_), name in found if node in self.nodes]
+
+
+@contextmanager
+def passed_on(
+    logs: WorkerLogs, write: Callable[[str], object], patience: float | None = None
+) -> Iterator[Callable[[str], None]]:
+    """Pass new lines to `write` in a thread, up to the last one at the end of the block.
+
+    Yields a function that adds a line of the caller's, and never waits. At the end it gives up once
+    `write` has taken nothing for `patience` seconds.
+    """
+    is_over, said, writes = threading.Event(), queue.SimpleQueue[str](), [0]
+
+    def follow() -> None:
+        is_last = False
+        while not is_last:
+            is_last = is_over.wait(POLL_SECONDS)
+            for text in logs.read(is_last=is_last):
+                write(text)
+                writes[0] += 1
+            while not said.empty():
+                write(f"{said.get()}\n")
+
+    thread = threading.Thread(target=follow, name="script-output", daemon=True)
+    thread.start()
+    try:
+        yield said.put
+    finally:
+        is_over.set()
+        before = None
+        while thread.is_alive() and before != writes[0]:
+            before = writes[0]
+            thread.join(patience)
+
+
+def write_lines(descriptor: int, text: str) -> None:
+    """Write to a stream that other processes write to as well, without Python's buffer and its
+    lock. A pipe keeps a short write in one piece. What cannot be written is dropped."""
+    with suppress(OSError):
+        for line in text.encode(errors="replace").splitlines(keepends=True):
+            rest = memoryview(line)
+            while rest:
+                try:
+                    rest = rest[os.write(descriptor, rest) :]
+                except BlockingIOError:
+                    select.select([], [descriptor], [])
