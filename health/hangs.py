@@ -62,6 +62,8 @@ class Whereabouts:
     recorded: str = ""
     rank: int | None = None
     is_waiting: bool = False
+    step: int | None = None
+    """That of a rank, which is ahead of the steps that the controller knows as committed."""
 
     @property
     def name(self) -> str:

@@ -114,6 +114,8 @@ def hang_entry(hang: Hang, step: int) -> JournalEntry:
         str(each.device): {"waits_in": each.wait and str(each.wait), "stack": each.stack}
         for each in (*hang.named, *hang.others)
     }
+    steps = (each.step for each in (*hang.named, *hang.others) if each.step is not None)
+    step = next(steps, step)
     fields = {"cause": hang.cause, "devices": [str(each.device) for each in hang.named]}
     return JournalEntry("hang", fields | {"step": step, "reason": str(hang), "workers": workers})
 

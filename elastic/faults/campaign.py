@@ -63,6 +63,11 @@ LEFT_OUT = {
     "disk_slow": "by design no failure",
     "spike": "by design applied while the loss has too short a past; try it with everstep inject",
 }
+NOT_ON_MEGATRON_LOOP = {
+    "skip_collective": "everstep cannot skip a collective of Megatron's loop",
+    "disk_full": "Megatron's loop saves nothing on the disks of nodes",
+    "bitflip": "on Megatron's loop it blames no device by design; try it with everstep inject",
+}
 PRESETS = {"processes": [*PROCESSES], "devices": [*DEVICES], "nodes": [*NODES]}
 PRESETS["everything"] = [*KINDS, *LEFT_OUT]
 LOSES_STATE = "not survived by design without a checkpoint: "
@@ -71,7 +76,7 @@ LACKS = {
     "nodes": f"{LOSES_STATE}each node has something that no other has",
     "majority": f"{LOSES_STATE}it takes three copies and sdc.every_steps",
     "tensor": "needs parallel.tensor above 1",
-    "reruns": "needs rerun.mode: validate_results",
+    "reruns": "needs rerun.mode: validate_results; on Megatron's loop, replicas of one GPU",
     "scratch": "needs checkpoint.local.directory",
     "processes": "needs everstep run with store.kind: etcd",
     "store": "needs everstep run with an etcd of its own",

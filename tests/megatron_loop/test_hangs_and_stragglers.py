@@ -29,7 +29,7 @@ def test_the_rank_that_all_wait_for_is_named_with_its_line_and_replaced(stock, t
     job = run_job(tmp_path, *FLAGS, faults=faults, settings=IMPATIENT)
 
     (hang,) = job.entries("hang")
-    assert (hang["cause"], hang["devices"]) == ("stuck", ["node0/1"])
+    assert (hang["cause"], hang["devices"], hang["step"]) == ("stuck", ["node0/1"], 3)
     assert "rank 1 (node0/1) stands at pipeline_parallel/schedules.py:" in hang["reason"]
     assert "of which rank 0 began" in hang["reason"]
     assert blamed(job) == [("node0/1", "hang")]

@@ -23,6 +23,7 @@ from everstep.elastic.faults.campaign import (
     LACKS,
     LEFT_OUT,
     LOSES_STATE,
+    NOT_ON_MEGATRON_LOOP,
     Strike,
     shuffled,
     tally,
@@ -118,7 +119,8 @@ class Campaign:
                 if name in KINDS
                 else ()
             )
-            if why := next(iter(lacks), LEFT_OUT.get(name)):
+            of_loop = NOT_ON_MEGATRON_LOOP.get(name) if job.config.on_megatron_loop else None
+            if why := of_loop or next(iter(lacks), LEFT_OUT.get(name)):
                 self.left_out[name] = why
         if possible := [name for name in self.names if name not in self.left_out]:
             return possible

@@ -80,15 +80,24 @@ class RunningJob:
             "store": has_store,
             "network": has_store and config.faults.partitions,
         }
+        if config.on_megatron_loop:
+            # The snapshots are the second copy. A NaN spreads to all GPUs of its replica.
+            reruns = parallel.tensor * parallel.pipeline * config.megatron.replicas_together == 1
+            facts |= {"replicas": True, "nodes": self.dispensable_nodes(), "reruns": reruns}
         return {name for name, holds in facts.items() if holds}
 
     def dispensable_nodes(self) -> list[int]:
-        """Those that work, and without which some replica is whole; a team, if it owns experts."""
+        """Those that work, and without which some replica is whole; a team, if it owns experts.
+
+        On Megatron's loop every node has a buddy, if there are two.
+        """
         parallel, touched = self.config.parallel, defaultdict(set)
         size = parallel.team if parallel.shares_experts else 1
         for place, member in self.figures.members.items():
             if member is not None:
                 touched[int(member[4:].partition("/")[0])].add(int(place.split()[1]) // size)
+        if self.config.on_megatron_loop:
+            return sorted(touched) if len(touched) > 1 else []
         return sorted(n for n, own in touched.items() if len(own) < parallel.replicas // size)
 
     def inject(self, entry: Mapping[str, Any]) -> int:

@@ -19,6 +19,7 @@ from contextlib import suppress
 from multiprocessing.connection import Connection
 
 import msgspec
+import psutil
 import torch
 from setproctitle import setproctitle
 
@@ -52,6 +53,7 @@ from everstep.trainer.megatron_loop.adapter.imports import import_training
 from everstep.trainer.megatron_loop.children import Child, die_alike, end_orphans
 from everstep.trainer.megatron_loop.rank import run_rank
 from everstep.trainer.megatron_loop.seat import Seat
+from everstep.trainer.megatron_loop.stand_in import StandIn
 from everstep.trainer.step.accelerators import accelerator_of
 from everstep.trainer.step.worker_entry import recording_errors
 
@@ -71,6 +73,7 @@ class Supervisor:
         self._rank: Child | None = None
         self._standby: Child | None = None
         self._is_rank_beating = False
+        self._stand_in = StandIn(spec.health.heartbeat_seconds)
         self._log = ActivityLog(*spec.member, time.monotonic())
         self._gpu = 0
         self._from_agent = msgspec.msgpack.Decoder(AgentMessage)
@@ -94,6 +97,10 @@ class Supervisor:
                 self._decide(restarts.Tick())
                 if self._rank is None or self._rank.is_killed or not self._is_rank_beating:
                     self._send(WorkerHeartbeat(self._log.heartbeat(now)))
+                else:
+                    cpu_seconds = sum(psutil.Process(self._rank.pid).cpu_times()[:2])
+                    if (heartbeat := self._stand_in.heartbeat(now, cpu_seconds)) is not None:
+                        self._send(WorkerHeartbeat(heartbeat))
 
     def _serve(self, timeout: float) -> bool:
         """Handle what happens next; returns whether to go on."""
@@ -146,6 +153,8 @@ class Supervisor:
                 return
             self._is_rank_beating = True
             last = messages[-1]
+            if isinstance(last, WorkerHeartbeat):
+                self._stand_in.heard(last.heartbeat, time.monotonic())
             if isinstance(last, PhaseDone) and last.phase is RecoveryPhase.RESUME:
                 # Not sooner, as its imports would compete with the recovery.
                 self._fork_standby()
@@ -185,6 +194,7 @@ class Supervisor:
             self._standby = None
         rank = self._fork_standby()
         self._rank, self._standby, self._is_rank_beating = rank, None, False
+        self._stand_in = StandIn(self._spec.health.heartbeat_seconds)
         self._show(Activity.REBUILD, start.plan.generation)
         kept = tuple(self._faults), self._save_request, self._lasting_faults
         seat = Seat(self._spec, self._config, start.plan, start.place, self._gpu, *kept)

@@ -162,5 +162,8 @@ class Watch:
         least = health.progress_initial_seconds if is_unlearned else health.progress_floor_seconds
         has_lasted = time.monotonic() - self._log.waits_since > least / 2
         return self._locator.whereabouts(
-            is_rare=is_saving, is_reading=self._log.reads_since is not None, has_lasted=has_lasted
+            self.step,
+            is_rare=is_saving,
+            is_reading=self._log.reads_since is not None,
+            has_lasted=has_lasted,
         )

@@ -53,7 +53,9 @@ class Locator:
         around(torch.cuda.CUDAGraph, "capture_begin", self._begin_capture)
         around(torch.cuda.CUDAGraph, "capture_end", self._end_capture)
 
-    def whereabouts(self, *, is_rare: bool, is_reading: bool, has_lasted: bool) -> Whereabouts:
+    def whereabouts(
+        self, step: int, *, is_rare: bool, is_reading: bool, has_lasted: bool
+    ) -> Whereabouts:
         """The GPU and the process groups are asked only once the wait `has_lasted`. A rank that
         `is_reading` data waits for no other."""
         frames = [each for each in training_frames() if not _PYTHON.match(each)]
@@ -73,6 +75,7 @@ class Locator:
             is_rare=is_rare or self._is_capturing or any(map(_RARE.search, frames)),
             rank=self._seat.rank,
             is_waiting=is_waiting,
+            step=step,
         )
 
     def _is_gpu_idle(self) -> bool:

@@ -387,3 +387,25 @@ def test_what_the_launcher_cannot_carry_out_is_refused(monkeypatch: pytest.Monke
     monkeypatch.setenv("PATH", "")
     with pytest.raises(NetworkRefused, match="the program ip for them; install iproute2"):
         check_launcher((cut,), StoreConfig(kind="etcd"))
+
+
+@pytest.mark.parametrize(
+    ("entry", "refused_on_megatron_loop", "message"),
+    [
+        (GOOD | {"phase": "evaluation"}, False, "only Megatron's loop has the phase evaluation"),
+        (GOOD | {"phase": "checkpoint", "args": {"during": "sealed"}}, False, "has sealed"),
+        (GOOD | {"phase": "gather"}, True, "Megatron's loop has no phase gather; write forward"),
+        (GOOD | {"kind": "skip_collective"}, True, "for a hang, write stuck"),
+        (GOOD | {"kind": "bitflip", "args": {"state": "gradient"}}, True, "write master"),
+        (GOOD | {"kind": "nan_loss", "target": {"samples": [1]}}, True, "--error-injection-rate"),
+        (WRITER | {"kind": "disk_full"}, True, "the ranks write the checkpoints"),
+    ],
+)
+def test_each_loop_refuses_what_only_the_other_can_do(
+    read: Reader, entry: dict[str, object], refused_on_megatron_loop: bool, message: str
+) -> None:
+    cluster = ClusterConfig(nodes=2, devices_per_node=4)
+    job = read([entry]), ParallelConfig(tensor=4, replicas=2), cluster, 10, 8, StoreConfig(), SAVES
+    check_faults(*job, on_megatron_loop=not refused_on_megatron_loop)
+    with pytest.raises(FaultsError, match=message):
+        check_faults(*job, on_megatron_loop=refused_on_megatron_loop)

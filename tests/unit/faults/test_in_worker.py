@@ -200,3 +200,12 @@ def test_a_fault_of_a_writer_is_announced_and_handed_out_once(record: Record) ->
     assert record.seen == [(1, 7, phase), (2, 9, phase)] and one.is_empty
     with pytest.raises(OSError, match="No space left on device: 'share'"):
         carry_out(full, "share")
+
+
+def test_a_worker_ends_with_its_node_without_reaching_the_phase(record: Record) -> None:
+    of_node = fault(kind=FaultInjection.SIGKILL, target=NodeTarget(1))
+    hook(record, of_node, node=0).follow_node(of_node.id, 3)
+    assert not record.seen
+    with pytest.raises(Exited):
+        hook(record, of_node, node=1).follow_node(of_node.id, 3)
+    assert record.seen == [(of_node.id, 3, FaultPhase.VOTE), (os.getpid(), signal.SIGKILL)]

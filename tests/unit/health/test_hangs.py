@@ -66,3 +66,38 @@ def test_deadlines_know_compilation_and_come_before_the_timeout_of_a_first_step(
     waiting = Whereabouts(device, wait=Wait("world group", 1, "allreduce", limit_seconds=30))
     liveness.observe(Heartbeat(device, 1, replace(usual, cold=True), 25.0, (), waiting), 0.0)
     assert liveness.stalled().workers == (waiting,)
+
+
+def rank(number, is_waiting=True, **begun):
+    """A rank of Megatron's loop, of which each node has two."""
+    device = DeviceId(*divmod(number, 2))
+    return Whereabouts(device, (f"line {number}",), None, begun, rank=number, is_waiting=is_waiting)
+
+
+def ranks_named(*ranks):
+    hang = diagnose(ranks)
+    return hang.cause, [each.rank for each in hang.named]
+
+
+def test_the_rank_with_an_idle_gpu_is_named_and_not_one_that_is_only_behind():
+    hang = diagnose([rank(0, a=9), rank(1, False, a=7), rank(2, b=5), rank(3, b=6)])
+    assert str(hang) == (
+        "rank 1 (node0/1) did not arrive; rank 1 (node0/1) stands at line 1 after 7 collectives "
+        "in a, of which rank 0 began 9; rank 2 (node1/0) waits at line 2 after 5 collectives in "
+        "b, of which rank 3 began 6"
+    )
+
+
+def test_a_stage_of_a_pipeline_is_named_without_any_count():
+    assert ranks_named(rank(0), rank(1), rank(2, False)) == ("stuck", [2])
+
+
+def test_a_rank_whose_host_waits_for_a_collective_is_not_named():
+    assert ranks_named(rank(0, False, gloo=4), rank(1, False, gloo=3)) == ("stuck", [1])
+
+
+def test_no_rank_is_named_in_doubt():
+    assert ranks_named(rank(0, a=2), rank(1, a=1)) == ("network", [])
+    assert ranks_named(rank(0, False), rank(1, False)) == ("stuck", [])
+    assert ranks_named(rank(0, False), rank(1), rank(2, False), rank(3)) == ("stuck", [])
+    assert ranks_named(rank(0, False)) == ("stuck", [0])

@@ -1,0 +1,75 @@
+"""What a rank of Megatron's loop reports of itself, and what its rejected results mean."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from everstep.elastic.protocol.anomalies import AnomalyKind
+from everstep.elastic.protocol.plan import Doubt
+from everstep.elastic.protocol.topology import Member
+from everstep.health.events import DeviceId
+from everstep.health.heartbeat import Activity
+from everstep.trainer.megatron_loop.adapter.rerun import Finding
+from everstep.trainer.megatron_loop.reruns import verdict
+from everstep.trainer.megatron_loop.stand_in import PLACE, StandIn
+from everstep.trainer.megatron_loop.watch import RankLog
+
+OLD, NEW = (Member(DeviceId(0, 0), 1),), (Member(DeviceId(0, 1), 1),)
+MOVED = Doubt(4, AnomalyKind.NAN, OLD, has_moved=True)
+STAYED = Doubt(4, AnomalyKind.NAN, OLD, has_moved=False)
+AFTER_TRANSIENT = Doubt(4, AnomalyKind.NAN, (), has_moved=False)
+
+
+@pytest.mark.parametrize(
+    ("finding", "doubt", "expected"),
+    [
+        (Finding.PASSED, None, None),
+        (Finding.PASSED, AFTER_TRANSIENT, None),
+        (Finding.PASSED, MOVED, ("persistent", "fence", OLD)),
+        (Finding.PASSED, STAYED, ("transient", "continue", OLD)),
+        (Finding.TOLERATED, MOVED, ("undecided", "continue", ())),
+        (Finding.TRANSIENT, None, ("transient", "redo", NEW)),
+        (Finding.TRANSIENT, AFTER_TRANSIENT, ("correct", "halt", ())),
+        (Finding.REPEATED, None, ("undecided", "redo", NEW)),
+        (Finding.REPEATED, AFTER_TRANSIENT, ("undecided", "redo", NEW)),
+        (Finding.REPEATED, MOVED, ("correct", "halt", ())),
+        (Finding.REPEATED, STAYED, ("undecided", "halt", NEW)),
+    ],
+)
+def test_what_a_finding_means(finding, doubt, expected):
+    found = verdict(finding, NEW, doubt, knows_history=True)
+    assert (found and found[:3]) == expected
+
+
+def test_a_spike_that_cannot_be_seen_again_fences_nobody():
+    spike = Doubt(4, AnomalyKind.SPIKE, OLD, has_moved=True)
+    assert verdict(Finding.PASSED, (), spike, knows_history=False)[1:3] == ("continue", ())
+    assert verdict(Finding.PASSED, (), MOVED, knows_history=False)[1:3] == ("fence", OLD)
+
+
+@pytest.fixture
+def log():
+    log = RankLog(SimpleNamespace(spec=SimpleNamespace(member=OLD[0]), rank=5))
+    log.begin(Activity.COMPUTING, 7, log.waits_since, generation=1, cold=False)
+    return log
+
+
+def test_all_time_is_a_wait_but_that_for_the_data_loader(log):
+    beat = log.heartbeat(log.waits_since + 100)
+    assert (beat.waiting_seconds, beat.current.own_seconds) == (pytest.approx(100), 0)
+    with log.reading():
+        beat = log.heartbeat(log.reads_since + 50)
+    assert (beat.current.activity, beat.waiting_seconds) == (Activity.DATA, None)
+    assert beat.current.own_seconds == pytest.approx(50)
+    assert log.heartbeat(log.waits_since).waiting_seconds == 0
+
+
+def test_a_worker_speaks_for_a_silent_rank_only_while_that_uses_the_cpu(log):
+    stand_in = StandIn(1.0)
+    stand_in.heard(log.heartbeat(log.waits_since + 3), 10.0)
+    assert stand_in.heartbeat(11.0, cpu_seconds=5.0) is None
+    beat = stand_in.heartbeat(12.0, cpu_seconds=6.0)
+    assert (beat.waiting_seconds, beat.finished) == (pytest.approx(5), ())
+    where = beat.whereabouts
+    assert (where.rank, where.is_waiting, where.stack) == (5, True, (PLACE,))
+    assert stand_in.heartbeat(13.0, cpu_seconds=6.01) is None
