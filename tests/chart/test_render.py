@@ -28,6 +28,8 @@ from charts import (
 from deploy.chart import readme, schema
 from everstep.elastic.config.health import HealthConfig
 from everstep.trainer.config.file import load
+from everstep.trainer.config.script import Script
+from everstep.trainer.launch.megatron_job import Flags, job_settings
 
 WORKLOADS = ("statefulset", "job", "jobset")
 REWRITE = os.environ.get("EVERSTEP_REWRITE") == "1"
@@ -66,6 +68,30 @@ def test_everstep_reads_the_configuration_that_the_chart_writes(name: str, tmp_p
     assert config.job == "run1"
     assert config.store.kind == "etcd" and config.store.endpoints
     assert config.cluster.devices == config.parallel.devices + config.cluster.spare_devices
+
+
+@pytest.mark.parametrize(
+    "saves", [{"location": "/save", "every_steps": 9}, {"every_seconds": None}]
+)
+def test_a_job_on_megatrons_loop_passes_through_the_chart(saves: Values, tmp_path: Path) -> None:
+    sections = {
+        "script": {"world_size": 16},
+        "parallel": {"tensor": 2, "pipeline": 1, "replicas": 8},
+        "megatron": {"state_bytes": 840 * 10**9, "load": {"folder": "/old", "step": 2_000_000}},
+        "train": {"steps": 10**7, "global_batch_size": 8, "micro_batch_size": 1, "seq_length": 8},
+        "checkpoint": saves,
+    }
+    script = Script("/code/pretrain_gpt.py", ("--lr", "1e-4", "--train-iters", "10000000"), 16)
+    job = job_settings(script, Flags(sections, [], (), ()), {})
+    job["cluster"] = {"nodes": 2, "devices_per_node": 8}
+    (tmp_path / "given.yaml").write_text(yaml.safe_dump(job))
+    found = objects({"job": yaml.safe_load(yaml.safe_dump(job))})
+    (tmp_path / "job.yaml").write_text(find(found, "ConfigMap", "-job")["data"]["job.yaml"])
+    given, written = (load(tmp_path / name, ()) for name in ("given.yaml", "job.yaml"))
+    for section in ("script", "megatron", "train", "checkpoint", "health"):
+        assert getattr(written, section) == getattr(given, section)
+    agent = find(found, "StatefulSet", "-agent")["spec"]["template"]["spec"]
+    assert agent["terminationGracePeriodSeconds"] > given.checkpoint.grace_seconds
 
 
 @pytest.mark.parametrize("workload", WORKLOADS)

@@ -201,6 +201,10 @@ def megatron(
     job. On many hosts, with a `--run-dir` that all see: give `--nnodes`, `--node-rank` and
     `--master-addr` on each, or use `srun everstep megatron --slurm ...` or `torchrun OPTIONS -m
     everstep megatron ...`. Exit codes: those of run.
+
+    With `--loop megatron` the job is stock Megatron while nothing fails, and recovers from
+    snapshots in host memory. `--set cluster.spare_devices=N` keeps N of the GPUs as spares, and
+    `--set megatron.min_replicas=N` limits how far the job shrinks without them.
     """
     from everstep.trainer.cli.script import job_file, read_fitted
     from everstep.trainer.launch.loop_choice import Launch

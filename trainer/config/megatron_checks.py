@@ -40,6 +40,8 @@ _USED: Final = (
     "checkpoint.retry_after_failure",
     "checkpoint.alarm_after",
     "rerun.transient*",
+    "rerun.max_rollbacks",
+    "rerun.rollback_window_steps",
 )
 _INSTEAD: Final = {
     "parallel.*": "give Megatron's flags for parallelism to the script",

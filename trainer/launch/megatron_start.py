@@ -66,15 +66,13 @@ class MegatronStart(Resumable):
         if (restart := Resumable.restart(self, now, code)) is None:
             return None
         name = f"iter_{self.iteration:07}" if self.resumes else None
+        name = self.snapshot_on_disk.folder if self.snapshot_on_disk else name
         return replace(restart, fields={**restart.fields, "checkpoint": name})
 
     def describe(self, run_dir: Path) -> str | None:
         """What was found, and after which iteration the job starts; None: nothing was."""
         how = f"it resumes after iteration {self.iteration}, from {self.source}"
-        if self.snapshot_on_disk is not None:
-            step, folder = self.snapshot_on_disk.step, folder_of(self.save, self.snapshot_on_disk)
-            how = f"it resumes after iteration {step + 1}, from {folder}"
-        elif not self.iteration:
+        if not self.iteration:
             weights = f", with the weights in {self.source}" if self.source else ""
             how = f"it starts with the first iteration{weights}"
         if self.earlier is not None:
@@ -117,7 +115,8 @@ def _start(config: RunConfig, run_dir: Path, earlier: EarlierRun | None) -> Mega
     # Agents write a snapshot there if too few GPUs are left for Megatron to save a checkpoint.
     written = newest_on_disk(save) if save else None
     if written is not None and written.step >= found.iteration:
-        found = replace(found, snapshot_on_disk=written)
+        source = folder_of(save, written)
+        found = replace(found, iteration=written.step + 1, source=source, snapshot_on_disk=written)
     return found
 
 
@@ -131,9 +130,8 @@ def start_problems(found: MegatronStart, config: RunConfig, run_dir: Path) -> It
         )
     elif found.snapshot_on_disk is not None and (earlier is None or earlier.job is None):
         yield (
-            f"{folder_of(found.save, found.snapshot_on_disk)} has the newest state of a run that "
-            f"is not in {run_dir}; give that run's --run-dir, or remove the snapshot, or choose "
-            "another --save"
+            f"{found.source} has the newest state of a run that is not in {run_dir}; give that "
+            "run's --run-dir, or remove the snapshot, or choose another --save"
         )
     elif not (found.saved is None or found.resumes or _is_same(load, found.save)):
         yield (

@@ -167,7 +167,8 @@ def test_a_snapshot_on_disk_is_loaded_if_it_is_newer_than_the_checkpoint(job, st
     saved(job.save, 20)
     job.has_snapshot(written := SnapshotId(3, step))
     job.has_run(step + 1, "checkpoint")
-    assert job.prepare().run.shape.megatron.snapshot_on_disk == (written if is_used else None)
+    rules = job.prepare().run.shape.megatron
+    assert (rules.snapshot_on_disk, rules.first_step) == (written if is_used else None, step + 1)
     assert newest_saved(job.config(), job.run_dir).step == step
 
 

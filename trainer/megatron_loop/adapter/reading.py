@@ -39,7 +39,7 @@ PRIVATE = (
 )
 
 _LACKS_HERE: Final = re.compile(
-    r"CUDA|NVIDIA driver|Transformer.?Engine|\bTE\b|not installed|install ", re.IGNORECASE
+    r"CUDA|NVIDIA driver|Transformer.?Engine|\bTE\b|\binstall|not available", re.IGNORECASE
 )
 """Errors that say what this machine lacks, and not what is wrong with the job."""
 
