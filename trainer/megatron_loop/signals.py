@@ -1,0 +1,35 @@
+"""Keeps a rank and its data loader's workers alive when a cluster manager asks the job to end.
+
+Slurm sends SIGTERM to all processes of a job at once, and they are still needed for the last
+checkpoint. Ignoring the signal would also make every program deaf that the script starts.
+"""
+
+from __future__ import annotations
+
+import signal
+from multiprocessing.process import BaseProcess
+
+from torch.utils.data._utils import signal_handling
+
+from everstep.elastic.agent.fork_server import MANAGERS_SIGNALS
+
+
+def outlive_managers_signals() -> None:
+    """Have this process and its forks do nothing on these signals."""
+    _do_nothing_on_them()
+
+    set_handlers = signal_handling._set_worker_signal_handlers
+
+    def in_a_data_loader() -> None:
+        set_handlers()
+        _do_nothing_on_them()
+
+    signal_handling._set_worker_signal_handlers = in_a_data_loader
+    # Pools and data loaders end their processes with SIGTERM, and then wait for them.
+    BaseProcess.terminate = BaseProcess.kill  # type: ignore[method-assign]
+
+
+def _do_nothing_on_them() -> None:
+    for number in MANAGERS_SIGNALS:
+        signal.signal(number, lambda *_: None)
+        signal.siginterrupt(number, False)
