@@ -31,14 +31,21 @@ from everstep.elastic.protocol.messages import (
     WorkerMessage,
 )
 from everstep.elastic.rendezvous.client import RendezvousStore
+from everstep.elastic.run_files.script_output import RESTARTS, STARTS, mark_of
 from everstep.elastic.snapshots.client import SnapshotLost
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.heartbeat import Activity
 from everstep.ntp.comm.process_groups import connection_error
-from everstep.trainer.megatron_loop.adapter import arguments, fewer_replicas, workarounds
+from everstep.trainer.megatron_loop.adapter import (
+    arguments,
+    data_indexes,
+    fewer_replicas,
+    workarounds,
+)
 from everstep.trainer.megatron_loop.adapter.loop import CheckpointUnusable
 from everstep.trainer.megatron_loop.reruns import Reruns
 from everstep.trainer.megatron_loop.seat import Seat
+from everstep.trainer.megatron_loop.signals import outlive_managers_signals
 from everstep.trainer.megatron_loop.snapshots import WeightsNotFinite
 from everstep.trainer.megatron_loop.steps import Paused, Steps
 from everstep.trainer.megatron_loop.votes import Votes
@@ -75,8 +82,13 @@ def _run(seat: Seat, link: AgentLink, watch: Watch) -> None:
     assert script is not None
     setproctitle(f"everstep {config.job} {spec.member} rank {seat.rank}")
     os.environ.update(_torchrun_variables(seat))
+    # The job's output follows the log, and a rank may be killed at any time.
+    sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
+    print(mark_of(seat.rank, seat.plan.generation, RESTARTS if seat.snapshots.holders else STARTS))
+    outlive_managers_signals()
     torch.cuda.set_device(seat.gpu)
     workarounds.install()
+    data_indexes.install()
     arguments.install()
     if seat.world_size < config.parallel.devices:
         fewer_replicas.install(config.parallel.devices)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import cached_property
+from pathlib import Path
 
 from everstep.elastic.agent.processes import WorkerSpec
 from everstep.elastic.faults.schema import Fault
@@ -49,6 +50,11 @@ class Seat:
         """Where snapshots go, and which one is loaded."""
         assert self.plan.snapshots is not None, "the plan is for everstep's own loop"
         return self.plan.snapshots
+
+    @property
+    def logs(self) -> Path:
+        """The folder logs of the run."""
+        return self.spec.error_file.parent
 
     @property
     def speaks_for_all(self) -> bool:

@@ -33,7 +33,7 @@ class StepReports:
         self._figures: dict[int, StepFigures] = {}
         self._announced = -1
         self._valid_loss: Tensor | None = None
-        self._valid_seconds = 0.0
+        self._valid_seconds = self._save_seconds = 0.0
         self._stream: torch.cuda.Stream | None = None
         self._thread = ThreadPoolExecutor(1, "figures", torch.cuda.set_device, (seat.gpu,))
 
@@ -56,6 +56,10 @@ class StepReports:
         """An evaluation belongs to the step that begins with the evaluated weights."""
         self._valid_loss, self._valid_seconds = next(iter(losses.values()), None), seconds
 
+    def add_save(self, seconds: float) -> None:
+        """Training stood still so long for a checkpoint, which delays the next step."""
+        self._save_seconds += seconds
+
     def add(
         self, step: int, logged: Logged, started_at: float, own_seconds: Callable[[], float]
     ) -> None:
@@ -73,6 +77,7 @@ class StepReports:
             compute_seconds=now - started_at,
             at=now,
             valid_seconds=self._valid_seconds,
+            save_seconds=self._save_seconds,
         )
         copies = None
         if seat.rank == seat.world_size - 1:
@@ -80,7 +85,7 @@ class StepReports:
             named = {**logged.losses, GRAD_NORM: logged.grad_norm, VALID_LOSS: self._valid_loss}
             tensors = {name: each for name, each in named.items() if isinstance(each, Tensor)}
             copies = HostCopies(tensors, self._stream)
-        self._valid_loss, self._valid_seconds = None, 0.0
+        self._valid_loss, self._valid_seconds, self._save_seconds = None, 0.0, 0.0
 
         def completed() -> StepDone:
             figures = _figures(logged, copies.result()) if copies else done.figures

@@ -27,14 +27,17 @@ from everstep.elastic.protocol.messages import (
     Sealed,
     SnapshotInterval,
 )
+from everstep.elastic.run_files.script_output import TRAINS, mark_of
 from everstep.elastic.snapshots import files, host_memory
 from everstep.elastic.snapshots.client import SnapshotReader, SnapshotWriter
 from everstep.elastic.snapshots.commits import Commits
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.heartbeat import Activity
+from everstep.trainer.megatron_loop.adapter import loggers
 from everstep.trainer.megatron_loop.adapter.loop import Logged, MegatronLoop
 from everstep.trainer.megatron_loop.adapter.state import TrainingState
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+from everstep.trainer.megatron_loop.loggers import Loggers
 from everstep.trainer.megatron_loop.restore import Restore
 from everstep.trainer.megatron_loop.seat import Seat
 from everstep.trainer.megatron_loop.snapshots import Small, Snapshots
@@ -61,6 +64,9 @@ class Steps:
 
     def __init__(self, seat: Seat, link: AgentLink, watch: Watch, job_started: float) -> None:
         self._seat, self._link, self._watch = seat, link, watch
+        self._loggers = Loggers(seat.logs / "loggers")
+        if seat.rank == seat.world_size - 1:
+            loggers.install(self._loggers)
         self._loop = MegatronLoop(self, job_started)
         self._reports = StepReports(seat, link)
         self._commits = Commits()
@@ -126,10 +132,13 @@ class Steps:
             seat.rank,
             seat.world_size,
         )
+        # What a step has logged is on the disk before its snapshot counts.
+        around(memory, "seal", self._loggers.once_written)
         self._snapshots = Snapshots(self._state.optimizer, memory)
         if seat.snapshots.restore is not None:
             self._state.load_random_states()
             self.commit_now()
+        print(mark_of(seat.rank, seat.plan.generation, TRAINS))
         self._phase_done(RecoveryPhase.RESUME)
 
     def _check_host_memory(self) -> None:
@@ -182,8 +191,10 @@ class Steps:
     @contextmanager
     def saving(self, step: int) -> Iterator[None]:
         """A save has deadlines of its own too."""
+        began = self._seat.spec.clock.now()
         with self._watch.during(Activity.SAVING):
             yield
+        self._reports.add_save(self._seat.spec.clock.now() - began)
         self._saved = step
         self._unsealed.append(step)
 

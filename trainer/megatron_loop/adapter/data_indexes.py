@@ -1,0 +1,109 @@
+"""Keeps Megatron's cache of data indexes usable, whenever rank 0 is killed.
+
+Megatron trusts an index file as soon as it exists, and writes it in place. Here a file gets its
+name only when it is complete. Files that were cut short under plain torchrun are removed, so that
+Megatron builds them again. The files themselves are stock Megatron's.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import secrets
+from collections import defaultdict
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import numpy
+import torch.distributed as dist
+
+from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+
+PRIVATE = (
+    "megatron.core.datasets.blended_dataset:BlendedDataset._build_indices",
+    "megatron.core.datasets.gpt_dataset:GPTDataset._build_document_sample_shuffle_indices",
+    "megatron.core.datasets.masked_dataset:MaskedWordPieceDataset._build_sample_index",
+)
+
+INDEX = re.compile(r"([0-9a-f]{32})-.+_index\.npy(\.[0-9a-f]+\.partial)?")
+"""An index file begins with the MD5 digest of its data set's description."""
+
+
+def install() -> None:
+    """Apply this to the process, before the script runs."""
+    from megatron.core.datasets.blended_dataset import BlendedDataset
+    from megatron.core.datasets.gpt_dataset import GPTDataset
+    from megatron.core.datasets.masked_dataset import MaskedWordPieceDataset
+
+    # This also covers the data sets of forks, if they name their files as Megatron does.
+    around(numpy, "save", _save)
+    around(GPTDataset, "_build_document_sample_shuffle_indices", _build)
+    around(BlendedDataset, "_build_indices", _build)
+    around(MaskedWordPieceDataset, "_build_sample_index", _build)
+
+
+def _save(call: Call) -> None:
+    given = call.arguments["file"]
+    if not isinstance(given, str | Path) or not INDEX.fullmatch(Path(given).name):
+        call()
+        return
+    partial = Path(f"{given}.{secrets.token_hex(4)}.partial")
+    try:
+        while True:
+            with partial.open("wb") as file:
+                call.arguments["file"] = file
+                call()
+                file.flush()
+                os.fsync(file.fileno())
+            # Another job with the same cache may have taken the file for a leftover.
+            with suppress(FileNotFoundError):
+                partial.replace(given)
+                return
+    finally:
+        partial.unlink(missing_ok=True)
+
+
+def _build(call: Call) -> Any:
+    dataset = call.arguments["self"]
+    config = dataset.config
+    # With these options the user vouches for the cache, and Megatron builds nothing.
+    is_trusted = config.fast_cache_load or config.defer_npy_index_mmap
+    if not is_trusted and (not dist.is_initialized() or dist.get_rank() == 0):
+        for path in _files_in(_cache_of(dataset)).pop(dataset.unique_description_hash, ()):
+            if path.suffix == ".partial" or _is_cut_short(path):
+                print(f"everstep: removing the incomplete data index {path}")
+                with suppress(OSError):
+                    path.unlink()
+    return call()
+
+
+def _cache_of(dataset: Any) -> Path | None:
+    if dataset.config.path_to_cache:
+        return Path(dataset.config.path_to_cache)
+    prefix = getattr(getattr(dataset, "dataset", None), "path_prefix", None)
+    return Path(prefix, "cache", f"{type(dataset).__name__}_indices") if prefix else None
+
+
+@cache
+def _files_in(folder: Path | None) -> dict[str, list[Path]]:
+    """The index files by digest. A blend may have thousands of data sets, so it is listed once."""
+    files: defaultdict[str, list[Path]] = defaultdict(list)
+    with suppress(OSError):
+        for path in folder.iterdir() if folder is not None else ():
+            if found := INDEX.fullmatch(path.name):
+                files[found[1]].append(path)
+    return files
+
+
+def _is_cut_short(path: Path) -> bool:
+    """Reads only the header, which gives the size that the file must have."""
+    try:
+        numpy.load(path, mmap_mode="r")
+    except (ValueError, EOFError) as error:
+        # An array of Python objects cannot be mapped, however complete it is.
+        return "Python objects" not in str(error)
+    except OSError:
+        return False
+    return False

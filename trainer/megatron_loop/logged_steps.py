@@ -1,0 +1,131 @@
+"""A record of what was logged to TensorBoard and W&B up to each iteration.
+
+With it, the next process that logs can remove what belongs to iterations that are redone, and send
+again what W&B never got. Each such process writes one file of JSON lines: first what it logs to and
+the iteration at which it begins, and then a `Mark` for each iteration.
+"""
+
+from __future__ import annotations
+
+import json
+import mmap
+import os
+import secrets
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from itertools import islice, takewhile
+from pathlib import Path
+from typing import Any, NamedTuple
+
+Rows = list[tuple[int, dict[str, Any]]]
+"""Values that were logged to W&B, each with its step."""
+HEADER_LINES = 3
+
+
+class Mark(NamedTuple):
+    """After `iteration` the event file has `event_bytes`; `rows` were logged since the last one."""
+
+    iteration: int
+    event_bytes: int
+    rows: Rows
+
+
+class LoggedSteps:
+    """The record in `folder`, which all nodes should see. Methods raise OSError."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        folder.mkdir(parents=True, exist_ok=True)
+        self._earlier = sorted(folder.glob("[0-9]*.jsonl"), reverse=True)
+        number = int(self._earlier[0].stem) + 1 if self._earlier else 0
+        self._path = folder / f"{number:06}.jsonl"
+
+    def wandb_id(self) -> str:
+        """The job's run id for W&B. The first process that asks chooses it."""
+        path = self._folder / "wandb-run-id"
+        with suppress(FileNotFoundError):
+            if known := path.read_text().strip():
+                return known
+        path.write_text(chosen := secrets.token_hex(4))
+        return chosen
+
+    def note(self, **header: str | int) -> None:
+        """Record this process's `event_file`, its `offline_file` of W&B, or where it `begins`."""
+        self._append([header])
+
+    def add(self, marks: Sequence[Mark]) -> None:
+        """Record the ends of iterations, so that the loss of this node does not lose them."""
+        self._append(marks)
+
+    def go_back(self, iteration: int) -> list[Path]:
+        """Remove all that earlier processes logged after `iteration`, here and in their event
+        files. Returns their offline files of W&B, which cannot be edited.
+
+        TensorBoard's own purge goes by the step of an event. It would also remove Megatron's curves
+        "vs samples", whose steps are counts of samples.
+        """
+        headers = {path: _header(path) for path in self._earlier}
+        for path, header in headers.items():
+            events = header.get("event_file")
+            if header.get("begins", iteration) >= iteration:
+                if events:
+                    Path(events).unlink(missing_ok=True)
+                path.unlink()
+                self._earlier.remove(path)
+                continue
+            for end, mark in _marks_backwards(path):
+                if mark.iteration > iteration:
+                    continue
+                # If the record ends too early, a step that is there twice beats one that is lost.
+                if mark.iteration == iteration or end < path.stat().st_size:
+                    if events:
+                        _shorten(Path(events), mark.event_bytes)
+                    _shorten(path, end)
+                break
+            break
+        return [Path(each["offline_file"]) for each in headers.values() if "offline_file" in each]
+
+    def rows_from(self, step: int) -> Rows:
+        """What earlier processes logged to W&B at `step` and later, oldest first."""
+        marks = (mark for path in self._earlier for _, mark in _marks_backwards(path))
+        recent = list(takewhile(lambda mark: mark.iteration >= step, marks))
+        return [(at, row) for mark in reversed(recent) for at, row in mark.rows if at >= step]
+
+    def _append(self, lines: Sequence[object]) -> None:
+        with self._path.open("a") as file:
+            file.write("".join(f"{json.dumps(line)}\n" for line in lines))
+            file.flush()
+            os.fsync(file.fileno())
+
+
+def _header(path: Path) -> dict[str, Any]:
+    header: dict[str, Any] = {}
+    with path.open("rb") as file:
+        for line in islice(file, HEADER_LINES):
+            with suppress(ValueError):
+                header |= json.loads(line) if line.startswith(b"{") else {}
+    return header
+
+
+def _marks_backwards(path: Path) -> Iterator[tuple[int, Mark]]:
+    """The marks of a file, newest first, each with the offset at which its line ends."""
+    if not path.stat().st_size:
+        return
+    with path.open("rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as content:
+        end = content.rfind(b"\n") + 1
+        while end:
+            start = content.rfind(b"\n", 0, end - 1) + 1
+            try:
+                found = json.loads(content[start:end])
+            except ValueError:
+                found = None  # A full disk has torn it.
+            if isinstance(found, list):
+                yield end, Mark(*found)
+            end = start
+
+
+def _shorten(path: Path, size: int) -> None:
+    # An event file may be on the disk of another node.
+    with suppress(FileNotFoundError):
+        if path.stat().st_size > size:
+            os.truncate(path, size)

@@ -1,0 +1,195 @@
+"""Makes TensorBoard and W&B continue as one run through restarts, with each step once.
+
+The last rank logs as it does in stock Megatron. A background thread makes each iteration's events
+durable and records them (`logged_steps`), before the iteration's snapshot counts. The next process
+that is the last rank, on whichever node, cuts the event files back to the iteration that it loaded,
+resumes the W&B run, and sends it the steps that it lacks.
+
+W&B cannot take a step back. For a step that is redone it keeps the first values that it got.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import sys
+from collections import deque
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+from everstep.trainer.megatron_loop.logged_steps import LoggedSteps, Mark, Rows
+
+PATIENCE_SECONDS = 2.0
+"""A snapshot waits so long for a disk, and not at all while that is still busy with an earlier
+step."""
+RECORD_FRAME_BYTES = 16
+"""What an event file has around each event: its length, and two checksums."""
+
+
+class Loggers:
+    """The loggers of this process, whose record is in `folder`. Idle until it follows one."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._record: LoggedSteps | None = None
+        self._writer: Any = None
+        self._event_file: Path | None = None
+        self._event_bytes = 0
+        self._run: Any = None
+        self._first_missing = 0
+        """The first step that the W&B run lacked when it was resumed."""
+        self._rows: Rows = []
+        self._iteration: int | None = None
+        self._marks: deque[Mark] = deque()
+        self._thread = ThreadPoolExecutor(1, "loggers")
+        self._written: Future[None] | None = None
+        self._overdue: Future[None] | None = None
+        self._has_warned = False
+
+    def follow_tensorboard(self, writer: Any) -> None:
+        """Follow a SummaryWriter that was just made."""
+
+        def add_event(call: Call) -> None:
+            call()
+            self._event_bytes += RECORD_FRAME_BYTES + call.arguments["event"].ByteSize()
+
+        with self._recording() as record:
+            self._writer = writer
+            writer.flush()
+            own = f"events.out.tfevents.*.{socket.gethostname()}.{os.getpid()}.*"
+            # There is none if the directory is a URL.
+            if record and (path := max(Path(writer.log_dir).absolute().glob(own), default=None)):
+                self._event_file, self._event_bytes = path, path.stat().st_size
+                around(writer.file_writer, "add_event", add_event)
+                record.note(event_file=str(path))
+
+    def follow_wandb(self, wandb: Any) -> None:
+        """Make the first run that this process starts in the module `wandb` the job's."""
+
+        def init(call: Call) -> Any:
+            if self._run is not None:
+                return call()
+            given = call.arguments
+            with self._recording() as record:
+                if record and not given.get("id") and not os.environ.get("WANDB_RUN_ID"):
+                    given["id"] = record.wandb_id()
+            given["resume"] = given.get("resume") or "allow"
+            run = call()
+            # W&B ignores steps in its shared mode.
+            if run.settings.mode in ("disabled", "shared"):
+                return run
+            self._run, self._first_missing = run, run.step
+            # Only now is it the run's method.
+            around(wandb, "log", self._log)
+            with self._recording() as record:
+                if record and run.offline:
+                    record.note(offline_file=str(Path(run.settings.sync_file).absolute()))
+            return run
+
+        around(wandb, "init", init)
+
+    def begin(self, iteration: int) -> None:
+        """Training begins after `iteration`: make the loggers have all up to it, and no more."""
+        if self._writer is None and self._run is None:
+            return
+        self._iteration = iteration
+        if (last := self._first_missing - 1) > iteration:
+            print(f"everstep: W&B has the iterations up to {last} already, and keeps their values")
+        with self._recording() as record:
+            if record is None:
+                return
+            record.note(begins=iteration)
+            offline_files = record.go_back(iteration)
+            if self._run is None:
+                return
+            # An offline run begins empty, so it gets the whole history.
+            for step, row in record.rows_from(self._first_missing):
+                self._run.log(row, step=step)
+            for path in offline_files if self._run.offline else ():
+                # `wandb sync --sync-all` passes over a run with this mark.
+                with suppress(FileNotFoundError):
+                    Path(f"{path}.synced").touch()
+
+    def mark(self, iteration: int) -> None:
+        """All of `iteration` is logged. Returns at once."""
+        if self._iteration is None:
+            return
+        self._iteration = iteration
+        self._marks.append(Mark(self._iteration, self._event_bytes, self._rows))
+        self._rows = []
+        self._written = self._thread.submit(self._write)
+
+    def once_written(self, call: Call) -> Any:
+        """Make a call once what was marked is on the disk, unless that is slow. For any thread."""
+        written, overdue = self._written, self._overdue
+        if written is not None and (overdue is None or overdue.done()):
+            self._overdue = None if wait([written], PATIENCE_SECONDS).done else written
+        return call()
+
+    def close(self) -> None:
+        """The script has ended. What it logged after its last step belongs to that step."""
+        if self._iteration is not None:
+            self._marks.append(Mark(self._iteration, self._event_bytes, self._rows))
+            self._thread.shutdown()
+            self._write()
+        elif self._writer is not None:
+            self._writer.flush()
+
+    def _log(self, call: Call) -> None:
+        step, data = call.arguments.get("step"), call.arguments["data"]
+        if step is not None:
+            # W&B would fetch each tensor from the GPU too, so it gets the numbers.
+            data = call.arguments["data"] = {name: _plain(each) for name, each in data.items()}
+            if not self._rows or self._rows[-1][0] != step:
+                self._rows.append((int(step), {}))
+            numbers = {name: each for name, each in data.items() if isinstance(each, int | float)}
+            self._rows[-1][1].update(numbers)
+        # It has the earlier steps, and would warn of each value.
+        if step is None or step >= self._first_missing:
+            call()
+
+    def _write(self) -> None:
+        marks = [self._marks.popleft() for _ in range(len(self._marks))]
+        if not marks:
+            return
+        with self._recording() as record:
+            path = self._event_file
+            # A flush locks the writer against the training thread, so it is done only if needed.
+            if self._writer and (path is None or path.stat().st_size < marks[-1].event_bytes):
+                self._writer.flush()
+            if path is not None:
+                with path.open("rb") as file:
+                    os.fsync(file.fileno())
+            if record:
+                record.add(marks)
+
+    @contextmanager
+    def _recording(self) -> Iterator[LoggedSteps | None]:
+        """The record, or None if it cannot be opened. No error of a file stops training."""
+        try:
+            self._record = self._record or LoggedSteps(self._folder)
+        except OSError as error:
+            self._warn(error)
+        try:
+            yield self._record
+        except OSError as error:
+            self._warn(error)
+
+    def _warn(self, error: OSError) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            print(
+                f"everstep: WARNING: {error}; after a restart, TensorBoard and W&B may lack steps "
+                "or have them twice",
+                file=sys.stderr,
+            )
+
+
+def _plain(value: Any) -> Any:
+    """The number in a tensor or array of one element; any other value as it is."""
+    is_scalar = hasattr(value, "item") and all(size == 1 for size in getattr(value, "shape", (0,)))
+    return value.item() if is_scalar else value
