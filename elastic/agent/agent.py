@@ -340,8 +340,8 @@ class _Life:
             case events.ReportWithSnapshots(report):
                 held = self._snapshots.fence(report.generation)
                 self._perform(events.Write(msgspec.structs.replace(report, snapshots=held)))
-            case events.KeepSnapshot(generation, restore):
-                self._snapshots.keep(generation, restore)
+            case events.KeepSnapshot(generation, restore, fallback):
+                self._snapshots.keep(generation, restore, fallback)
             case events.WriteShares(order):
                 self._snapshots.write(order)
             case events.StartTimer():

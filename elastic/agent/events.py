@@ -263,10 +263,11 @@ class ReportWithSnapshots:
 
 @dataclass(frozen=True, slots=True)
 class KeepSnapshot:
-    """Drop the snapshots of the generations before this one, except the one that it restores."""
+    """Drop the snapshots of the generations before this one, except those that its plan names."""
 
     generation: int
     restore: SnapshotId | None
+    fallback: SnapshotId | None = None
 
 
 @dataclass(frozen=True, slots=True)

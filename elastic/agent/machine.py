@@ -503,7 +503,8 @@ class AgentMachine:
             if self._plans.add(plan):
                 snapshots = (plan.plan if isinstance(plan, Adopt) else plan).snapshots
                 if snapshots is not None:
-                    effects.append(events.KeepSnapshot(generation_of(plan), snapshots.restore))
+                    kept = snapshots.restore, snapshots.fallback
+                    effects.append(events.KeepSnapshot(generation_of(plan), *kept))
                 effects.append(self._send_to_ready(plan))
         return effects
 

@@ -262,7 +262,7 @@ class Controller:
         return self._job.plan_if_quiesced(now)
 
     def _node_progress(self, event: NodeProgress, now: float) -> list[Effect]:
-        """Record commits, saves and stalls."""
+        """Record commits, saves, stalls, and how a script ended."""
         job = self._job
         result: list[Effect] = []
         job.slow.brakes[event.node], plan = event.brakes, job.plan

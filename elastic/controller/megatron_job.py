@@ -34,6 +34,7 @@ from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.megatron_planner import (
     Restart,
     State,
+    fallback_for,
     newest_state,
     plan_restart,
     states_in_memory,
@@ -344,7 +345,9 @@ class MegatronJob(Job):
     def _restart(self, state: State) -> Restart:
         has_run = bool(self.plans) and self.ran == max(self.plans)
         redone = has_run and self._announced is not None and self._announced.urgent
-        return Restart(state, self.committed, self.members.agents, redone, self.ending is not None)
+        committed, is_ending = self.committed, self.ending is not None
+        fallback = fallback_for(state, self._states(), committed)
+        return Restart(state, committed, self.members.agents, redone, is_ending, fallback)
 
     def _publish(self, plan: Plan, now: float) -> list[Effect]:
         before, committed = self.plan, min(self.committed, plan.resume_step - 1)

@@ -95,6 +95,30 @@ def newest_state(states: Iterable[State]) -> State | None:
     )
 
 
+def fallback_for(state: State, states: Iterable[State], committed: int) -> SnapshotId | None:
+    """Which other snapshot the agents keep until the new ranks have committed one.
+
+    The newest snapshot may not have reached the buddies. If it alone were kept, the loss of one
+    node during the restart would lose steps that were `committed` on two.
+    """
+    if not state.holders or _copied_share(state) == 1.0:
+        return None
+    older = [s for s in states if s.holders and s != state and s.step >= committed]
+
+    def safety(each: State) -> tuple[bool, int, float, int]:
+        # If a later generation had committed a snapshot, those of earlier ones would be gone.
+        assert each.snapshot is not None
+        share = _copied_share(each)
+        return share == 1.0, -each.snapshot.generation, share, each.step
+
+    return max(older, key=safety).snapshot if older else None
+
+
+def _copied_share(state: State) -> float:
+    """The share of a snapshot's ranks that are on two nodes."""
+    return sum(len(each) > 1 for each in state.holders) / len(state.holders)
+
+
 def buddy_ring(racks: Mapping[int, str]) -> dict[int, int]:
     """The buddy of each node, from the rack of each (empty: unknown).
 
@@ -116,13 +140,14 @@ def buddy_ring(racks: Mapping[int, str]) -> dict[int, int]:
 class Restart:
     """What a plan needs beyond its `Situation`: the `state` to load, the last step that was
     reported as `committed`, and the live `agents` by node. `redone`: a failure interrupted a step.
-    `saves_first`: the job is ending."""
+    `saves_first`: the job is ending. `fallback` is that of `fallback_for`."""
 
     state: State
     committed: int
     agents: Mapping[int, AgentRecord]
     redone: bool = False
     saves_first: bool = False
+    fallback: SnapshotId | None = None
 
 
 def plan_restart(shape: JobShape, situation: Situation, restart: Restart) -> Plan | NoPlan:
@@ -185,6 +210,7 @@ def _snapshot_plan(shape: JobShape, restart: Restart, nodes: Collection[int]) ->
         folder=state.folder,
         saves_first=restart.saves_first,
         adjacent_replicas=rules_of(shape).adjacent_replicas,
+        fallback=restart.fallback,
     )
 
 

@@ -53,3 +53,5 @@ class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The job is to end: the ranks save a checkpoint of what they loaded, and train nothing."""
     adjacent_replicas: int = 0
     """Megatron numbers a pipeline stage of so many replicas before their next stage; 0: of all."""
+    fallback: SnapshotId | None = None
+    """An older snapshot that the agents keep too, as `restore` lacks some of its second copies."""

@@ -146,10 +146,10 @@ class SnapshotServer:
             self._clean_up()
         return held
 
-    def keep(self, generation: int, restore: SnapshotId | None) -> None:
+    def keep(self, generation: int, *kept: SnapshotId | None) -> None:
         """See `Shares.keep`."""
         with self._lock:
-            self._shares.keep(generation, restore)
+            self._shares.keep(generation, *kept)
             self._clean_up()
 
     def write(self, order: WriteSnapshot) -> None:

@@ -106,8 +106,8 @@ class Shares(Generic[Content]):
                 ranks.setdefault((share.snapshot, share.world_size), set()).add(slot.rank)
         return tuple(HeldSnapshot(*key, tuple(sorted(ranks[key]))) for key in sorted(ranks))
 
-    def keep(self, generation: int, restore: SnapshotId | None) -> None:
-        """Follow the plan of `generation`: of earlier generations, only `restore` is kept."""
+    def keep(self, generation: int, *kept: SnapshotId | None) -> None:
+        """Follow the plan of `generation`: of earlier generations, only `kept` remain."""
         if generation < self.generation:
             # The plan is late. The next one may rely on anything that was reported since.
             return
@@ -115,7 +115,7 @@ class Shares(Generic[Content]):
         self._held = {
             slot: share
             for slot, share in self._held.items()
-            if slot.generation >= generation or share.snapshot == restore
+            if slot.generation >= generation or share.snapshot in kept
         }
 
     def find(self, snapshot: SnapshotId, rank: int) -> Content | None:

@@ -1,0 +1,246 @@
+"""A real controller of a job on Megatron's own loop, driven event by event.
+
+`MegatronStage` plays the agents, with what their memory holds, and the ranks.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import Any
+
+from builders import devices_of, failed, limits, step_done
+
+from everstep.elastic.agent.progress import fresh_status, updated_status
+from everstep.elastic.checkpoint.manifest import CheckpointId
+from everstep.elastic.config.checkpoint import CheckpointConfig
+from everstep.elastic.controller.controller import Controller
+from everstep.elastic.controller.events import (
+    Effect,
+    Event,
+    Finish,
+    JournalEntry,
+    NodeLost,
+    Send,
+    Tick,
+)
+from everstep.elastic.controller.journal_entries import entry_id
+from everstep.elastic.controller.takeover import read_snapshot
+from everstep.elastic.planning.job_shape import (
+    JobShape,
+    MegatronRules,
+    PlacementRules,
+    megatron_shape,
+)
+from everstep.elastic.protocol.keys import agent_key, key_of
+from everstep.elastic.protocol.messages import (
+    AgentRecord,
+    NodeProgress,
+    NodeReport,
+    PhaseDone,
+    Quiesced,
+    RecoveryPhase,
+    ScriptEnded,
+    ScriptRaised,
+    Sealed,
+)
+from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId
+from everstep.elastic.protocol.topology import INCARNATIONS_PER_LIFE, Member
+from everstep.health.events import DeviceId
+
+LIMITS = limits(max_recoveries=30)
+SAVES = CheckpointConfig(location="/save", every_steps=100, timeout_seconds=30.0)
+
+
+def shape_of(
+    tensor: int = 2,
+    stages: int = 1,
+    replicas: int = 3,
+    batch: int = 12,
+    across_nodes: bool = True,
+    **rules: Any,
+) -> JobShape:
+    placement = PlacementRules(tensor_across_nodes=across_nodes)
+    megatron = MegatronRules(**rules)
+    return megatron_shape(tensor, stages, replicas, batch, 1, 1000, placement, megatron, None, None)
+
+
+class MegatronStage:
+    """By default three replicas of two ranks, each on a node of its own, whose first generation
+    runs. `effects` are all so far, and `memory` has the ranks that each node holds of each
+    snapshot. With `successors`, a new leader takes over before every event but a tick."""
+
+    def __init__(
+        self,
+        shape: JobShape | None = None,
+        spares: int = 0,
+        checkpoints: CheckpointConfig = SAVES,
+        successors: bool = False,
+        journaled: tuple[tuple[Any, ...], ...] = (),
+        runs: bool = True,
+    ) -> None:
+        self.shape = shape or shape_of()
+        self.devices = devices_of(self.shape, spares=spares)
+        self.checkpoints, self.successors = checkpoints, successors
+        self.now = 0.0
+        self.effects: list[Effect] = []
+        self.memory: defaultdict[int, dict[SnapshotId, set[int]]] = defaultdict(dict)
+        self.ready = {device: Member(device, 1) for device in self.devices}
+        self.lives = {device.node: 1 for device in self.devices}
+        self._stored: dict[str, Any] = {}
+        self._journaled = set(journaled)
+        self._statuses: dict[Member, Any] = {}
+        self.succeed()
+        for node in self.lives:
+            self.record(node)
+        if runs:
+            self.run()
+
+    def succeed(self) -> None:
+        """Another controller takes over, from the store and the journal alone."""
+        recorded = read_snapshot(self._stored.values())
+        settings = LIMITS, self.now, recorded, self.checkpoints
+        self.controller = Controller(self.shape, self.devices, *settings)
+        self._keep(self.controller.begin(self._journaled, self.now))
+        if recorded.stop_requested is not None:
+            self._keep(self.controller.handle(recorded.stop_requested, self.now))
+
+    def handle(self, event: Event) -> None:
+        if self.successors and not self.finish and not isinstance(event, Tick):
+            self.succeed()
+        if isinstance(event, NodeLost):
+            del self._stored[agent_key("job", event.node)]
+        elif not isinstance(event, Tick):
+            self._stored[key_of("job", event)] = event
+        self._keep(self.controller.handle(event, self.now))
+
+    def _keep(self, effects: list[Effect]) -> None:
+        self.effects += effects
+        for effect in effects:
+            if isinstance(effect, Send):
+                self._stored[key_of("job", effect.message)] = effect.message
+            elif isinstance(effect, JournalEntry) and (id := entry_id(effect.event, effect.fields)):
+                self._journaled.add(id)
+
+    def wait(self, seconds: float = 0.25) -> None:
+        self.now += seconds
+        self.handle(Tick())
+
+    # What the controller has done.
+
+    @property
+    def plan(self) -> Plan:
+        assert self.controller.plan is not None, "there is no plan yet"
+        return self.controller.plan
+
+    @property
+    def ranks(self) -> list[Member]:
+        plan = self.plan
+        return [m for _, m in sorted(plan.placement, key=lambda a: plan.megatron_rank(a[0]))]
+
+    @property
+    def finish(self) -> Finish | None:
+        return next((each for each in self.effects if isinstance(each, Finish)), None)
+
+    def sent(self, kind: type) -> list[Any]:
+        messages = (each.message for each in self.effects if isinstance(each, Send))
+        return [each for each in messages if isinstance(each, kind)]
+
+    def entries(self, event: str) -> list[Any]:
+        entries = (each for each in self.effects if isinstance(each, JournalEntry))
+        return [each.fields for each in entries if each.event == event]
+
+    # Agents.
+
+    def record(self, node: int, **fields: Any) -> None:
+        devices = tuple(device for device in self.devices if device.node == node)
+        ready = tuple(self.ready[device] for device in devices if device in self.ready)
+        address = {"rendezvous": f"node{node}:7", "snapshots": f"node{node}:9"}
+        self.handle(AgentRecord(node, self.lives[node], devices, ready, **address, **fields))
+
+    def kill(self, device: DeviceId, **record: Any) -> Member:
+        """A worker fails, and its agent writes a record with these fields."""
+        member = self.ready.pop(device)
+        self._statuses.pop(member, None)
+        self.handle(failed(member, self.now))
+        self.record(device.node, **record)
+        return member
+
+    def replace(self, member: Member) -> None:
+        self.ready[member.device] = Member(member.device, member.incarnation + 1)
+        self.record(member.device.node)
+
+    def lose_node(self, node: int) -> None:
+        self.ready = {d: m for d, m in self.ready.items() if d.node != node}
+        self.memory.pop(node, None)
+        self.handle(NodeLost(node, "its agent's lease ended"))
+
+    def node_returns(self, node: int) -> None:
+        incarnation = self.lives[node] * INCARNATIONS_PER_LIFE + 1
+        self.lives[node] += 1
+        self.ready |= {d: Member(d, incarnation) for d in self.devices if d.node == node}
+        self.record(node)
+
+    def answer(self, *nodes: int) -> None:
+        """These agents answer the newest announcement; by default all that are alive."""
+        generation = self.controller.generation
+        for node in nodes or [n for n in self.lives if agent_key("job", n) in self._stored]:
+            members = (m for device, m in self.ready.items() if device.node == node)
+            workers = tuple(Quiesced(generation, m, None, False, self.now) for m in members)
+            held = tuple(
+                HeldSnapshot(snapshot, self._world_size(snapshot), tuple(sorted(ranks)))
+                for snapshot, ranks in self.memory[node].items()
+            )
+            self.handle(NodeReport(generation, node, workers, held))
+
+    def _world_size(self, snapshot: SnapshotId) -> int:
+        return len(self.controller.plans[snapshot.generation].placement)
+
+    # Ranks.
+
+    def report(self, node: int, *notes: Any, **fields: Any) -> None:
+        for note in (each for each in notes if hasattr(each, "member")):
+            known = self._statuses.get(note.member, fresh_status(note.member))
+            self._statuses[note.member] = updated_status(known, note)
+        statuses = tuple(s for m, s in self._statuses.items() if m.device.node == node)
+        self.handle(NodeProgress(node, notes, statuses, **fields))
+
+    def run(self) -> None:
+        """All ranks start, and commit a snapshot of their own if they loaded one."""
+        plan = self.plan
+        if plan.snapshots.restore is not None:
+            self.memory.clear()
+            self.snapshot(plan.resume_step - 1)
+        for member in self.ranks:
+            done = (PhaseDone(plan.generation, member, phase, self.now) for phase in RecoveryPhase)
+            self.report(member.device.node, *done)
+
+    def snapshot(self, step: int, *, copied: bool = True) -> None:
+        buddies, snapshot = self.plan.snapshots.buddies, SnapshotId(self.plan.generation, step)
+        for rank, member in enumerate(self.ranks):
+            node = member.device.node
+            for holder in (node, buddies.get(node, node) if copied else node):
+                self.memory[holder].setdefault(snapshot, set()).add(rank)
+
+    def commit(self, step: int) -> None:
+        self.memory.clear()
+        self.snapshot(step)
+        for member in self.ranks:
+            self.report(member.device.node, step_done(self.plan.generation, member, step, self.now))
+
+    def seal(self, step: int) -> None:
+        first = self.ranks[0]
+        self.report(first.device.node, Sealed(CheckpointId(step, self.plan.generation), first, 9))
+
+    def script_ends(self, step: int, rank: int = 0, *, is_early: bool = False) -> None:
+        member = self.ranks[rank]
+        self.report(member.device.node, ScriptEnded(self.plan.generation, member, step, is_early))
+
+    def raises(self, step: int, *ranks: int, error: str = "ValueError: bad sample") -> None:
+        """These ranks raise, and all agents answer the announcement that follows."""
+        generation, members = self.plan.generation, self.ranks
+        for rank in ranks:
+            text = f"{error} on rank {rank}"
+            raised = ScriptRaised(generation, members[rank], step, text, f"Traceback\n{text}")
+            self.report(members[rank].device.node, raised)
+        self.answer()
