@@ -11,9 +11,9 @@ evenly, the replicas with fewer are padded, so the largest share decides the tim
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 
-from everstep.elastic.planning.job_shape import JobShape, MegatronRules
+from everstep.elastic.planning.job_shape import JobShape, MegatronRules, home_devices
 from everstep.elastic.planning.memory import MemoryFit
 from everstep.elastic.planning.placement import Placement, Row, available_workers, place_workers
 from everstep.elastic.planning.plan_choice import Choice
@@ -90,6 +90,19 @@ def choose_whole_replicas(
     why = rules_of(shape).why_not_fewer
     shortage = _shortage(shape, fewest_replicas(shape), len(workers))
     return NoPlan(shortage + (f"; it cannot run with fewer replicas: {why}" if why else ""))
+
+
+def replicas_after_loss(
+    shape: JobShape, devices: Sequence[DeviceId], lost: Collection[DeviceId]
+) -> int | NoPlan:
+    """How many replicas run after a job at full strength has lost these devices."""
+    homes, workers = home_devices(shape, devices), {each: Member(each, 1) for each in devices}
+    first = choose_whole_replicas(shape, {}, workers, homes)
+    if isinstance(first, NoPlan):
+        return first
+    left = {device: workers[device] for device in workers.keys() - lost}
+    after = choose_whole_replicas(shape, first.placement.rows, left, homes)
+    return after if isinstance(after, NoPlan) else len(after.placement.rows)
 
 
 def _seated(

@@ -396,11 +396,12 @@ def plan(
 ) -> None:
     """Show what losing slots would do, before it happens: owners, moves, batch split, throughput.
 
-    Exit codes: 0, 2 refused, 3 the job would halt.
+    Exit codes: 0, 2 refused, 3 the job would halt, or wait for GPUs.
     """
     from everstep.elastic.planning.forecast import Plans, failed_places, forecast
     from everstep.elastic.protocol.plan import NoPlan
     from everstep.trainer.cli.plan_losses import random_losses, what_would_help
+    from everstep.trainer.cli.plan_megatron import forecast_losses
     from everstep.trainer.cli.plan_svg import draw
     from everstep.trainer.cli.plan_teams import team_figures
     from everstep.trainer.cli.plan_text import render
@@ -415,12 +416,19 @@ def plan(
             refuse("--lose draws what is lost; leave it out for --fail and --svg")
         if lose >= shape.workers:
             refuse(f"--lose {lose}: the job has {shape.workers} devices in slots; lose fewer")
-        console().print(random_losses(loaded, lose, seeds))
-        return
     try:
         places = failed_places(failures or [], shape, devices)
     except ValueError as error:
         refuse(f"--fail {error}")
+    if loaded.on_megatron_loop:
+        if svg is not None:
+            refuse("--svg draws how shards move, and none do on Megatron's loop; leave it out")
+        shown, trains_on = forecast_losses(loaded, places, lose, seeds)
+        console().print(shown)
+        raise typer.Exit(0 if trains_on else ExitCode.HALTED)
+    if lose is not None:
+        console().print(random_losses(loaded, lose, seeds))
+        return
     ahead = forecast(shape, devices, places)
     if isinstance(ahead, NoPlan):
         typer.echo(f"the job would halt: {ahead.reason}", err=True)

@@ -7,6 +7,10 @@ from itertools import groupby
 
 from everstep.elastic.planning.explain import slot_name
 from everstep.elastic.planning.forecast import Forecast, ReplicasAlike
+from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.whole_replicas import replicas_after_loss, throughput
+from everstep.elastic.protocol.plan import NoPlan
+from everstep.health.events import DeviceId
 from everstep.health.words import counted
 from everstep.ntp.layout.atoms import Axis
 from everstep.ntp.layout.ranges import Range
@@ -66,6 +70,25 @@ def _failures(forecast: Forecast) -> Iterator[str]:
     for ref, places in groupby(by_slot, key=lambda place: place.slot_ref):
         stages = [str(place) for place in places]
         yield from [slot_name(ref)] if len(stages) == forecast.shape.stages else stages
+
+
+def after_a_loss(shape: JobShape, devices: Sequence[DeviceId], saves: bool = True) -> str:
+    """What a lost GPU leads to on Megatron's own loop. `saves`: the script has a --save."""
+    result = replicas_after_loss(shape, devices, devices[:1])
+    return f"if a GPU is lost, {loss_outcome(shape, result, saves)}"
+
+
+def loss_outcome(shape: JobShape, replicas: int | NoPlan, saves: bool) -> str:
+    """What a job on Megatron's own loop does if so many `replicas` can run."""
+    if isinstance(replicas, NoPlan):
+        waits = "saves and waits" if saves else "waits, and cannot save without --save"
+        return f"the job {waits}: {replicas.reason}"
+    if replicas == shape.replicas:
+        return "spares take the lost ranks, and the job continues at full speed"
+    return (
+        f"the job continues with {replicas} of {shape.replicas} replicas and the same global "
+        f"batch, at {throughput(shape, replicas):.0%} of its throughput"
+    )
 
 
 def alike_title(alike: ReplicasAlike, batch: int) -> str:

@@ -1,0 +1,87 @@
+"""`everstep plan` for a job on Megatron's own loop: what a lost GPU or node leads to."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterator, Sequence
+
+from rich.console import Group
+from rich.text import Text
+
+from everstep.elastic.planning.job_shape import JobShape, home_devices
+from everstep.elastic.planning.whole_replicas import replicas_after_loss
+from everstep.elastic.protocol.plan import NoPlan
+from everstep.health.events import DeviceId
+from everstep.health.words import counted, duration
+from everstep.ntp.layout.groups import Coordinate
+from everstep.trainer.cli.plan_losses import random_places
+from everstep.trainer.cli.plan_text import figure_table
+from everstep.trainer.cli.plan_words import loss_outcome
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.model.job_shape import cluster_devices, job_shape
+
+Figure = tuple[str, str]
+
+MODEL = (
+    "After any failure all ranks restart from the last snapshot in host memory. Throughput follows"
+    " from the number of microbatches a replica runs, and leaves out communication."
+)
+
+
+def forecast_losses(
+    config: RunConfig, failed: Sequence[Coordinate], lose: int | None, seeds: int
+) -> tuple[Group, bool]:
+    """The forecast, and whether the job trains on without the GPUs of the `failed` places.
+
+    If there are none, it is that for `lose` random GPUs in each of `seeds` draws, or else for any
+    one GPU and any one node.
+    """
+    shape, devices, saves = job_shape(config), cluster_devices(config), config.checkpoint.is_on
+    homes = home_devices(shape, devices)
+    if failed:
+        lost = [homes[place] for place in failed]
+        losses = {f"without {counted(len(lost), 'GPU')}": [lost]}
+    elif lose is not None:
+        draws = [[homes[p] for p in random_places(shape, lose, seed)] for seed in range(seeds)]
+        losses = {f"without {counted(lose, 'random GPU')}": draws}
+    else:
+        losses = {"if a GPU is lost": [devices[:1]]}
+        if config.cluster.nodes > 1:
+            losses["if a node is lost"] = [[each for each in devices if each.node == 0]]
+    figures, waits = list[Figure](), False
+    for name, draws in losses.items():
+        results = _results(shape, devices, draws)
+        waits |= any(isinstance(each, NoPlan) for each in results)
+        for result, times in results.most_common():
+            often = f" (in {times} of {len(draws)} draws)" if len(results) > 1 else ""
+            figures.append((name, loss_outcome(shape, result, saves) + often))
+    grid = f"TP{shape.tensor} x PP{shape.stages} x {counted(shape.replicas, 'replica')}"
+    spares = counted(len(devices) - shape.workers, "spare GPU")
+    forecast = Group(
+        Text(f"{config.job}: Megatron's loop, {grid}, {spares}", style="bold"),
+        figure_table((*figures, *_state(config, shape, waits))),
+        Text(),
+        Text(MODEL, style="dim"),
+    )
+    return forecast, not (failed and waits)
+
+
+def _results(
+    shape: JobShape, devices: Sequence[DeviceId], draws: Sequence[Collection[DeviceId]]
+) -> Counter[int | NoPlan]:
+    return Counter(replicas_after_loss(shape, devices, lost) for lost in draws)
+
+
+def _state(config: RunConfig, shape: JobShape, waits: bool) -> Iterator[Figure]:
+    """For how long the job waits, and which loss its snapshots do not survive."""
+    saves = config.checkpoint.is_on
+    if waits:
+        seconds = duration(shape.return_seconds or config.health.spawn_timeout_seconds)
+        ends = "ends as saved" if saves else "halts"
+        yield "if no GPU comes back", f"it {ends} after {seconds} (cluster.return_timeout_seconds)"
+    has_buddies = shape.workers > config.cluster.devices_per_node
+    back = "it resumes from Megatron's newest checkpoint"
+    yield (
+        "if a node and its buddy are lost" if has_buddies else "if the ranks' node is lost",
+        back if saves else "all steps are lost, as the script has no --save",
+    )
