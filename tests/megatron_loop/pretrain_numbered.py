@@ -1,10 +1,11 @@
-"""A GPT script for megatron-core 0.19 to 0.21 that writes down the samples of each microbatch.
+"""A GPT script that writes down the samples of each microbatch.
 
 Samples have unequally many masked tokens, so a wrong weight shows in the loss.
 """
 
 import json
 from functools import partial
+from pathlib import Path
 
 import torch
 from megatron.core import mpu
@@ -64,7 +65,7 @@ def loss_function(mask, losses):
 def write_down(numbers):
     counters = getattr(global_vars, "get_train_state", get_args)()
     step = [counters.consumed_train_samples, counters.consumed_valid_samples]
-    with open(f"samples-{torch.distributed.get_rank()}.jsonl", "a") as file:
+    with Path(f"samples-{torch.distributed.get_rank()}.jsonl").open("a") as file:
         print(json.dumps([step, numbers]), file=file)
 
 

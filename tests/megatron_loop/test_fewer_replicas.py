@@ -90,8 +90,8 @@ def differences(full, fewer, tolerance=1e-5):
         if key[1] != "grad norm" and value != pytest.approx(theirs[key], abs=tolerance, rel=1e-9):
             found.append(f"{key}: {value}, not {theirs[key]}")
     for number, step in fewer.steps.items():
-        norm = full.steps[number].grad_norm
-        if step.grad_norm != pytest.approx(norm, rel=tolerance, nan_ok=True):
+        norm = full.steps[number].grad_norm  # A step that overflows has none.
+        if step.grad_norm != (norm and pytest.approx(norm, rel=tolerance)):
             found.append(f"gradient norm of step {number}: {step.grad_norm}, not {norm}")
     # The first rank and the last have the same place in the model, however many replicas there are.
     for rank in 0, -1:
@@ -109,7 +109,8 @@ def assert_same_training(full, fewer, tolerance=1e-5):
 
 
 DENSE = Job(f"{SHARDED} {CYCLIC} --samples 50 --eval-global-batch-size 6")
-MOE = Job(f"{EXPERTS} {MTP} {RECOMPUTED}")
+# The expert bias follows only the signs of differences. It takes few tokens for padding to show.
+MOE = Job(f"{EXPERTS} --num-experts 8 {MTP} {RECOMPUTED}", batch="--global-batch-size 6")
 SAVING = "--save saved --save-interval 1"
 
 
@@ -143,7 +144,6 @@ def test_padding_counts_in_no_auxiliary_loss_and_no_expert_bias(full_moe, tmp_pa
     ("wrapper", "noticed"),
     [
         ("_attach_loss", "gradient norm of step 1"),
-        ("_backward", "gradient norm of step 1"),
         ("_skip_padding", "router.expert_bias"),
         ("_log_router_loss", "z_loss"),
         ("_log_mtp_loss", "mtp_1 loss"),
@@ -183,6 +183,7 @@ def test_the_same_number_of_replicas_also_gets_the_state_of_each_rank_back(dense
 
 PER_TOKEN = "--calculate-per-token-loss"
 EP2 = "--expert-model-parallel-size 2"
+PAIRS = {"full": 6, "fewer": 4, "batch": "--global-batch-size 6"}
 JOBS = {
     "per-token loss": Job(f"{EXPERTS} {MTP} {PER_TOKEN} --count-lengths"),
     "averaged reports": Job(f"--mean-loss {CYCLIC} --no-data-sharding --samples 47"),
@@ -192,10 +193,9 @@ JOBS = {
     ),
     "one replica, default batch": Job("--ckpt-format torch", full=2, fewer=1, batch=""),
     "tensor parallelism": Job(
-        f"{EXPERTS} --tensor-model-parallel-size 2 --sequence-parallel", full=6, fewer=4
+        f"{EXPERTS} --tensor-model-parallel-size 2 --sequence-parallel", **PAIRS
     ),
-    "context parallelism": Job(f"{SHARDED} --context-parallel-size 2 --bf16", full=6, fewer=4),
-    "pipeline": Job(f"{EXPERTS} {MTP} {PIPELINE} {RECOMPUTED}", full=6, fewer=4),
+    "context parallelism": Job(f"{SHARDED} --context-parallel-size 2 --bf16", **PAIRS),
     # 6 microbatches over 2 replicas are 3, which the interleaved schedule refuses.
     "virtual stages": Job(
         f"{EXPERTS} {VIRTUAL} {SHARDED} --recompute-granularity selective --recompute-modules moe",
@@ -223,10 +223,20 @@ def test_other_jobs_train_as_at_full_size(name, tmp_path):
 
 
 @pytest.mark.chaos
+def test_recomputation_in_a_pipeline_knows_which_microbatch_is_padding(tmp_path):
+    job = Job(f"{EXPERTS} {MTP} {PIPELINE} {RECOMPUTED}", **PAIRS)
+    full = job.run_full(tmp_path / "full")
+    assert_same_training(full, job.run_fewer(tmp_path / "fewer"))
+    planted = job.run_fewer(tmp_path / "planted", PADDING_COUNTS_IN="_backward")
+    assert "gradient norm of step 1" in "\n".join(differences(full, planted))
+
+
+@pytest.mark.chaos
 def test_float16_overflows_in_the_same_steps(tmp_path):
     job = Job(
         f"""{EXPERTS} --fp16 --accumulate-allreduce-grads-in-fp32 --initial-loss-scale 1048576
-        --hysteresis 1 --train-iters 6"""
+        --hysteresis 1 --train-iters 6""",
+        batch="--global-batch-size 6",
     )
     full, fewer = job.run_full(tmp_path / "full"), job.run_fewer(tmp_path / "fewer")
     scales = [step.loss_scale for step in full.steps.values()]
@@ -239,6 +249,32 @@ def test_the_samples_are_those_of_megatrons_samplers(tmp_path):
         tmp_path, script=HERE / "compare_samplers.py", transformer_engine=True, with_everstep=True
     )
     assert re.search(r"\d{3,} loaders are the same", (tmp_path / "rank-0.log").read_text())
+
+
+SIZES = """
+from megatron.core.distributed import DistributedDataParallelConfig
+from megatron.training import arguments, get_args, training
+
+def save_checkpoint():
+    print("saved:", get_args().world_size, get_args().data_parallel_size)
+
+training.save_checkpoint = save_checkpoint
+from everstep.trainer.megatron_loop.adapter import fewer_replicas
+fewer_replicas.install(64)
+args = arguments.parse_and_validate_args()
+training.save_checkpoint()
+full = DistributedDataParallelConfig(overlap_grad_reduce=True)
+full.resolve_bucket_size(num_parameters=1, data_parallel_size=64)
+print("afterwards:", args.data_parallel_size, args.ddp_bucket_size, full.bucket_size)
+"""
+
+
+def test_checkpoints_have_the_real_sizes_and_the_buckets_of_the_full_job(tmp_path):
+    (script := tmp_path / "sizes.py").write_text(SIZES)
+    flags = SMALL, SHARDED, "--global-batch-size 128 --tokenizer-type NullTokenizer"
+    run_stock(tmp_path, *flags, script=script, transformer_engine=True, with_everstep=True)
+    log = (tmp_path / "rank-0.log").read_text()
+    assert "saved: 1 1\nafterwards: 64 64000000 64000000\n" in log
 
 
 def test_a_job_that_cannot_shrink_is_refused_before_it_trains(tmp_path):

@@ -38,7 +38,8 @@ def _work_around_megatron():
     utils.compile_helpers = lambda: None
     # It cannot read its own checkpoints: it allows pathlib.PosixPath in their metadata, and Python
     # 3.13 pickles that class as pathlib._local.PosixPath.
-    safe_globals.SafeDCPUnpickler._SAFE_CLASSES |= {(PosixPath.__module__, "PosixPath")}
+    if unpickler := getattr(safe_globals, "SafeDCPUnpickler", None):  # Older versions have none.
+        unpickler._SAFE_CLASSES |= {(PosixPath.__module__, "PosixPath")}
 
 
 def run_script(folder, command):

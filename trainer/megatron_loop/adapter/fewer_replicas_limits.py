@@ -36,6 +36,9 @@ _FLAGS = {
     "ckpt_pg_tensors_cache_path": _RANKS,
 }
 
+# The types in which the precision-aware optimizer scales its state, before and after validation.
+_SCALED = {"fp16": "fp16", "torch.float16": "fp16", "fp8": "fp8", "torch.uint8": "fp8"}
+
 
 def why_not(args: Namespace) -> str:
     """Why the job with Megatron's validated `args` cannot run on fewer replicas, as a clause for a
@@ -58,6 +61,13 @@ def _obstacles(args: dict[str, Any]) -> Iterator[str]:
         yield f"generalized tensor parallelism {_SHARDS}"
     if _is_layer_wise(args):
         yield "the layer-wise distributed optimizer lays out its state by the number of replicas"
+    if args.get("llm_dp") or args.get("mimo_llm_world_size"):
+        yield "the parts of a MIMO model have data-parallel sizes of their own"
+    for state in "main_params", "exp_avg", "exp_avg_sq":
+        if scaled := _SCALED.get(str(args.get(f"{state}_dtype"))):
+            yield f"--{state.replace('_', '-')}-dtype {scaled} has a scale for each optimizer shard"
+    if args.get("optimizer_cpu_offload") and args.get("optimizer_offload_fraction", 1) < 1:
+        yield "with --optimizer-offload-fraction below 1, what is offloaded depends on the shard"
     if args.get("non_persistent_ckpt_type") == "local":
         yield f"--non-persistent-ckpt-type local {_RANKS}"
     if args.get("overlap_moe_expert_parallel_comm") and args.get("recompute_granularity") == "full":

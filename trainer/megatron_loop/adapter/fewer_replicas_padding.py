@@ -176,8 +176,9 @@ def _skip_padding(step: _Step, call: Call) -> Any:
 
 
 def _log_router_loss(step: _Step, call: Call) -> Any:
-    call.arguments["value"] = call.arguments["value"].detach() * step.ratio
-    return _skip_padding(step, call)
+    weight = 0 if step.is_padding else step.ratio
+    call.arguments["value"] = call.arguments["value"].detach().float() * weight
+    return call()
 
 
 def _log_mtp_loss(step: _Step, call: Call) -> Any:
@@ -185,7 +186,7 @@ def _log_mtp_loss(step: _Step, call: Call) -> Any:
     if call.arguments.get("num_tokens") is None:
         for name in "loss", "ce_loss":
             if (value := call.arguments.get(name)) is not None:
-                call.arguments[name] = value * step.ratio
+                call.arguments[name] = value.detach().float() * step.ratio
     return _skip_padding(step, call)
 
 
@@ -194,5 +195,5 @@ def _average_losses(step: _Step, call: Call) -> Any:
     those reports, in which each replica's padding has a share."""
     padded = step.replicas.padded_count(step.full_count)
     weight = 0 if step.is_padding else step.ratio * padded / step.full_count
-    call.arguments["losses"] = [loss.detach() * weight for loss in call.arguments["losses"]]
+    call.arguments["losses"] = [loss.detach().float() * weight for loss in call.arguments["losses"]]
     return call()

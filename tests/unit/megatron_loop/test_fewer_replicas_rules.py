@@ -1,0 +1,92 @@
+"""Which microbatches each of fewer replicas takes, and which jobs cannot run on fewer."""
+
+from argparse import Namespace
+from itertools import count, product
+
+import pytest
+
+from everstep.trainer.megatron_loop.adapter.fewer_replicas import why_not
+from everstep.trainer.megatron_loop.adapter.fewer_replicas_batch import Replicas
+
+
+def dealt(replicas, full_counts):
+    loaders = [count(replica, replicas.full) for replica in range(replicas.full)]
+    return list(replicas.deal(loaders, full_counts))
+
+
+def test_padding_comes_last_in_each_step_and_repeats_a_microbatch_of_it():
+    taken = [dealt(Replicas(4, 3, own), [1, 2]) for own in range(3)]
+    assert taken == [[0, 3, 4, 7, 10], [1, 1, 5, 8, 11], [2, 2, 6, 9, 9]]
+
+
+@pytest.mark.parametrize(("stages", "interleaved"), [(1, 0), (4, 0), (2, 2), (4, 4), (3, 5)])
+def test_each_microbatch_counts_once_and_the_schedule_accepts_their_number(stages, interleaved):
+    def is_accepted(microbatches):
+        return not interleaved or (
+            microbatches >= interleaved and not 0 < microbatches % interleaved < stages
+        )
+
+    for full, full_count in product(range(2, 9), filter(is_accepted, range(1, 13))):
+        for remaining in range(1, full):
+            replicas = [
+                Replicas(full, remaining, own, stages, interleaved) for own in range(remaining)
+            ]
+            taken = [dealt(each, [full_count]) for each in replicas]
+            own = [
+                microbatches[: each.own_count(full_count)]
+                for each, microbatches in zip(replicas, taken, strict=True)
+            ]
+            assert sorted(each for some in own for each in some) == list(range(full * full_count))
+            fewest = next(filter(is_accepted, count(max(map(len, own)))))
+            assert set(map(len, taken)) == {fewest} == {replicas[0].padded_count(full_count)}
+
+
+def test_a_last_step_without_enough_data_is_not_begun():
+    loaders = [iter(range(replica, 9, 3)) for replica in range(3)]
+    assert list(Replicas(3, 2, 0).deal(loaders, [2, 2])) == [0, 2, 4]
+
+
+USUAL = {
+    "dataloader_type": "cyclic",
+    "cuda_graph_impl": "none",
+    "gtp_weight_remat_size": 1,
+    "optimizer": "adam",
+    "use_distributed_optimizer": True,
+    "exp_avg_dtype": "torch.bfloat16",
+    "optimizer_cpu_offload": True,
+    "optimizer_offload_fraction": 1.0,
+    "num_experts": 8,
+    "moe_router_load_balancing_type": ["aux_loss", "seq_aux_loss"],
+    "overlap_moe_expert_parallel_comm": True,
+    "recompute_granularity": "selective",
+    "dsa_indexer_loss_coeff": 0.0,
+}
+
+
+def test_usual_jobs_can_shrink():
+    assert why_not(Namespace(**USUAL)) == ""
+    assert why_not(Namespace(optimizer="muon", use_distributed_optimizer=False)) == ""
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "said"),
+    [
+        ("dataloader_type", "external", "--dataloader-type external"),
+        ("sequence_packing_scheduler", "dp_balanced", "--sequence-packing-scheduler"),
+        ("use_megatron_fsdp", True, "--use-megatron-fsdp"),
+        ("full_validation", True, "--full-validation"),
+        ("cuda_graph_impl", "full_iteration", "--cuda-graph-impl full_iteration"),
+        ("expert_gtp_weight_remat_size", 2, "generalized tensor parallelism"),
+        ("optimizer", "muon", "layer-wise"),
+        ("exp_avg_dtype", "torch.uint8", "--exp-avg-dtype fp8"),
+        ("main_params_dtype", "fp16", "--main-params-dtype fp16"),
+        ("optimizer_offload_fraction", 0.5, "--optimizer-offload-fraction"),
+        ("llm_dp", 2, "MIMO"),
+        ("logits_load_directory", "logits", "--logits-load-dir"),
+        ("recompute_granularity", "full", "--overlap-moe-expert-parallel-comm"),
+        ("moe_router_load_balancing_type", "quantile_balancing", "quantile_balancing"),
+        ("moe_router_load_balancing_type", ["aux_loss", "global_aux_loss"], "global_aux_loss"),
+    ],
+)
+def test_the_reason_names_what_is_in_the_way(name, value, said):
+    assert said in why_not(Namespace(**USUAL | {name: value}))
