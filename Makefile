@@ -95,8 +95,16 @@ $(OLDEST)/.version-$(OLDEST_MEGATRON): | $(CONDA_STAMP)
 	$(CONDA)/bin/python -m pip install --no-deps --target $(OLDEST) megatron-core==$(OLDEST_MEGATRON)
 	touch $@
 
+# Megatron imports these wherever it finds them, so only the tests that need them add this folder.
+OPTIONAL := $(CONDA)/optional
+$(OPTIONAL)/.installed: constraints.txt | $(CONDA_STAMP)
+	rm -rf $(OPTIONAL)
+	$(CONDA)/bin/python -m pip install --target $(OPTIONAL) \
+		$$(grep -E '^(tensorboard|transformers|wandb)==' constraints.txt)
+	touch $@
+
 CONDA_PYTEST := PYTHONPATH=$(CURDIR)/src $(CONDA)/bin/python -m pytest -q
-conda-test: conda-install engine-install $(OLDEST)/.version-$(OLDEST_MEGATRON) ## Test Megatron-LM's scripts, Transformer Engine and models on the newest megatron-core
+conda-test: conda-install engine-install $(OPTIONAL)/.installed $(OLDEST)/.version-$(OLDEST_MEGATRON) ## Test Megatron-LM's scripts, Transformer Engine and models on the newest megatron-core
 	$(CONDA)/bin/python -m pip install $$(grep -E '^(hypothesis|pytest)==' constraints.txt)
 	$(CONDA_PYTEST) -m 'chaos or not chaos' tests/scripts/test_megatron_lm.py \
 		tests/scripts/test_megatron_lm_loop.py \

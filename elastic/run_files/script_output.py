@@ -48,6 +48,7 @@ class Repeats:
 
     def __init__(self) -> None:
         self._first_generation: int | None = None
+        self._generation = 0
         self._doing: dict[str, str] = {}
         self._in_arguments: set[str] = set()
         self._of_starts: set[int] = set()
@@ -57,8 +58,13 @@ class Repeats:
     def shown(self, log: str, line: str, now: float) -> str | None:
         """What to show of the next line of a log; None: nothing."""
         if "=== everstep" in line and (mark := _MARK.fullmatch(line)):
-            self._first_generation = self._first_generation or int(mark[3])
-            is_again = mark[2] == STARTS and int(mark[3]) > self._first_generation
+            generation = int(mark[3])
+            self._first_generation = self._first_generation or generation
+            if generation > self._generation:
+                # A rank that has moved to another log is not another rank.
+                self._generation = generation
+                self._recent.clear()
+            is_again = mark[2] == STARTS and generation > self._first_generation
             self._doing[log] = RESTARTS if is_again else mark[2]
             self._in_arguments.discard(log)
             # A rank may have been killed in the middle of a line.

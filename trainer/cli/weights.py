@@ -22,10 +22,12 @@ Tokenizer = Annotated[
 
 
 def export(
-    run_dir: RunDir,
+    run_dir: Annotated[
+        Path, typer.Argument(help="Directory of a run, Megatron's --save, or an iter_N in that.")
+    ],
     out: Annotated[Path, typer.Argument(help="The folder to make.")],
     to: Annotated[Format, typer.Option(help="For Hugging Face, or for Megatron.")],
-    dtype: Annotated[Precision | None, typer.Option(help="By default train.dtype.")] = None,
+    dtype: Annotated[Precision | None, typer.Option(help="By default that of training.")] = None,
     tokenizer: Tokenizer = None,
     optimizer: Annotated[bool, typer.Option(help="Adam's state too, for torch_dist.")] = False,
 ) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import sys
 from collections.abc import Iterator, Sequence
@@ -16,17 +17,28 @@ from rich.console import Console
 from rich.progress import Progress
 
 from everstep.elastic.checkpoint.manifest import StateKind
+from everstep.elastic.config.cluster import ParallelConfig
 from everstep.ntp.layout.description import ModelRefused
 from everstep.trainer.config.file import load
-from everstep.trainer.config.run import RunConfig
+from everstep.trainer.config.hf import settings_of
+from everstep.trainer.config.model import ModelConfig
+from everstep.trainer.config.run import RunConfig, TrainConfig
 from everstep.trainer.data.builder.tokenizers import open_tokenizer
 from everstep.trainer.data.samples import read_record
 from everstep.trainer.model.described import described
 from everstep.trainer.model.megatron_import import import_megatron
 from everstep.trainer.model.request import request_of
 from everstep.trainer.weights.hf_export import copy_tokenizer, write_hf
+from everstep.trainer.weights.megatron_checkpoints import (
+    TORCH_DIST,
+    is_checkpoint,
+    save_directory,
+    stored_at,
+    stored_in,
+)
+from everstep.trainer.weights.megatron_model import hf_config_of, saved_settings
 from everstep.trainer.weights.places import newest_checkpoint
-from everstep.trainer.weights.sources import Saved
+from everstep.trainer.weights.sources import Saved, Source
 
 
 def export(
@@ -38,12 +50,19 @@ def export(
     *,
     optimizer: bool = False,
 ) -> None:
-    """Write the newest weights of a run into the new folder `out`."""
+    """Write the newest weights of a run, or of Megatron's --save, into the new folder `out`."""
     if optimizer and to == "hf":
         raise ModelRefused("Hugging Face's format has no optimizer; export it --to torch_dist")
-    config, source = _opened(run)
+    source: Source
+    if (iteration := _megatron_checkpoint(run)) is None:
+        config, source = _opened(run)
+        tokenizer = tokenizer or _tokenizer_of(config)
+    elif to == "hf":
+        config, source = _opened_megatron(iteration)
+    else:
+        raise ModelRefused(f"{iteration} is Megatron's already; copy it, or export it --to hf")
     model, precision = described(config), getattr(torch, dtype or config.train.dtype)
-    kind, _, file = (tokenizer or _tokenizer_of(config) or "").partition(":")
+    kind, _, file = (tokenizer or "").partition(":")
     if has_tokenizer := to == "hf" and kind == "hf":
         _check_vocabulary(open_tokenizer(f"hf:{file}").vocabulary, config)
     each = precision.itemsize + optimizer * len(StateKind) * source.dtype.itemsize
@@ -57,6 +76,7 @@ def export(
         else:
             from everstep.trainer.weights.torch_dist import write_torch_dist
 
+            assert isinstance(source, Saved)
             fields = model.settings or config.model.as_megatron() | config.model.megatron
             write_torch_dist(
                 source, model.tensors, fields, precision, folder, advanced, optimizer=optimizer
@@ -70,6 +90,10 @@ def sample(
     run: Path, prompts: Sequence[str], tokens: int, temperature: float, seed: int, name: str | None
 ) -> None:
     """Print each prompt with what the newest weights make of it. `name` is the tokenizer's."""
+    if save_directory(run) is not None:
+        raise ModelRefused(
+            f"{run} has Megatron's checkpoints; export one --to hf, and generate with transformers"
+        )
     config, source = _opened(run)
     if not (name := name or _tokenizer_of(config)):
         raise ModelRefused("the run's data do not name their tokenizer; give it with --tokenizer")
@@ -98,6 +122,47 @@ def _opened(run: Path) -> tuple[RunConfig, Saved]:
     source = Saved(folder)
     for name, how in source.misfits(described(config).tensors):
         raise ModelRefused(f"{folder} is not of the model in {run}/config.yaml: {name} {how}")
+    return config, source
+
+
+def _megatron_checkpoint(where: Path) -> Path | None:
+    """The folder of the iteration that a path means; None if it means none of Megatron's."""
+    if is_checkpoint(where):
+        stored = stored_at(where)
+    elif (save := save_directory(where)) is None:
+        return None
+    elif latest := [each for each in stored_in(save) if each.is_newest]:
+        (stored,) = latest
+    else:
+        raise ModelRefused(f"{save} has no complete checkpoint of Megatron's")
+    if stored.format != TORCH_DIST:
+        state = f"has the format {stored.format}" if stored.format else "is incomplete"
+        raise ModelRefused(
+            f"{stored.folder} {state}, and only torch_dist can be exported; have Megatron save it "
+            "with --ckpt-format torch_dist"
+        )
+    return stored.folder
+
+
+def _opened_megatron(folder: Path) -> tuple[RunConfig, Source]:
+    """The weights of an iteration, and a job that has nothing but their model."""
+    from everstep.trainer.weights.torch_dist import Megatron
+
+    print(f"reading {folder}", file=sys.stderr)
+    settings, source = saved_settings(folder), Megatron(folder)
+    # Megatron's softmax includes the rows that pad the vocabulary, so they are kept.
+    rows = source.shapes.get("embedding.word_embeddings.weight", (1,))[0]
+    named = hf_config_of(settings, rows)
+    fields = settings_of(named, None, 0)
+    own = {name: fields.pop(name) for name in ModelConfig.model_fields if name in fields}
+    dtype = "bfloat16" if settings.get("bf16") else "float16" if settings.get("fp16") else "float32"
+    config = RunConfig.model_construct(
+        model=ModelConfig(**own, megatron=fields, hf_config=json.dumps(named)),
+        train=TrainConfig.model_construct(seq_length=named["max_position_embeddings"], dtype=dtype),
+        parallel=ParallelConfig(),
+    )
+    for name, how in source.misfits(described(config).tensors):
+        raise ModelRefused(f"{folder} holds no plain {named['model_type']}: {name} {how}")
     return config, source
 
 

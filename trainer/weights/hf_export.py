@@ -21,7 +21,7 @@ from everstep.trainer.config.hub import optional_file
 from everstep.trainer.config.model import ModelConfig, is_for_speed
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.weights.hf_names import hf_cuts
-from everstep.trainer.weights.sources import INDEX, Saved
+from everstep.trainer.weights.sources import INDEX, Source
 
 SHARD_BYTES: Final = 128 << 20
 """A shard is in memory whole while it is written."""
@@ -78,7 +78,7 @@ def hf_config(config: RunConfig) -> dict[str, Any]:
 
 
 def write_hf(
-    source: Saved,
+    source: Source,
     specs: Sequence[TensorSpec],
     config: RunConfig,
     dtype: torch.dtype,

@@ -31,6 +31,8 @@ class Source:
     shapes: dict[str, tuple[int, ...]]
     version: str
     """Tells them from newer ones at the same place."""
+    dtype: torch.dtype = torch.float32
+    """A type that holds any of their values."""
 
     def cuts(self, spec: TensorSpec, whole: Tensor) -> Iterable[Cut]:
         """Where stored tensors lie in one of ours."""
@@ -48,6 +50,12 @@ class Source:
                 return None
             self.fill(cut)
         return whole
+
+    def whole(self, spec: TensorSpec, dtype: torch.dtype) -> Tensor:
+        """A tensor that is known to be there."""
+        values = self.read(spec, dtype)
+        assert values is not None, f"{spec.name} is missing"
+        return values
 
     def misfits(self, specs: Sequence[TensorSpec]) -> Iterator[tuple[str, str]]:
         """The tensors that are missing, left over or of another shape, each with which it is."""
@@ -72,7 +80,7 @@ class Saved(Source):
         for share in manifest.shares():
             for region in read_index(self._checkpoint, share).regions:
                 self._regions[region.tensor].append((share, region))
-                self.dtype: torch.dtype = getattr(torch, region.dtype)
+                self.dtype = getattr(torch, region.dtype)
 
     def whole(
         self, spec: TensorSpec, dtype: torch.dtype, kind: StateKind = StateKind.MASTER

@@ -55,7 +55,7 @@ def _cut(spec: TensorSpec, whole: Tensor) -> Cut:
 class Megatron(Source):
     """The model in the folder of an iteration."""
 
-    def __init__(self, folder: Path, vocabulary: int) -> None:
+    def __init__(self, folder: Path, vocabulary: int = 0) -> None:
         if not (folder / ".metadata").is_file():
             raise ModelRefused(f"{folder} lacks .metadata; save with --ckpt-format torch_dist")
         self._folder, self._vocabulary, self.version = folder, vocabulary, folder.name

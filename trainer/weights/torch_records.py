@@ -6,7 +6,9 @@ class that does nothing.
 
 from __future__ import annotations
 
+import io
 import pickle
+import zipfile
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +31,19 @@ class _Inert:
 class _Records(pickle.Unpickler):
     def find_class(self, _module: str, name: str, /) -> type:
         return tuple if name == "Size" else type("Record", (_Inert,), {})
+
+    def persistent_load(self, _storage: object, /) -> None:
+        """The values of a tensor are left where they are."""
+
+
+def read_saved(content: bytes, path: Path) -> Any:
+    """The plain values of what `torch.save` wrote into `path`. Raises ModelRefused."""
+    try:
+        with zipfile.ZipFile(io.BytesIO(content)) as archive:
+            name = next(each for each in archive.namelist() if each.endswith("/data.pkl"))
+            return _Records(io.BytesIO(archive.read(name))).load()
+    except Exception as error:  # a damaged pickle raises anything
+        raise ModelRefused(f"{path} is damaged ({error}); copy it again") from None
 
 
 def read_records(path: Path) -> Any:

@@ -1,0 +1,142 @@
+"""TensorBoard and W&B through restarts: with TensorBoard's own writer, and a mock of W&B."""
+
+from __future__ import annotations
+
+import threading
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import torch
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+from torch.utils.tensorboard import SummaryWriter
+
+from everstep.trainer.megatron_loop import loggers as module
+from everstep.trainer.megatron_loop.logged_steps import LoggedSteps
+from everstep.trainer.megatron_loop.loggers import Loggers
+
+
+class Service:
+    """What W&B's service has. A run that is resumed begins after its last step."""
+
+    def __init__(self) -> None:
+        self.runs: dict[str, dict[int, dict[str, Any]]] = {}
+
+    def client(self) -> Any:
+        """The module `wandb` of one process. It uploads only when it is told to."""
+        wandb = SimpleNamespace()
+
+        def init(id: str | None = None, resume: str | None = None) -> Any:
+            assert id and resume == "allow"
+            stored = self.runs.setdefault(id, {})
+            rows: dict[int, dict[str, Any]] = {}
+            first = max(stored, default=-1) + 1
+
+            def log(data: dict[str, Any], step: int | None = None) -> None:
+                assert step is not None and step >= max(rows, default=first), "W&B would drop it"
+                rows.setdefault(step, {}).update(data)
+
+            wandb.log = log
+            wandb.upload = lambda last: stored.update({n: rows[n] for n in rows if n <= last})
+            settings = SimpleNamespace(mode="online")
+            return SimpleNamespace(log=log, step=first, offline=False, settings=settings)
+
+        wandb.init = init
+        return wandb
+
+
+def train(folder: Path, service: Service, first: int, last: int, loss: float) -> Any:
+    """A last rank that loads iteration `first`, and is killed after `last`."""
+    loggers, wandb = Loggers(folder / "record"), service.client()
+    writer = SummaryWriter(str(folder / "curves"), max_queue=1000)
+    loggers.follow_tensorboard(writer)
+    loggers.follow_wandb(wandb)
+    wandb.init()
+    loggers.begin(first)
+    for iteration in range(first + 1, last + 1):
+        writer.add_scalar("loss", loss, iteration)
+        writer.add_scalar("loss vs samples", loss, 1000 * iteration)
+        wandb.log({"loss": torch.tensor(loss)}, iteration)
+        wandb.log({"lr": 0.5}, iteration)
+        loggers.mark(iteration)
+        loggers.once_written(list)  # type: ignore[arg-type]
+    # Of the iteration in which it dies.
+    writer.add_scalar("loss", -1.0, last + 1)
+    writer.close()
+    return wandb
+
+
+def curve(folder: Path, tag: str) -> list[tuple[int, float]]:
+    events = EventAccumulator(str(folder / "curves"), purge_orphaned_data=False).Reload()
+    return sorted((each.step, each.value) for each in events.Scalars(tag))
+
+
+@pytest.fixture(autouse=True)
+def patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "PATIENCE_SECONDS", 600.0)
+
+
+def test_each_iteration_is_there_once_after_restarts_and_a_rollback(tmp_path: Path) -> None:
+    service = Service()
+    train(tmp_path, service, 50, 55, 1.0).upload(51)
+    train(tmp_path, service, 54, 54, 2.0)
+    train(tmp_path, service, 54, 57, 3.0)
+    train(tmp_path, service, 56, 58, 4.0)
+    # Back to a checkpoint from the first process.
+    train(tmp_path, service, 53, 55, 5.0).upload(52)
+    last = train(tmp_path, service, 55, 56, 6.0)
+    last.upload(56)
+    expected = [(51, 1.0), (52, 1.0), (53, 1.0), (54, 5.0), (55, 5.0), (56, 6.0)]
+    assert curve(tmp_path, "loss") == [*expected, (57, -1.0)]
+    assert curve(tmp_path, "loss vs samples") == [(1000 * n, loss) for n, loss in expected]
+    (run,) = service.runs.values()
+    assert run == {n: {"loss": loss, "lr": 0.5} for n, loss in expected}
+
+
+def test_wandb_is_not_sent_a_redone_step_that_it_has(tmp_path: Path) -> None:
+    service = Service()
+    train(tmp_path, service, 0, 3, 1.0).upload(3)
+    train(tmp_path, service, 1, 4, 2.0).upload(4)
+    (run,) = service.runs.values()
+    assert {n: row["loss"] for n, row in run.items()} == {1: 1.0, 2: 1.0, 3: 1.0, 4: 2.0}
+
+
+def test_events_stay_if_the_record_ends_before_the_loaded_iteration(tmp_path: Path) -> None:
+    train(tmp_path, Service(), 0, 3, 1.0)
+    (record,) = (tmp_path / "record").glob("*.jsonl")
+    record.write_bytes(b"".join(record.read_bytes().splitlines(keepends=True)[:-1]))
+    train(tmp_path, Service(), 3, 3, 2.0)
+    assert [n for n, _ in curve(tmp_path, "loss vs samples")] == [1000, 2000, 3000]
+
+
+def test_a_record_that_cannot_be_written_warns_once(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "record").touch()
+    loggers, writer = Loggers(tmp_path / "record"), SummaryWriter(str(tmp_path / "curves"))
+    loggers.follow_tensorboard(writer)
+    loggers.begin(0)
+    writer.add_scalar("loss", 1.0, 1)
+    loggers.mark(1)
+    loggers.close()
+    assert curve(tmp_path, "loss") == [(1, 1.0)]
+    assert capsys.readouterr().err.count("WARNING") == 1
+    writer.close()
+
+
+def test_snapshots_go_on_while_the_disk_hangs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    loggers, wandb = Loggers(tmp_path), Service().client()
+    loggers.follow_wandb(wandb)
+    wandb.init()
+    loggers.begin(0)
+    answers, sealed = threading.Event(), list[int]()
+    monkeypatch.setattr(LoggedSteps, "add", lambda *_: answers.wait())
+    for iteration, patience in ((1, 0.0), (2, 600.0)):
+        monkeypatch.setattr(module, "PATIENCE_SECONDS", patience)
+        loggers.mark(iteration)
+        loggers.once_written(lambda: sealed.append(1))  # type: ignore[arg-type]
+    answers.set()
+    assert sealed == [1, 1]

@@ -1,0 +1,231 @@
+"""Lists and verifies what is in Megatron's --save directory, without torch or Megatron.
+
+Megatron has no checksums unless it saves with --verify-integrity. But every tensor and object in
+its files is a ZIP archive of `torch.save`, which has a CRC-32 of each part.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import json
+import re
+import zipfile
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import IO, Any, Final, NamedTuple
+
+from everstep.elastic.checkpoint.megatron_tracker import TRACKER, TRAIN_STATE, latest_iteration
+from everstep.elastic.run_files.earlier_run import read_config
+from everstep.elastic.run_files.run_dir import INPUTS
+from everstep.elastic.snapshots import files
+from everstep.elastic.snapshots.checksums import BLOCK_BYTES
+from everstep.ntp.layout.description import ModelRefused
+from everstep.trainer.weights.torch_records import read_records
+
+TORCH_DIST, TORCH_DCP, TORCH, SNAPSHOT = "torch_dist", "torch_dcp", "torch", "snapshot"
+"""The formats. fsdp_dtensor has the files of torch_dcp; a snapshot was written by the agents."""
+METADATA, BACKENDS, MANIFEST = ".metadata", "metadata.json", "integrity.json"
+COMMON_FILE, COMMON_ENTRY = "common.pt", "common_state/shard_0_1"
+"""Older versions keep the arguments and counters in a file, newer ones beside the tensors."""
+
+_CHECKPOINT: Final = re.compile(r"iter_(\d+)|release")
+_SNAPSHOT: Final = re.compile(r"snapshot-(\d+)-g\d+")
+
+
+@dataclass(frozen=True, slots=True)
+class Stored:
+    """A checkpoint or snapshot after `iteration`. `format` is empty if too little is there to tell.
+    `is_complete`: its save has ended. `is_newest`: Megatron's tracker file names it."""
+
+    folder: Path
+    iteration: int
+    format: str
+    is_complete: bool
+    is_newest: bool = False
+
+    @property
+    def name(self) -> str:
+        """Its path in the --save directory."""
+        return f"{self.folder.parent.name}/" * (self.format == SNAPSHOT) + self.folder.name
+
+    def size_and_time(self) -> tuple[int, float]:
+        """Its bytes, and when its last file was written; 0 if it has none."""
+        size, written = 0, 0.0
+        # Megatron may remove it at any time.
+        with suppress(FileNotFoundError):
+            for found in (each.stat() for each in self.folder.rglob("*") if each.is_file()):
+                size, written = size + found.st_size, max(written, found.st_mtime)
+        return size, written
+
+
+class Verdict(NamedTuple):
+    """What is wrong with a checkpoint, each with its file, and how far the check could go."""
+
+    damages: list[str]
+    checked: str
+
+
+def save_directory(where: str | Path) -> Path | None:
+    """The --save directory that a run on Megatron's loop has, or that `where` is; else None."""
+    path = Path(where)
+    if (path / INPUTS[0]).exists():
+        match read_config(path):
+            case {"script": {"loop": "megatron"}, "checkpoint": {"location": str(location)}}:
+                return path / location
+        return None
+    has_tracker = (path / TRACKER).exists() or (path / TRAIN_STATE).exists()
+    return path if has_tracker or any(path.glob("iter_[0-9]*")) or _snapshots(path) else None
+
+
+def is_checkpoint(folder: Path) -> bool:
+    """Whether this is the folder of one iteration."""
+    return bool(_CHECKPOINT.fullmatch(folder.name)) and folder.is_dir()
+
+
+def stored_in(save: Path) -> list[Stored]:
+    """All that is there, newest first, and what the tracker names even if it is gone.
+
+    Raises OSError.
+    """
+    latest = latest_iteration(save)
+    folders = set(filter(is_checkpoint, save.glob("*")))
+    newest = None if latest is None else save / f"iter_{latest:07}"
+    if newest is not None:
+        newest = save / "release" if latest == 0 and newest not in folders else newest
+        folders.add(newest)
+    found = [*(stored_at(each, each == newest) for each in folders), *_snapshots(save)]
+    return sorted(found, key=lambda each: (each.iteration, each.name), reverse=True)
+
+
+def stored_at(folder: Path, is_newest: bool = False) -> Stored:
+    """The checkpoint in the folder of an iteration."""
+    number = folder.name.removeprefix("iter_")
+    iteration = int(number) if number.isdecimal() else 0
+    # Each format writes one file last, but for `torch`, where only the tracker can tell.
+    if (folder / BACKENDS).exists():
+        return Stored(folder, iteration, TORCH_DIST, True, is_newest)
+    if (folder / METADATA).exists():
+        return Stored(folder, iteration, TORCH_DCP, True, is_newest)
+    if any(folder.glob("mp_rank_*")):
+        is_complete = iteration <= (latest_iteration(folder.parent) or 0)
+        return Stored(folder, iteration, TORCH, is_complete, is_newest)
+    return Stored(folder, iteration, "", False, is_newest)
+
+
+def verify(stored: Stored) -> Verdict:
+    """Read all of a checkpoint or snapshot whose save has ended."""
+    folder = stored.folder
+    if stored.format == SNAPSHOT:
+        damages = [each for path in files.share_files(str(folder)) for each in _of_share(path)]
+        return Verdict(damages, "every byte, by its checksums")
+    if not folder.is_dir():
+        return Verdict([f"{folder}: missing, and {TRACKER} names it"], "")
+    damages, intact = _of_manifest(folder)
+    for path in sorted({*folder.glob("*.pt"), *folder.glob("mp_rank_*/*.pt")} - intact):
+        with path.open("rb") as file:
+            damages += [f"{path}: {problem}" for problem in _of_archive(file)]
+    if stored.format == TORCH:
+        empty = (each for each in sorted(folder.glob("mp_rank_*")) if not any(each.glob("*.pt")))
+        damages += [f"{each / 'model_optim_rng.pt'}: missing" for each in empty]
+        return Verdict(damages, "the files that are there, by CRC-32; this format has no list")
+    damages += _of_shards(folder, intact)
+    if intact:
+        checked = f"every byte of the files in {MANIFEST}, by SHA-256"
+    else:
+        checked = f"tensors and objects by CRC-32; {METADATA} has no checksum"
+    return Verdict(list(dict.fromkeys(damages)), checked)
+
+
+def _snapshots(save: Path) -> list[Stored]:
+    return [
+        Stored(folder, int(found[1]) + 1, SNAPSHOT, bool(files.share_files(str(folder))))
+        for folder in save.glob("everstep/snapshot-*")
+        if (found := _SNAPSHOT.fullmatch(folder.name))
+    ]
+
+
+def _of_manifest(folder: Path) -> tuple[list[str], set[Path]]:
+    """What Megatron's integrity manifest finds, and the files that match it."""
+    try:
+        manifest = json.loads((folder / MANIFEST).read_bytes())
+        digests = dict(manifest["files"]) if manifest["algorithm"] == "sha256" else {}
+    except FileNotFoundError:
+        return [], set()
+    except (ValueError, LookupError, TypeError) as error:
+        return [f"{folder / MANIFEST}: cannot be read: {error}"], set()
+    damages, intact = [], set()
+    for name, expected in digests.items():
+        if not (path := folder / Path(name).name).is_file():
+            damages.append(f"{path}: missing")
+            continue
+        with path.open("rb") as file:
+            if hashlib.file_digest(file, "sha256").hexdigest() == expected:
+                intact.add(path)
+            else:
+                damages.append(f"{path}: its SHA-256 is not the one in {MANIFEST}")
+    return damages, intact
+
+
+def _of_shards(folder: Path, intact: set[Path]) -> Iterator[str]:
+    """What is wrong with the files of torch.distributed.checkpoint."""
+    by_file: defaultdict[Path, list[tuple[str, Any]]] = defaultdict(list)
+    try:
+        for index, place in read_records(folder / METADATA).storage_data.items():
+            by_file[folder / Path(place.relative_path).name].append((index.fqn, place))
+    except FileNotFoundError:
+        yield f"{folder / METADATA}: missing"
+        return
+    except (ModelRefused, AttributeError, TypeError):
+        yield f"{folder / METADATA}: cut short or damaged"
+        return
+    keys = {key for items in by_file.values() for key, _ in items}
+    # Only torch_dist has such keys.
+    if any("/shard_" in key for key in keys):
+        needed = [BACKENDS] if COMMON_ENTRY in keys else [BACKENDS, COMMON_FILE]
+        yield from (f"{folder / name}: missing" for name in needed if not (folder / name).exists())
+    for path in sorted(by_file.keys() - intact):
+        yield from (f"{path}: {problem}" for problem in _of_shard(path, by_file[path]))
+
+
+def _of_shard(path: Path, items: list[tuple[str, Any]]) -> Iterator[str]:
+    if not path.is_file():
+        yield "missing"
+        return
+    size, needed = path.stat().st_size, max(place.offset + place.length for _, place in items)
+    if size < needed:
+        yield f"cut short: it has {size:,} bytes of {needed:,}"
+        return
+    with path.open("rb") as file:
+        for key, place in sorted(items, key=lambda each: each[1].offset):
+            # What is compressed or encrypted is no archive.
+            if not getattr(place, "transform_descriptors", None):
+                file.seek(place.offset)
+                for problem in _of_archive(io.BytesIO(file.read(place.length))):
+                    yield f"{key}, from byte {place.offset:,}: {problem}"
+
+
+def _of_archive(file: IO[bytes]) -> Iterator[str]:
+    try:
+        with zipfile.ZipFile(file) as archive:
+            # torch can be told to compute no checksums.
+            for entry in (each for each in archive.infolist() if each.CRC):
+                with archive.open(entry) as part:
+                    while part.read(BLOCK_BYTES):
+                        pass
+    except Exception as error:  # A damaged archive raises anything.
+        yield "does not match its CRC-32" if "CRC" in str(error) else "cut short or damaged"
+
+
+def _of_share(path: Path) -> Iterator[str]:
+    try:
+        with path.open("rb") as file:
+            checksums = files.read_header(file)
+            checksums.verify_index(file.read(checksums.index_size))
+            for number, block in enumerate(iter(lambda: file.read(BLOCK_BYTES), b"")):
+                checksums.verify_block(number, memoryview(block))
+    except OSError as error:
+        yield f"{path}: {error}"
