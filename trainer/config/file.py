@@ -244,6 +244,9 @@ def _instead(place: tuple[str | int, ...]) -> str:
     """What was probably meant by a setting that does not exist."""
     names = [each.name for each in all_settings()]
     section, leaf = ".".join(map(str, place[:-1])), str(place[-1]).lstrip("-").replace("-", "_")
+    if not section.startswith("megatron"):
+        # These are written by `everstep megatron`, so a user hardly means them.
+        names = [each for each in names if not each.startswith("megatron.load.")]
     if ours := _OURS.get(f"{section}.{leaf}"):
         return f"did you mean {ours}?"
     # A right name in the wrong section is closer than any spelling, and a sibling than others.

@@ -7,8 +7,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Final
 
-from pydantic import BaseModel
-
+from everstep.elastic.config.base import Settings
 from everstep.trainer.config.run import RunConfig
 
 FROM_FLAGS: Final = {
@@ -36,7 +35,9 @@ _USED: Final = (
     "model.provider",
     "model.peak_flops",
     "data.kind",
-    "checkpoint.*_seconds",
+    "checkpoint.every_seconds",
+    "checkpoint.grace_seconds",
+    "checkpoint.timeout_seconds",
     "checkpoint.retry_after_failure",
     "checkpoint.alarm_after",
     "rerun.transient*",
@@ -53,7 +54,7 @@ _INSTEAD: Final = {
     "checkpoint.initial*": "give --load or --pretrained-checkpoint to the script",
     "checkpoint.keep*": "give --save-retain-interval to the script",
     "checkpoint.from_step": "start a new run, with another --save, from --load and --ckpt-step",
-    "checkpoint.local": "the snapshots in host memory take their place",
+    "checkpoint.local.*": "the snapshots in host memory take their place",
     "checkpoint.*": "Megatron writes and reads its own checkpoints",
     "rerun.*": "give --rerun-mode to the script",
     "spike.*": "give --check-for-spiky-loss to the script",
@@ -66,13 +67,14 @@ _INSTEAD: Final = {
 
 def megatron_problems(config: RunConfig) -> Iterator[str]:
     """What does not fit together in a job on Megatron's loop."""
-    for name in _changed(config):
+    sections = (each for each in config if isinstance(each[1], Settings))
+    for name in (name for section in sections for name in _changed(*section)):
         instead = next((_INSTEAD[each] for each in _INSTEAD if fnmatchcase(name, each)), None)
         if instead and not any(fnmatchcase(name, each) for each in _USED):
             yield f"{name}: has no meaning on Megatron's loop; leave it out: {instead}"
     script, parallel, checkpoint = config.script, config.parallel, config.checkpoint
     if not script.path:
-        yield "script.path: Megatron's loop needs a script; `everstep megatron --dry-run` writes it"
+        yield "script.loop: megatron needs script.path; have `everstep megatron` write the job"
     elif script.world_size != parallel.devices:
         yield (
             f"script.world_size: the script's flags were checked for {script.world_size} ranks, "
@@ -91,9 +93,8 @@ def megatron_problems(config: RunConfig) -> Iterator[str]:
 
 def unused_section(config: RunConfig) -> Iterator[str]:
     """The settings of the section ``megatron`` that a job on everstep's loop has."""
-    for name in _changed(config):
-        if name.startswith("megatron."):
-            yield f"{name}: only Megatron's loop has it; leave it out, or give --loop megatron"
+    for name in _changed("megatron", config.megatron):
+        yield f"{name}: only Megatron's loop has it; leave it out, or give --loop megatron"
 
 
 def disagreements(config: RunConfig, of_flags: RunConfig) -> Iterator[str]:
@@ -108,10 +109,11 @@ def disagreements(config: RunConfig, of_flags: RunConfig) -> Iterator[str]:
             )
 
 
-def _changed(config: RunConfig) -> Iterator[str]:
-    """The names of the settings that do not have their defaults."""
-    for section, settings in config:
-        if isinstance(settings, BaseModel):
-            for name, field in type(settings).model_fields.items():
-                if getattr(settings, name) != field.get_default(call_default_factory=True):
-                    yield f"{section}.{name}"
+def _changed(section: str, settings: Settings) -> Iterator[str]:
+    """The dotted names of the settings of a section that do not have their defaults."""
+    for name, field in type(settings).model_fields.items():
+        value = getattr(settings, name)
+        if isinstance(value, Settings):
+            yield from _changed(f"{section}.{name}", value)
+        elif value != field.get_default(call_default_factory=True):
+            yield f"{section}.{name}"
