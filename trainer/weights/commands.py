@@ -11,6 +11,7 @@ from functools import partial
 from itertools import islice, takewhile
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import Any
 
 import torch
 from rich.console import Console
@@ -156,9 +157,10 @@ def _opened_megatron(folder: Path) -> tuple[RunConfig, Source]:
     fields = settings_of(named, None, 0)
     own = {name: fields.pop(name) for name in ModelConfig.model_fields if name in fields}
     dtype = "bfloat16" if settings.get("bf16") else "float16" if settings.get("fp16") else "float32"
+    train: dict[str, Any] = {"seq_length": named["max_position_embeddings"], "dtype": dtype}
     config = RunConfig.model_construct(
         model=ModelConfig(**own, megatron=fields, hf_config=json.dumps(named)),
-        train=TrainConfig.model_construct(seq_length=named["max_position_embeddings"], dtype=dtype),
+        train=TrainConfig.model_construct(**train),
         parallel=ParallelConfig(),
     )
     for name, how in source.misfits(described(config).tensors):

@@ -189,7 +189,7 @@ def _of_arguments(folder: Path) -> dict[str, Any]:
             (common,) = read_saved(file.read(place.length), path)
     if not isinstance(common, dict) or "args" not in common:
         return {}
-    args: dict[str, Any] = vars(common["args"])
+    args: dict[str, Any] = dict(vars(common["args"]))
     return args | {
         "num_moe_experts": args.get("num_experts"),
         "num_query_groups": args.get("group_query_attention") and args.get("num_query_groups"),
