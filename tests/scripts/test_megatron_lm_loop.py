@@ -47,6 +47,7 @@ def test_flags_that_need_gpus_and_kernels_become_a_job(tmp_path):
         f"--tensorboard-dir {tmp_path}/curves",
     )
     assert "# on GPUs, the job runs on Megatron's loop, as everstep's loop refuses" in output
+    assert "# if a GPU is lost, spares take the lost ranks" in output
     assert "# --enable-ft-package: switched off" in output
     assert job["script"]["loop"] == "megatron" and job["script"]["world_size"] == 32
     assert job["parallel"] == {"tensor": 2, "pipeline": 2, "replicas": 8}

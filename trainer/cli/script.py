@@ -14,9 +14,11 @@ import yaml
 from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.faults.schema import Fault
 from everstep.trainer.cli.options import read_job
+from everstep.trainer.cli.plan_words import after_a_loss
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.loop_choice import Launch, ScriptJob, chosen_job
 from everstep.trainer.launch.preflight import count_accelerators
+from everstep.trainer.model.job_shape import cluster_devices, job_shape
 
 ARGUMENTS = {
     "train.steps": "--train-iters",
@@ -53,12 +55,15 @@ def job_file(launch: Launch) -> Iterator[JobFile]:
 
 
 def _about_the_loop(job: ScriptJob, launch: Launch) -> Iterator[str]:
-    """Which loop runs and why. A real run on everstep's loop does not say."""
+    """Which loop was chosen and why, which a real run on everstep's loop does not say."""
     is_megatron = job.config.on_megatron_loop
     if job.why and (is_megatron or launch.is_dry_run):
         where = "on GPUs, " if is_megatron and count_accelerators() == 0 else ""
         name = "Megatron" if is_megatron else "everstep"
         yield f"{where}the job runs on {name}'s loop, as {job.why}"
+    if is_megatron and launch.is_dry_run:
+        config = job.config
+        yield after_a_loss(job_shape(config), cluster_devices(config), config.checkpoint.is_on)
 
 
 def read_fitted(
