@@ -1,23 +1,32 @@
-"""Checks that `everstep megatron --dry-run` accepts every launch line that Megatron accepts.
+"""Runs Megatron-LM's functional suite under `everstep megatron`, without GPUs.
 
-    python -m benchmarks.megatron_suite CHECKOUT [--lines DIR] [--only PATTERN]
+    python -m benchmarks.megatron_suite CHECKOUT [--part PART] [--only PATTERN] [--folder DIR]
 
-The lines are the training cases of the functional suite of a Megatron-LM checkout, or the files
-``*.args`` of a folder. Their data and tokenizer are replaced by mock data. The exit code is 1 if
-the dry run refuses a line that Megatron's own parser and validation accept on this machine.
+The part ``dry-run`` checks that `everstep megatron --dry-run` accepts every launch line that
+Megatron's own parser and validation accept on this machine. The lines are the training cases of the
+checkout's suite, or the files ``*.args`` of --lines, with mock data.
+
+The part ``training`` shrinks the GPT and MoE cases and runs each on emulated GPUs: as stock
+Megatron, and under everstep with a rank killed in a backward pass. Both must end on the same bits.
+It needs the environment of `make conda-test`. The same --folder resumes it.
+
+The exit code is 1 if a part fails.
 """
 
 from __future__ import annotations
 
 import argparse
+import multiprocessing
 import re
 import sys
 import tempfile
 from collections import Counter
+from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
 from benchmarks.megatron_suite.cases import Case, line_cases, suite_cases
 from benchmarks.megatron_suite.dry_runs import outcome_of, preload
+from benchmarks.megatron_suite.training import check_training
 
 WRONGLY_REFUSED = "REFUSED, though Megatron accepts it"
 
@@ -53,13 +62,25 @@ def main() -> int:
     parser.add_argument("--lines", type=Path, metavar="DIR", help="read these instead of its suite")
     parser.add_argument("--only", default="", metavar="PATTERN", help="the names that match")
     parser.add_argument("--loop", default="auto", choices=("auto", "megatron", "everstep"))
+    parser.add_argument("--part", choices=("dry-run", "training"), help="run only this one")
+    parser.add_argument("--folder", type=Path, metavar="DIR", help="keep the trainings here")
+    parser.add_argument("--most-ranks", type=int, default=8, help="train no larger case")
     options = parser.parse_args()
     checkout = options.checkout.resolve()
     found = line_cases(options.lines) if options.lines else suite_cases(checkout)
     cases = [case for case in found if re.search(options.only, case.name)]
     if not cases:
         parser.error(f"{options.lines or checkout} has no launch line that matches")
-    return 0 if check_dry_runs(cases, checkout, options.loop) else 1
+    has_passed = True
+    if options.part != "training":
+        # The dry runs import Megatron and hide the GPUs, which the trainings must not inherit.
+        with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as apart:
+            has_passed &= apart.submit(check_dry_runs, cases, checkout, options.loop).result()
+    if options.part != "dry-run":
+        folder = options.folder or Path(tempfile.mkdtemp(prefix="megatron-suite-"))
+        print(f"\nThe trainings are in {folder}; resume them with --folder {folder}")
+        has_passed &= check_training(cases, checkout, folder.resolve(), options.most_ranks)
+    return 0 if has_passed else 1
 
 
 if __name__ == "__main__":

@@ -41,7 +41,7 @@ def _server(is_emulated: bool, has_engine: bool) -> spawn.ForkServer:
     preload = ("everstep.trainer.step.preload", "everstep.trainer.cli.launch", __name__)
     preload += ("everstep.trainer.step.script_preload",)
     if is_emulated and find_spec("megatron.training"):
-        preload += ("everstep.trainer.megatron_loop.preload",)
+        preload += ("everstep.trainer.megatron_loop.preload", "tests.stock.help_texts")
     if is_emulated:
         # Ranks that run a function of a test would each take a second to import the last two.
         preload = ("tests.emulator.preload", *preload, "pytest", "hypothesis.strategies")

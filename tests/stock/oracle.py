@@ -41,12 +41,14 @@ def run_stock(
     environment=None,
     seconds=LIMIT_SECONDS,
     with_everstep=False,
+    checkout=None,
 ):
     """Run `script` as torchrun would, in `folder`, and return its `results.Run`.
 
     Each of `flags` may have several words. The ranks get the variables of `environment` after torch
     and Megatron are imported. Raises StockFailed if a rank fails, or has not ended in `seconds`.
     Only `with_everstep` can the script import everstep, to compare a part of it with a stock run.
+    Megatron is the installed one, or that of a `checkout` whose dataset helpers are compiled.
     """
     folder = Path(folder).resolve()
     folder.mkdir(parents=True, exist_ok=True)
@@ -65,7 +67,7 @@ def run_stock(
         **(environment or {}),
     }
     command = [str(Path(script).resolve()), *words(*flags)]
-    failure = _server(transformer_engine).run(folder, command, ranks, shared, seconds)
+    failure = _server(transformer_engine, checkout).run(folder, command, ranks, shared, seconds)
     found = reports.read_reports(reported)
     if failure:
         what, culprits = failure
@@ -78,9 +80,10 @@ def words(*flags):
     return [word for each in flags for word in str(each).split()]
 
 
-def rank_variables(transformer_engine):
+def rank_variables(transformer_engine, checkout=None):
     """The environment of a rank, whichever GPUs and packages the caller has in its own."""
-    with patch.dict(os.environ, PYTHONPATH=str(ROOT), CUDA_DEVICE_MAX_CONNECTIONS="1"):
+    path = os.pathsep.join(map(str, filter(None, (ROOT, checkout))))
+    with patch.dict(os.environ, PYTHONPATH=path, CUDA_DEVICE_MAX_CONNECTIONS="1"):
         os.environ.pop("CUDA_VISIBLE_DEVICES", None)
         return os.environ | variables(MOST_GPUS, transformer_engine=transformer_engine)
 
@@ -93,11 +96,12 @@ def _end_of(log):
 _SERVERS = {}
 
 
-def _server(transformer_engine):
-    """Megatron looks for Transformer Engine when it is imported, so there are two servers."""
-    if transformer_engine not in _SERVERS or not _SERVERS[transformer_engine].is_running:
-        _SERVERS[transformer_engine] = _Server(rank_variables(transformer_engine))
-    return _SERVERS[transformer_engine]
+def _server(transformer_engine, checkout=None):
+    """Megatron looks for Transformer Engine when it is imported, so that needs its own server."""
+    key = transformer_engine, checkout
+    if key not in _SERVERS or not _SERVERS[key].is_running:
+        _SERVERS[key] = _Server(rank_variables(*key))
+    return _SERVERS[key]
 
 
 class _Server:

@@ -23,10 +23,14 @@ class Reduction:
     averages: bool
     dtype: torch.dtype
     firsts: range
+    factor: float | None = None
+    """What PREMUL_SUM multiplies each tensor with."""
 
     def __call__(self, buffers):
         size = len(buffers)
         given = [torch.frombuffer(each, dtype=self.dtype) for each in buffers]
+        if self.factor is not None:
+            given = [each * self.factor for each in given]
         parts = zip(*(each.tensor_split(len(self.firsts)) for each in given), strict=True)
         result = torch.cat(
             [
@@ -164,6 +168,9 @@ def _messages(name, algorithm, tensor, pieces):
 
 
 def _reduction(op, tensor, firsts):
+    if op == ReduceOp.PREMUL_SUM:
+        _, factor = op.__getstate__()
+        return Reduction(torch.add, False, tensor.dtype, firsts, float(factor))
     for kind, combine in (
         (ReduceOp.SUM, torch.add),
         (ReduceOp.AVG, torch.add),

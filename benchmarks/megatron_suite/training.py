@@ -1,0 +1,163 @@
+"""Trains the suite's GPT and MoE cases on emulated GPUs: as stock Megatron, and with a kill.
+
+The folder of a run has a copy of the checkout's code, the logs of each case, the stock results, and
+``results.jsonl``. With the same folder, cases that ended on the same bits are not run again, and
+the others use their stock results again.
+"""
+
+from __future__ import annotations
+
+import compileall
+import json
+import shutil
+import subprocess
+import sys
+import sysconfig
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from importlib import import_module
+from importlib.metadata import distribution
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import numpy as np
+from xxhash import xxh3_64_hexdigest
+
+from benchmarks.megatron_suite import shrinking
+from benchmarks.megatron_suite.cases import USUAL_SCRIPT, Case
+from everstep.trainer.data.token_file import write_index
+
+SAME, IMPOSSIBLE, STOCK_FAILS, DIFFERENT = (
+    "the same bits",
+    "cannot run on the emulator",
+    "stock Megatron fails",
+    "NOT THE SAME BITS",
+)
+DATASETS: Final = "megatron/core/datasets"
+DOCUMENTS, DOCUMENT_TOKENS = 400, 50
+
+
+class Result(NamedTuple):
+    """How a shrunk case ended, and why."""
+
+    kind: str
+    reason: str = ""
+
+
+def check_training(cases: Sequence[Case], checkout: Path, folder: Path, most_ranks: int) -> bool:
+    """Print each case as it ends, and the totals; returns whether everstep differed in none."""
+    results: list[tuple[Result, int]] = []
+    alike = defaultdict[str, list[Case]](list)
+    for case in (each for each in cases if each.script == USUAL_SCRIPT):
+        small = shrinking.shrunk(case)
+        reason = shrinking.why_impossible(case)
+        if reason or small.ranks > most_ranks:
+            result = Result(IMPOSSIBLE, reason or f"needs more than {most_ranks} ranks")
+            print(f"{case.name}: {result.kind}: {result.reason}")
+            results.append((result, 1))
+        else:
+            alike[_digest(small)].append(case)
+    workshop = _Folder(folder, checkout)
+    firsts = _unlike_first([shrinking.shrunk(first) for first, *_ in alike.values()])
+    for number, small in enumerate(firsts, 1):
+        first, *others = alike[_digest(small)]
+        print(f"\n[{number}/{len(alike)}] {first.name}, {small.ranks} ranks, {_digest(small)}")
+        print(f"  {shrinking.changes(first, small)}", flush=True)
+        for other in others:
+            print(f"  {other.name} shrinks to the same")
+        result = workshop.result_of(small)
+        print(f"  => {result.kind}{': ' * bool(result.reason)}{result.reason}", flush=True)
+        results.append((result, 1 + len(others)))
+    _print_totals(results)
+    return all(result.kind != DIFFERENT for result, _ in results)
+
+
+class _Folder:
+    """Runs cases, and keeps their results."""
+
+    def __init__(self, path: Path, checkout: Path) -> None:
+        path.mkdir(parents=True, exist_ok=True)
+        self._path, self._file = path, path / "results.jsonl"
+        self._code = _built_copy(checkout, path / "checkout")
+        self._corpus = _write_corpus(path / "corpus")
+        lines = map(json.loads, self._file.read_text().splitlines() if self._file.exists() else ())
+        self._passed = {line["digest"] for line in lines if line["kind"] == SAME}
+
+    def result_of(self, case: Case) -> Result:
+        if (digest := _digest(case)) in self._passed:
+            return Result(SAME)
+        result = self._run(case, self._path / digest)
+        with self._file.open("a") as file:
+            print(json.dumps({"name": case.name, "digest": digest, **result._asdict()}), file=file)
+        return result
+
+    def _run(self, case: Case, folder: Path) -> Result:
+        # The emulator and the oracle belong to the tests, which have no types.
+        runs = import_module("tests.megatron_loop.suite_runs")
+        arguments = [word.replace(shrinking.CORPUS, self._corpus) for word in case.arguments]
+        arguments += ["--data-cache-path", "indexes"]
+        job = self._code, case.script, arguments, case.ranks, case.environment
+        stock = runs.stock_run(folder / "stock", *job)
+        if isinstance(stock, str):
+            return Result(STOCK_FAILS, stock[:200])
+        difference = runs.difference(folder / "everstep", *job, stock)
+        return Result(DIFFERENT, difference) if difference else Result(SAME)
+
+
+def _digest(case: Case) -> str:
+    line = case.arguments, case.ranks, sorted(case.environment.items())
+    return xxh3_64_hexdigest(repr(line).encode())
+
+
+def _unlike_first(cases: list[Case]) -> Iterator[Case]:
+    """Next comes the case with the most flags, for each of its ranks, that none before it had."""
+    seen = set[str]()
+
+    def traits(case: Case) -> set[str]:
+        return {" ".join((flag, *words)) for flag, words in case.flags.items()}
+
+    while cases:
+        best = max(cases, key=lambda case: (len(traits(case) - seen) / case.ranks, -case.ranks))
+        cases.remove(best)
+        seen |= traits(best)
+        yield best
+
+
+def _built_copy(checkout: Path, copy: Path) -> Path:
+    """The checkout's code with its dataset helpers and bytecode, so that the checkout stays clean.
+
+    The installed wheel has the helpers compiled, which will do if their source is the same.
+    """
+    helpers = copy / DATASETS / f"helpers_cpp{sysconfig.get_config_var('EXT_SUFFIX')}"
+    if helpers.exists():
+        return copy
+    shutil.copytree(checkout / "megatron", copy / "megatron", dirs_exist_ok=True)
+    for script in checkout.glob("*.py"):
+        shutil.copy(script, copy)
+    compileall.compile_dir(copy, quiet=2)
+    wheel = Path(str(distribution("megatron-core").locate_file(DATASETS)))
+    if (wheel / "helpers.cpp").read_bytes() == (helpers.parent / "helpers.cpp").read_bytes():
+        shutil.copy(wheel / helpers.name, helpers)
+    else:
+        subprocess.run(["make", "-C", helpers.parent], check=True, stdout=sys.stderr)
+    return copy
+
+
+def _write_corpus(prefix: Path) -> str:
+    """Megatron's mock data has 200 million tokens, whose indexes would take most of the time."""
+    shape = DOCUMENTS, DOCUMENT_TOKENS
+    tokens = np.random.default_rng(0).integers(shrinking.VOCABULARY - 1, size=shape, dtype="u2")
+    tokens.tofile(prefix.with_suffix(".bin"))
+    with prefix.with_suffix(".idx").open("wb") as file:
+        write_index(file, tokens.dtype, [np.full(DOCUMENTS, DOCUMENT_TOKENS, np.int32)])
+    return str(prefix)
+
+
+def _print_totals(results: Sequence[tuple[Result, int]]) -> None:
+    runs, cases = Counter[Result](), Counter[Result]()
+    for result, count in results:
+        runs[result] += result.kind != IMPOSSIBLE
+        cases[result] += count
+    print(f"\n{cases.total()} GPT and MoE cases\ncases  runs")
+    for result, count in cases.most_common():
+        print(f"{count:5} {runs[result]:5} {': '.join(filter(None, result))}")
