@@ -31,6 +31,11 @@ PRIVATE = (
     "megatron.training.async_utils:is_empty_async_queue",
     "megatron.training.async_utils:maybe_finalize_async_save",
 )
+LOADER_STATE = {
+    "dataloader_save": "the data loader's own state, so samples may now be repeated or left out",
+    "fim_data": "the data set's random state, as a checkpoint does, so other spans are now filled",
+}
+"""Flags with which the data depend on more than the number of consumed samples."""
 
 
 class CheckpointUnusable(RuntimeError):
@@ -105,7 +110,16 @@ class MegatronLoop:
 
     def load_nothing(self) -> None:
         """Have Megatron read no checkpoint, as the state comes from a snapshot."""
-        edit_arguments(lambda args: setattr(args, "moe_use_upcycling", False))
+
+        def edit(args: Namespace) -> None:
+            args.moe_use_upcycling = False
+            if args.rank == 0:
+                for flag, lost in LOADER_STATE.items():
+                    if getattr(args, flag, None):
+                        name = flag.replace("_", "-")
+                        print(f"WARNING: with --{name}, a snapshot lacks {lost}.", flush=True)
+
+        edit_arguments(edit)
         around(self._training, "load_checkpoint", lambda _: (0, 0))
 
     def load_checkpoint(self, iteration: int) -> None:

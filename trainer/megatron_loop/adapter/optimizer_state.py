@@ -19,6 +19,8 @@ from torch.distributed.tensor import DTensor
 from everstep.trainer.megatron_loop.regions import WEIGHT, Form, Region, divide
 
 PRIVATE = (
+    "megatron.core.optimizer.cpu_offloading.hybrid_optimizer:"
+    "HybridDeviceOptimizer._sync_sub_optimizers_state_to_hdo",
     "megatron.core.optimizer.distrib_optimizer:DistributedOptimizer._get_model_param_range_map",
     "megatron.core.optimizer.distrib_optimizer:"
     "DistributedOptimizer._copy_main_params_to_model_params",
@@ -26,6 +28,7 @@ PRIVATE = (
     "Float16OptimizerWithFloat16Params._copy_main_params_to_model_params",
 )
 OFFLOADED = "offloaded weight"
+CLIPPED = "clipped weight"
 SCALE = "scale of "
 
 
@@ -52,7 +55,11 @@ class Owners:
 @dataclass(frozen=True, slots=True)
 class _Shard:
     """The elements of a parameter, from `start` on, that this rank updates in `weight`, if an
-    `optimizer` does. So many `copies` of them exist, and this rank has number `copy`."""
+    `optimizer` does. So many `copies` of them exist, and this rank has number `copy`.
+
+    --qk-clip scales the model's weights apart from their master weights, so that they round
+    differently. Then `clipped` has these elements of the model.
+    """
 
     name: str
     weight: Tensor
@@ -60,12 +67,15 @@ class _Shard:
     start: int
     copy: int
     copies: int
+    clipped: Tensor | None = None
 
     def tensors(self) -> dict[str, Tensor]:
         """All of its state, by kind."""
         found = {WEIGHT: self.weight}
         if self.optimizer is None:
             return found
+        if self.clipped is not None:
+            found[CLIPPED] = self.clipped
         if (updated := self._updated) is not self.weight:
             found[OFFLOADED] = updated
         state = self._state().get(updated, {})
@@ -144,7 +154,8 @@ class OptimizerState:
     def expected_bytes(self) -> int:
         """The size of that share once the optimizer has its state: as Adam's, in float32."""
         moments = sum(2 * 4 * shard.size // shard.copies for shard in self._trained)
-        return moments + sum(_local(s.weight).nbytes // s.copies for s in self._shards)
+        clipped = sum(s.clipped.nbytes // s.copies for s in self._shards if s.clipped is not None)
+        return moments + clipped + sum(_local(s.weight).nbytes // s.copies for s in self._shards)
 
     @torch.no_grad()
     def load(self, source: Source) -> None:
@@ -156,8 +167,17 @@ class OptimizerState:
                 if kind not in present:
                     shard.create(kind, form)
         source.read([region for shard in shards for region in shard.regions(range(shard.size))])
-        if self._optimizer is not None:
-            _rebuild_weights(self._chunks, self._optimizer)
+        if self._optimizer is None:
+            return
+        for leaf in leaves(self._optimizer):
+            if hasattr(leaf.optimizer, "sub_optimizers"):
+                # A checkpoint has the state as the outer optimizer saw it after the last update.
+                leaf.optimizer._sync_sub_optimizers_state_to_hdo()
+        _rebuild_weights(self._chunks, self._optimizer)
+        if _clipped_parameters(self._chunks):
+            regions = (region for shard in shards for region in shard.regions(range(shard.size)))
+            source.read([region for region in regions if region.kind == CLIPPED])
+            _gather_weights(self._chunks, self._optimizer)
 
 
 def leaves(optimizer: Any) -> Iterator[Any]:
@@ -178,6 +198,7 @@ def _shards(
             owners = dense if getattr(parameter, "allreduce", True) else experts
             names.setdefault(parameter, (f"{owners.name} chunk {number} {name}", owners))
     dealt_out = {leaf for each in _layer_wise(optimizer) for leaf in leaves(each)}
+    with_clipping = _clipped_parameters(chunks)
     for number, leaf in enumerate(leaves(optimizer)):
         for place, (weight, parameter, start) in enumerate(_weights(leaf)):
             unknown = f"rank {torch.distributed.get_rank()} optimizer {number} weight {place}"
@@ -187,7 +208,11 @@ def _shards(
                 # Only --num-distributed-optimizer-instances gives a shard to several ranks.
                 copy = leaf.distributed_optimizer_instance_id
                 copies //= leaf.data_parallel_group.size()
-            yield _Shard(name, weight, leaf.optimizer, start, copy, copies)
+            clipped = None
+            if parameter in with_clipping and parameter.dtype != weight.dtype:
+                clipped = parameter.detach().view(-1).narrow(0, start, weight.numel())
+                clipped = clipped.view_as(weight)
+            yield _Shard(name, weight, leaf.optimizer, start, copy, copies, clipped)
     for parameter, (name, owners) in names.items():
         if not parameter.requires_grad and parameter.is_contiguous():
             yield _Shard(name, parameter, None, 0, owners.rank, owners.size)
@@ -208,22 +233,37 @@ def _weights(leaf: Any) -> Iterator[tuple[Tensor, Tensor, int]]:
         yield weight, parameters.get(weight, weight), 0
 
 
+def _clipped_parameters(chunks: Sequence[Any]) -> set[Tensor]:
+    """Those of the attention layers, with --qk-clip."""
+    modules = (module for chunk in chunks for module in chunk.modules())
+    clipping = (each for each in modules if hasattr(each, "clip_qk") and each.config.qk_clip)
+    return {parameter for each in clipping for parameter in each.parameters()}
+
+
 def _rebuild_weights(chunks: Sequence[Any], optimizer: Any) -> None:
     """Make the model's weights from the master weights, as the end of an update does."""
-    layer_wise = list(_layer_wise(optimizer))
-    is_sharded = any(getattr(chunk.ddp_config, "use_distributed_optimizer", 0) for chunk in chunks)
-    if is_sharded and hasattr(optimizer, "quantize_and_sync_model_params_from_main_params"):
-        optimizer.quantize_and_sync_model_params_from_main_params()
+    rebuild = getattr(optimizer, "quantize_and_sync_model_params_from_main_params", None)
+    if rebuild is not None and _is_sharded(chunks):
+        rebuild()
         return
     for leaf in leaves(optimizer):
         if getattr(leaf.config, "reuse_grad_buf_for_mxfp8_param_ag", False):
             leaf._copy_main_params_to_param_buffer()
         elif hasattr(leaf, "_copy_main_params_to_model_params"):
             leaf._copy_main_params_to_model_params()
-    for each in layer_wise:
+    _gather_weights(chunks, optimizer)
+
+
+def _gather_weights(chunks: Sequence[Any], optimizer: Any) -> None:
+    """Give each replica the model's weights that the others update."""
+    for each in _layer_wise(optimizer):
         each.allgather_params()
-    for chunk in chunks if is_sharded else ():
+    for chunk in chunks if _is_sharded(chunks) else ():
         chunk.start_param_sync(force_sync=True)
+
+
+def _is_sharded(chunks: Sequence[Any]) -> bool:
+    return any(getattr(chunk.ddp_config, "use_distributed_optimizer", False) for chunk in chunks)
 
 
 def _layer_wise(optimizer: Any) -> Iterator[Any]:

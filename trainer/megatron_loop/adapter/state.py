@@ -31,6 +31,8 @@ COUNTERS = (
     "consumed_train_bins",
 )
 """Those among the arguments, up to 0.20. Later versions have a TrainState."""
+MAX_LOGITS = "current_max_attn_logits"
+"""What --qk-clip goes by. An evaluation leaves its own for the next step; else it is None."""
 FP8_TENSORS = ("scale", "amax_history")
 PLAIN = (bool, int, float, str, tuple, type(None))
 
@@ -71,10 +73,13 @@ class TrainingState:
         if self._places is None:
             self._places = dict(self._find_tensors())
             self._find_extra_state()
-        return {name: holder[key] for name, (holder, key) in self._places.items()}
+        found = ((name, holder[key]) for name, (holder, key) in self._places.items())
+        return {name: tensor for name, tensor in found if tensor is not None}
 
     def values(self) -> dict[str, Any]:
         """A copy of the other values, which are on the host. Call `tensors` first."""
+        from megatron.core.num_microbatches_calculator import get_current_global_batch_size
+
         held = counters()
         if hasattr(held, "__dataclass_fields__"):
             counted = asdict(held)
@@ -84,8 +89,10 @@ class TrainingState:
         extra = {name: module.get_extra_state() for name, module in self._with_extra_state.items()}
         return {
             "counters": counted,
+            "batch size": get_current_global_batch_size(),
             "scheduler": self._scheduler and self._scheduler.state_dict(),
             "groups": [_plain(group) | {"params": len(group["params"])} for group in self._groups],
+            "offloaded steps": [max(_steps(groups), default=0) for groups in self._inner_groups],
             "loss scalers": [_plain(vars(scaler)) for scaler in self._scalers],
             "extra state": copy.deepcopy(extra) | self._fp8_recipes,
             "random": _random_states(),
@@ -103,8 +110,13 @@ class TrainingState:
         if hasattr(counters(), "resume_iteration"):
             counters().resume_iteration = self.iteration
             counters().resume_num_floating_point_operations = self.flops
-        update_num_microbatches(consumed_samples=counted["consumed_train_samples"])
+        # Megatron must find the batch size of the last step: if the next is larger, it saves.
+        before_last_step = max(0, counted["consumed_train_samples"] - values["batch size"])
+        update_num_microbatches(consumed_samples=before_last_step)
         self._load_groups(values["groups"])
+        for groups, steps in zip(self._inner_groups, values["offloaded steps"], strict=True):
+            for group in groups if steps else ():
+                group["step"] = steps
         if self._scheduler is not None:
             self._scheduler.load_state_dict(values["scheduler"])
         for scaler, saved in zip(self._scalers, values["loss scalers"], strict=True):
@@ -138,6 +150,12 @@ class TrainingState:
         return [group for leaf in self._leaves for group in leaf.optimizer.param_groups]
 
     @property
+    def _inner_groups(self) -> list[list[dict[str, Any]]]:
+        """With --optimizer-cpu-offload, those of the part that stays on the GPU count its steps."""
+        inner = (getattr(leaf.optimizer, "gpu_optimizer", None) for leaf in self._leaves)
+        return [each.param_groups if each else [] for each in inner]
+
+    @property
     def _scalers(self) -> list[Any]:
         return [each for leaf in self._leaves if (each := getattr(leaf, "grad_scaler", None))]
 
@@ -147,6 +165,8 @@ class TrainingState:
             for key, buffer in module._buffers.items():
                 if buffer is not None and key not in module._non_persistent_buffers_set:
                     yield f"{name}.{key}", (module._buffers, key)
+            if MAX_LOGITS in vars(module):
+                yield f"{name}.{MAX_LOGITS}", (vars(module), MAX_LOGITS)
             for direction, scaling in _delayed_scaling(module):
                 for key in FP8_TENSORS:
                     yield f"{name} {direction} {key}", (vars(scaling), key)
@@ -170,7 +190,7 @@ class TrainingState:
         kept = ["params"]
         if getattr(self._scheduler, "override_opt_param_scheduler", False):
             kept += ["max_lr", "min_lr"]
-        steps = max((each.get("step", 0) for each in saved), default=0)
+        steps = max(_steps(saved), default=0)
         for group, values in zip(self._groups, saved, strict=True):
             group.update({key: value for key, value in values.items() if key not in kept})
             # With other replicas a rank may get parameters of a group in which it had none.
@@ -187,7 +207,9 @@ class TrainingState:
                 self._groups[int(number)][key] = tensor.cuda()
                 continue
             holder, key = places[name]
-            if (holder[key].dtype, holder[key].shape) == (tensor.dtype, tensor.shape):
+            if holder[key] is None:
+                holder[key] = tensor.cuda()
+            elif (holder[key].dtype, holder[key].shape) == (tensor.dtype, tensor.shape):
                 holder[key].copy_(tensor)
             else:
                 # Megatron makes the expert bias float32 in the first forward pass.
@@ -247,6 +269,10 @@ def _random_states() -> dict[str, Any]:
         "cuda": torch.cuda.get_rng_state(),
         "tracker": {name: megatron.convert_cuda_rng_state(each) for name, each in tracked.items()},
     }
+
+
+def _steps(groups: list[dict[str, Any]]) -> Iterator[int]:
+    return (group.get("step", 0) for group in groups)
 
 
 def _plain(values: dict[str, Any]) -> dict[str, Any]:

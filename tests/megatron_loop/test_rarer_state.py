@@ -1,0 +1,92 @@
+"""A snapshot has the state of features that Megatron-LM's functional suite does not cover."""
+
+import re
+from dataclasses import replace
+
+import pytest
+
+from tests.megatron_loop.jobs import check_same_bits, kill, run_job
+from tests.stock.jobs import SMALL, TUNED
+from tests.stock.oracle import FOCAL
+
+pytestmark = pytest.mark.chaos
+
+SHORT = f"{SMALL} --global-batch-size 4 --train-iters 4 --eval-iters 0"
+PRECISION_AWARE = f"{TUNED} --use-precision-aware-optimizer"
+QK_CLIP = "--bf16 --qk-clip --qk-clip-threshold 0.01"
+FEATURES = {
+    "CPU offload": (2, f"{PRECISION_AWARE} --optimizer-cpu-offload"),
+    "CPU offload of a half": (
+        1,
+        f"{PRECISION_AWARE} --optimizer-cpu-offload --optimizer-offload-fraction 0.5 "
+        "--overlap-cpu-optimizer-d2h-h2d",
+    ),
+    "precision-aware optimizer": (2, f"{PRECISION_AWARE} --exp-avg-dtype bf16"),
+    "scaled moments": (1, f"{PRECISION_AWARE} --exp-avg-dtype fp16 --exp-avg-sq-dtype fp16"),
+    "SGD": (1, "--bf16 --optimizer sgd"),
+    "QK clipping": (2, QK_CLIP),
+    "QK clipping after an evaluation": (1, f"{QK_CLIP} --eval-iters 2 --eval-interval 1"),
+    "cyclic loader with workers": (1, "--bf16 --dataloader-type cyclic --num-workers 1"),
+    "non-persistent checkpoints": (
+        1,
+        "--bf16 --save saved --load saved --save-interval 9 --non-persistent-ckpt-type global "
+        "--non-persistent-save-interval 1",
+    ),
+}
+
+
+def with_a_kill(folder, *flags, ranks=1, fault=None):
+    faults = [fault or kill(2, "backward", heal_at_step=0)]
+    return run_job(folder, *flags, gpus=ranks, faults=faults, transformer_engine=True)
+
+
+def is_gather_of_own_shard(report, flags):
+    """The precision-aware optimizer updates its shard within the buffer that is gathered in place.
+    The emulator counts all of that buffer as written, but the bytes of the shard stay the same."""
+    is_gather = "all_gather writes" in report.text and "copy_ reads" in report.text
+    return is_gather and PRECISION_AWARE in flags
+
+
+@pytest.mark.parametrize(("ranks", "flags"), FEATURES.values(), ids=FEATURES)
+def test_a_snapshot_restores(stock, tmp_path, ranks, flags):
+    reference = stock(SHORT, flags, ranks=ranks, transformer_engine=True)
+    job = with_a_kill(tmp_path, SHORT, flags, ranks=ranks)
+    reports = [each for each in job.reports if not is_gather_of_own_shard(each, flags)]
+    check_same_bits(replace(job, reports=reports), reference)
+    assert job.entries("plan")[-1]["snapshot"] is not None
+
+
+def test_the_save_before_a_larger_batch_is_redone(stock, tmp_path):
+    # Three steps of 4 samples with 16 tokens each, then steps of 8.
+    flags = (
+        re.sub(r"--(global-batch-size|train-iters|lr-warmup-iters) \d+", "", SHORT),
+        "--step-batch-size-schedule 0:4,192:8 --train-samples 20 --save saved --save-interval 9",
+    )
+    fault = kill(2, "checkpoint", heal_at_step=0, args={"during": "writing"})
+    job = with_a_kill(tmp_path, *flags, fault=fault)
+    check_same_bits(job, stock(*flags, transformer_engine=True))
+    assert len(job.entries("failure")) == 1
+    assert [each["step"] + 1 for each in job.entries("checkpoint")] == [3, 4]
+
+
+def test_iterations_are_skipped(stock, tmp_path):
+    flags = (SHORT, "--bf16 --train-iters 7 --iterations-to-skip 2 5 7")
+    job = with_a_kill(tmp_path, *flags, fault=kill(5, "backward", heal_at_step=0))
+    check_same_bits(job, stock(*flags, transformer_engine=True))
+
+
+def test_arguments_come_from_a_checkpoint(stock, tmp_path):
+    first = stock(SHORT, "--bf16 --save saved --save-interval 9", transformer_engine=True)
+    flags = SHORT.replace("--hidden-size 32", "")
+    flags += f" --bf16 --use-checkpoint-args --load {first.folder / 'saved'} --finetune"
+    check_same_bits(with_a_kill(tmp_path, flags), stock(flags, transformer_engine=True))
+
+
+def test_a_snapshot_says_that_it_lacks_the_state_of_a_data_loader(tmp_path):
+    script = tmp_path / "pretrain_stateful.py"
+    flag = '    group.add_argument("--dataloader-save")\n    return parser'
+    script.write_text(FOCAL.read_text().replace("    return parser", flag))
+    faults = [kill(2, "backward", heal_at_step=0)]
+    flags = (SHORT, "--dataloader-save loader")
+    job = run_job(tmp_path, *flags, gpus=1, faults=faults, script=script, transformer_engine=True)
+    assert job.run.output.count("with --dataloader-save, a snapshot lacks") == 1
