@@ -55,11 +55,11 @@ def read_for_either(question: bytes) -> Readings:
     import_module("everstep.trainer.step.script_preload")
     for_everstep, for_megatron = msgspec.json.decode(question, type=tuple[msgspec.Raw, msgspec.Raw])
     try:
-        return Readings(*in_copies(1, lambda _: script.read(bytes(for_everstep))))
+        return Readings(in_copies(1, lambda _: script.read(bytes(for_everstep)))[0])
     except ModelRefused as error:
         refusal = str(error)
     try:
-        return Readings(refusal, *in_copies(1, lambda _: read(bytes(for_megatron))))
+        return Readings(refusal, in_copies(1, lambda _: read(bytes(for_megatron)))[0])
     except ModelRefused as error:
         return Readings(refusal, str(error))
 

@@ -203,9 +203,12 @@ def _as_configured(args: Namespace, container: Any) -> Namespace:
     """The flags with what the script changed in its configuration, which counts from 0.21 on."""
     from megatron.core import package_info
 
-    flags = dict(vars(args))
-    if (package_info.MAJOR, package_info.MINOR) >= (0, 21):
+    flags, version = dict(vars(args)), (package_info.MAJOR, package_info.MINOR)
+    if version >= (0, 21):
         for section in (container.train, container.checkpoint):
             names = {field.name for field in fields(section)} & flags.keys()
             flags |= {name: getattr(section, name) for name in names}
+    if version >= (0, 20) and flags.get("freeze_all_layers"):
+        # Megatron then loads only the weights.
+        flags["finetune"] = True
     return Namespace(**flags)
