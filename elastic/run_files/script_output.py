@@ -3,7 +3,8 @@
 Ranks write to their workers' logs, and a thread reads from there. So nothing but that thread waits
 for a slow terminal, and nothing is lost meanwhile. The logs have every line. The output lacks:
 
-- a line that another rank has just printed too, such as a warning of all ranks;
+- a line that another rank has just printed too;
+- a Python warning that was shown before, as each standby process repeats those of the imports;
 - of a restart, Megatron's arguments and what else an earlier start has printed.
 """
 
@@ -34,6 +35,7 @@ _MARK = re.compile(r"(.*)=== everstep: rank \d+ (\w+) in generation (\d+) ===")
 _ARGUMENTS = re.compile(r"-{10,} (end of )?arguments -{10,}|  \w+ \.* .*")
 # What torch and its C++ log put before a message: the rank, the time and the process.
 _PREFIX = re.compile(r"^(\[rank\d+\]: ?)?(\[?[IWE]\d{3,4} [\d:.]+ (\d+ )?)?")
+_WARNING = re.compile(r"\S+:\d+: \w*Warning: ")
 _NUMBERS = re.compile(r"0x[0-9a-f]+|[ \d]+")
 
 
@@ -51,6 +53,8 @@ class Repeats:
         self._generation = 0
         self._doing: dict[str, str] = {}
         self._in_arguments: set[str] = set()
+        self._warnings: set[int] = set()
+        self._after_old_warning: set[str] = set()
         self._of_starts: set[int] = set()
         # By line, oldest first: when it came first, and how often each log has had it since.
         self._recent: dict[int, tuple[float, Counter[str]]] = {}
@@ -70,6 +74,8 @@ class Repeats:
             # A rank may have been killed in the middle of a line.
             return mark[1] or None
         doing, message = self._doing.get(log, STARTS), _PREFIX.sub("", line)
+        if self._is_old_warning(log, message):
+            return None
         if doing == RESTARTS and self._is_argument(log, line):
             return None
         if doing != TRAINS:
@@ -80,6 +86,19 @@ class Repeats:
             if len(self._of_starts) < MOST_REMEMBERED:
                 self._of_starts.add(key)
         return None if self._is_of_another_rank(log, hash(message), now) else line
+
+    def _is_old_warning(self, log: str, message: str) -> bool:
+        """Python prints a warning, and then the line of code that it is about."""
+        is_code = log in self._after_old_warning and message.startswith("  ")
+        self._after_old_warning.discard(log)
+        if not _WARNING.match(message):
+            return is_code
+        if hash(message) in self._warnings:
+            self._after_old_warning.add(log)
+            return True
+        if len(self._warnings) < MOST_REMEMBERED:
+            self._warnings.add(hash(message))
+        return False
 
     def _is_argument(self, log: str, line: str) -> bool:
         """Rank 0 may be on another node now, whose output has not had the arguments."""

@@ -112,7 +112,7 @@ class _Lines:
     """One line per event worth reading, and one every few steps unless Megatron logs these."""
 
     def __init__(self, console: Console, title: str, steps: int, loop: str) -> None:
-        self._shows_steps = loop != "megatron"
+        self._loop = loop
         self._console = console
         self._title = title
         self._steps = steps
@@ -122,11 +122,11 @@ class _Lines:
 
     def listen(self, event: str, fields: Mapping[str, Any]) -> None:
         """Take one entry of the journal."""
-        if event == "step" and self._shows_steps:
+        if event == "step" and self._loop != "megatron":
             self._recent.add((fields,))
             if fields["step"] % PLAIN_EVERY_STEPS == 0 or fields["step"] == self._steps - 1:
                 self._add(line_of(self._recent.progress(self._steps)))
-        elif (sentence := describe(event, fields)) is not None:
+        elif (sentence := describe(event, fields, self._loop)) is not None:
             self._add(sentence)
 
     @contextlib.contextmanager
@@ -209,7 +209,7 @@ class _Panel:
                 self._decision = fields["says"]
             case "finish":
                 self._decision = fields["outcome"]
-        if (sentence := describe(event, fields)) is not None:
+        if (sentence := describe(event, fields, self._loop)) is not None:
             self._events = (*self._events, sentence)[-RECENT_EVENTS:]
 
     def _count_ready(self) -> None:
@@ -297,7 +297,7 @@ def _filled(figures: Iterable[tuple[str, str]], columns: int) -> list[Text]:
     return lines
 
 
-def describe(event: str, fields: Mapping[str, Any]) -> str | None:
+def describe(event: str, fields: Mapping[str, Any], loop: str = "everstep") -> str | None:
     """An entry of the journal as a sentence; None for those that are not shown.
 
     How the job ended is not: whoever shows it says that behind the view.
@@ -323,6 +323,12 @@ def describe(event: str, fields: Mapping[str, Any]) -> str | None:
         case "taken_back" if fields["steps"]:
             steps = counted(fields["steps"], "committed step")
             return f"{steps} are taken again, from step {fields['step']} on"
+        case "checkpoint_refused" if loop == "megatron":
+            what = "the snapshot on disk" if where else "the checkpoint"
+            return f"{what} of iteration {fields['step'] + 1} cannot be loaded: {fields['reason']}"
+        case "restored" if loop == "megatron":
+            source = fields["checkpoint"] or "what the script's flags say"
+            return f"training resumes after iteration {fields['step']}, from {source}"
         case "restored":
             source = fields["checkpoint"] or "the start, as there is no checkpoint"
             return f"all workers go on with step {fields['step']}, from {source}{where}"

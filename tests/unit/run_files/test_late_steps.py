@@ -22,7 +22,7 @@ from everstep.elastic.run_files.status import job_status
 from everstep.elastic.run_files.steps import StepAssembler
 from everstep.trainer.cli.charts import Losses, loss_chart
 from everstep.trainer.cli.compare import compare_runs
-from everstep.trainer.cli.live import view
+from everstep.trainer.cli.live import describe, view
 from everstep.trainer.cli.status import render
 
 Entry = dict[str, Any]
@@ -173,6 +173,15 @@ def test_the_view_shows_a_traceback_once_and_leaves_steps_to_megatron(is_termina
     assert "[gpt] step" not in text.getvalue()
     assert ("on two nodes" in text.getvalue()) == is_terminal
     assert "in step 50003 on node0/0#1: KeyError: 'x'" in shown(*BEGUN, error)
+
+
+def test_what_is_loaded_is_named_by_megatrons_iterations() -> None:
+    refused = describe(
+        "checkpoint_refused", {"step": 9, "tier": "local", "reason": "x"}, "megatron"
+    )
+    assert refused == "the snapshot on disk of iteration 10 cannot be loaded: x"
+    restored = describe("restored", {"step": 10, "checkpoint": "iter_0000010"}, "megatron")
+    assert restored == "training resumes after iteration 10, from iter_0000010"
 
 
 def test_the_loss_chart_begins_where_the_run_did() -> None:

@@ -58,6 +58,13 @@ def test_a_restart_shows_only_what_is_new_until_it_trains() -> None:
     assert shown(repeats, "a", mark_of(0, 8, TRAINS), "> built in 3.0 s") == ["> built in 3.0 s"]
 
 
+def test_the_warnings_of_a_standbys_imports_do_not_come_again() -> None:
+    repeats = Repeats()
+    warning = ("/megatron/core/optimizer.py:29: UserWarning: no Apex", "  warnings.warn(")
+    assert shown(repeats, "a", *warning, mark_of(0, 1, TRAINS)) == list(warning)
+    assert shown(repeats, "a", *warning, "  iteration 2", now=3600.0) == ["  iteration 2"]
+
+
 def test_a_spare_node_leaves_the_arguments_out_too() -> None:
     lines = (mark_of(0, 2, RESTARTS), *ARGUMENTS, "  indented text")
     assert shown(Repeats(), "a", *lines) == ["  indented text"]
