@@ -205,7 +205,9 @@ class MegatronJob(Job):
     def _judge_suspects(self) -> list[Effect]:
         """Settle what is known of devices, once others have taken the step in question."""
         plan = self.plan
-        if self._doubt_is_open and plan and plan.doubt and self.committed >= plan.doubt.step:
+        if plan is None or self.committed < plan.resume_step:
+            return []
+        if self._doubt_is_open and plan.doubt and self.committed >= plan.doubt.step:
             # Suspects that were not fenced meanwhile may take a place again.
             self._doubt_is_open = False
             self.members.changes += 1
@@ -523,9 +525,8 @@ class MegatronJob(Job):
         """No ranks can save a checkpoint, because of `why`: have the agents write the snapshot."""
         if order := self._writes.begin(state, now):
             return self._store_ending(now) + order
-        return self._finish(
-            state, f"{why}; nor could the snapshot be written: {self._writes.problem}"
-        )
+        problem = f"{why}; nor could the snapshot be written: {self._writes.problem}"
+        return self._finish(state, problem)
 
     def _is_saved(self, state: State | None) -> bool:
         """Whether --save has the step of `state`; None: the last step that was committed."""

@@ -454,16 +454,17 @@ def test_the_agents_write_the_snapshot_if_the_script_cannot_even_save(start):
     assert [each["step"] for each in stage.entries("snapshot_written")] == [4]
 
 
+@pytest.mark.parametrize("step", [6, 0], ids=["in a step", "in the restart"])
 @pytest.mark.parametrize("follows_the_rank", [False, True])
-def test_a_device_is_blamed_only_if_the_error_stays_behind(follows_the_rank):
+def test_a_device_is_blamed_only_if_the_error_stays_behind(follows_the_rank, step):
     stage = MegatronStage(spares=1)
     stage.commit(4)
     for _ in range(2):
-        stage.raises(6, 2)
+        stage.raises(step, 2)
         stage.run()
     assert stage.ranks[2].device == DeviceId(3, 0)
     if follows_the_rank:
-        stage.raises(6, 2)
+        stage.raises(step, 2)
     else:
         stage.commit(6)
     assert stage.plan.snapshots.saves_first == follows_the_rank
