@@ -8,14 +8,14 @@ from world import World
 SEEDS = 2000
 
 
-def first_violation(since: int = 0, seeds: int = SEEDS) -> list[str]:
+def first_violation(since: int = 0, seeds: int = SEEDS, world: type[World] = World) -> list[str]:
     """What the first failing seed violates, its story, and how to play it again.
 
     A bug that shows in one of a thousand seeds is looked for `since` a seed shortly before that.
     """
     for seed in range(since, since + seeds):
         try:
-            World(seed).run()
+            world(seed).run()
         except Violation as violation:
             print(f"found by seed {seed}: {str(violation).splitlines()[0]}")
             return str(violation).splitlines()

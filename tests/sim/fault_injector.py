@@ -240,7 +240,7 @@ class FaultInjector:
 
     def _hang(self, worker: SimWorker, seconds: float) -> None:
         clock = self._clock
-        clock.log("%s hangs in step %d", worker.member, worker.machine.session.step)
+        clock.log("%s hangs in step %d", worker.member, worker.step)
         worker.process.stopped = True
         clock.after(HANG_NOTICED_SECONDS, self._give_up, worker)
         clock.after(1.0 + 8.0 * clock.rng.random(), self._fence_if_hung, worker)
@@ -260,7 +260,7 @@ class FaultInjector:
             self._clock.log("%s goes on", worker.member)
             worker.excused_until = self._clock.now + HANG_NOTICED_SECONDS
             for each in self._world.workers():
-                if each.groups.waits_since() is not None:
+                if each.waits_since() is not None:
                     each.waited_until = self._clock.now
             worker.process.resume()
 

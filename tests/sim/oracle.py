@@ -478,24 +478,8 @@ class Oracle:
         Who ended it knew the store up to revision `seen`.
         """
         check = self._clock.check
-        # The last attempt to write may have failed just before the disk was well again.
-        unwell = self._disk.trouble or self._clock.now < self._disk.well_since + 1.0
-        if finished.outcome == "failed" and unwell:
-            outcome, _, reason = finished.reason.partition(": ")
-            check("could not be written" in reason, finished.reason)
-            finished = Finish(outcome, reason)
+        finished = self._check_journal(finished, seen)
         self.saves.ended(finished)
-        self._reported = {("failure", str(m)) for m, at in self._failed.items() if at <= seen}
-        expected = {
-            ("failure", str(member))
-            for known in (self._failed, self._torn)
-            for member, at in known.items()
-            if at <= seen
-        }
-        expected |= {("plan", generation) for generation in self.plans}
-        expected |= {("quiesce", generation) for generation in self.announcements}
-        missing = sorted(expected - self.journaled)
-        check(not missing, f"the journal lacks {missing}")
         gone = self._failed.keys() | self._lost.keys()
         workers = [self._processes[member] for member in self._stopped - gone]
         if finished.outcome == "completed":
@@ -532,6 +516,28 @@ class Oracle:
         if "its last checkpoint could not be saved" in finished.reason:
             whole = whole and not self.saves.location_has_failed
         check(not whole, f"halted although all is held: {finished.reason}")
+
+    def _check_journal(self, finished: Finish, seen: int) -> Finish:
+        """The journal has all that it must; returns how the job ended, whatever its files did."""
+        check = self._clock.check
+        # The last attempt to write may have failed just before the disk was well again.
+        unwell = self._disk.trouble or self._clock.now < self._disk.well_since + 1.0
+        if finished.outcome == "failed" and unwell:
+            outcome, _, reason = finished.reason.partition(": ")
+            check("could not be written" in reason, finished.reason)
+            finished = Finish(outcome, reason)
+        self._reported = {("failure", str(m)) for m, at in self._failed.items() if at <= seen}
+        expected = {
+            ("failure", str(member))
+            for known in (self._failed, self._torn)
+            for member, at in known.items()
+            if at <= seen
+        }
+        expected |= {("plan", generation) for generation in self.plans}
+        expected |= {("quiesce", generation) for generation in self.announcements}
+        missing = sorted(expected - self.journaled)
+        check(not missing, f"the journal lacks {missing}")
+        return finished
 
     def reads(self, run_dir: Path, finished: Finish) -> None:
         """The run's files, as any program reads them that knows only that they are JSON.

@@ -71,12 +71,14 @@ class SimAgent:
             job_clock(),
             0.0,
             rules=RULES,
+            has_snapshots=world.shape.megatron is not None,
+            rack=f"rack{node % 3}" if world.clock.seed % 2 else "",
         )
         self.devices = devices
         self.hardware: SimHardware | None = None
         self.disk = SimNodeDisk(self)
         self._returns_after: float | None = None
-        self._lives = 0
+        self.life = 0
         self._listens = False
         self._when_gone: list[Callable[[], None]] = []
 
@@ -94,6 +96,7 @@ class SimAgent:
             make_rendezvous=lambda _: _SimRendezvous(self),
             make_disk=lambda *_: self.disk,
             make_hardware=lambda _, deliver: SimHardware(self, deliver),
+            make_snapshots=self.world.new_memory,
         )
         self._loop = SimLoop(self.world.clock, self.clocks, process, self._run())
 
@@ -111,9 +114,9 @@ class SimAgent:
 
     def listen(self) -> str:
         """A life begins to serve its rendezvous; returns the address."""
-        self._lives += 1
+        self.life += 1
         self._listens = True
-        return f"node{self.node}:{self._lives}"
+        return f"node{self.node}:{self.life}"
 
     def stop_listening(self) -> None:
         """Nobody listens any more where the present life did."""
@@ -124,14 +127,14 @@ class SimAgent:
 
     def when_gone(self, life: int, callback: Callable[[], None]) -> None:
         """Call `callback` when nobody listens any more where that life does."""
-        if self._listens and self._lives == life:
+        if self._listens and self.life == life:
             self._when_gone.append(callback)
         else:
             callback()
 
     def serves(self, life: int) -> bool:
         """Whether the rendezvous of that life is up."""
-        return self._listens and self._lives == life and not self.process.stopped
+        return self._listens and self.life == life and not self.process.stopped
 
     def drain(self, returns_after: float | None) -> None:
         """The agent is to leave, and another is started so long after it, or none."""
@@ -280,7 +283,7 @@ class SimProcesses:
             self.deliver(events.NotForked(member))
             return
         clock = self.world.clock
-        worker = self.workers[member] = SimWorker(self.world, member, self._clocks, self.wrote)
+        worker = self.workers[member] = self.world.new_worker(member, self._clocks, self.wrote)
         self._watch.started(member)
         self.world.oracle.exists(worker)
         clock.log("%s starts", member)
@@ -368,7 +371,7 @@ class SimProcesses:
         heals = (fault.id for fault in faults if fault.heal_at_step == heal_at_step != 0)
         if (fault := next(heals, None)) is not None:
             self.world.oracle.lost(member, heal_at_step)
-            step, now = worker.machine.session.step, self._clocks.now()
+            step, now = worker.step, self._clocks.now()
             worker.link.pipe.append(FaultFired(fault, member, step, "vote", now))
 
     def ended(self, worker: SimWorker) -> None:

@@ -108,7 +108,8 @@ class SimCandidate:
 
     def _keeper(self) -> SimKeeper | None:
         world = self.world
-        return SimKeeper(world.location, world.removes) if world.checkpoints.is_on else None
+        is_kept = world.checkpoints.is_on and world.shape.megatron is None
+        return SimKeeper(world.location, world.removes) if is_kept else None
 
     def _make_controller(self, recorded: JobSnapshot, now: float) -> Controller:
         world = self.world

@@ -66,6 +66,8 @@ class SimLoop(asyncio.AbstractEventLoop):
             self._process.after(0.0, self._run_ready)
         return handle
 
+    call_soon_threadsafe = call_soon
+
     def call_later(
         self, delay: float, callback: Action, *args: Any, context: Any = None
     ) -> asyncio.TimerHandle:

@@ -61,13 +61,14 @@ class Watch:
 
 
 def _heartbeat(worker: SimWorker) -> Heartbeat:
-    activity = Activity.AWAITING_PLAN if worker.machine.awaits_plan else Activity.COMPUTING
-    since = worker.groups.waits_since()
-    machine = worker.machine
+    doing, since = worker.doing(), worker.waits_since()
+    activity = Activity.AWAITING_PLAN if doing is None else Activity.COMPUTING
+    step, generation, cold, whereabouts = doing or (0, 0, False, None)
     return Heartbeat(
         worker.member.device,
         worker.member.incarnation,
-        Span(activity, machine.session.step, machine.generation, machine.cold, 0.0, 0.0),
-        worker.clock.now - since if since is not None else None,
+        Span(activity, step, generation, cold, 0.0, 0.0),
+        worker.world.clock.now - since if since is not None else None,
         _LEARNED,
+        whereabouts=whereabouts,
     )

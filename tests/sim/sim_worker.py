@@ -102,6 +102,20 @@ class SimWorker:
         return self.process.stopped
 
     @property
+    def step(self) -> int:
+        """The step that it works on."""
+        return self.machine.session.step
+
+    def waits_since(self) -> float | None:
+        """Since when it has been waiting for others, if it is."""
+        return self.groups.waits_since()
+
+    def doing(self) -> tuple[int, int, bool, None] | None:
+        """Step, generation, whether the step is cold, and whereabouts; None: it awaits a plan."""
+        machine = self.machine
+        return None if machine.awaits_plan else (self.step, machine.generation, machine.cold, None)
+
+    @property
     def slot(self) -> SlotRef:
         """This worker's slot, as the geometry of its stage names it."""
         return self.machine.coordinate.slot_ref

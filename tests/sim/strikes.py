@@ -37,6 +37,9 @@ class Kind(StrEnum):
     NODE_DISK = "lose the disk of a node"
     CLOCK = "set the wall clocks of hosts"
     HARDWARE = "let the hardware of a node report trouble"
+    SLOW_NETWORK = "let a node copy its snapshots slowly"
+    DAMAGE = "damage a copy of a snapshot"
+    STOP = "ask the job to stop"
 
 
 _WORKERS = (Kind.KILL,) * 10 + (Kind.HANG,) * 3 + (Kind.CUT, Kind.LOSE) * 2
@@ -186,6 +189,18 @@ def new_hardware_strikes(rng: Random, steps: int) -> list[Strike]:
 def new_vacating_strikes(rng: Random, steps: int) -> list[Strike]:
     """In some runs, machines are to go soon, or so it is said."""
     return [_new_strike(rng, steps, Kind.VACATE) for _ in range(rng.choice((0, 0, 1, 3)))]
+
+
+def new_megatron_strikes(rng: Random, steps: int) -> list[Strike]:
+    """Copies fall behind or are damaged, nodes are lost with their memory, and jobs are stopped."""
+    chances = {Kind.SLOW_NETWORK: 0.5, Kind.DAMAGE: 0.15, Kind.FORGET: 0.15, Kind.STOP: 0.15}
+    strikes = [_new_strike(rng, steps, k) for k, chance in chances.items() if rng.random() < chance]
+    kinds = Kind.AGENT_KILL, Kind.AGENT_KILL, Kind.KILL, Kind.LEADER_KILL, Kind.DRAIN
+    for trigger in ("restoring", "writing"):
+        if rng.random() < 0.4:
+            at, delay, seconds = rng.randint(1, 6), 0.5 * rng.random(), 8.0 * rng.random()
+            strikes.append(Strike(trigger, at, rng.choice(kinds), 1, delay, seconds))
+    return strikes
 
 
 def new_clock_strikes(rng: Random, steps: int) -> list[Strike]:

@@ -1,7 +1,7 @@
 """Recovery under every interleaving that a seed can think of, with the real decisions.
 
 ``make test`` plays 200 seeds, ``make chaos`` 2,000. EVERSTEP_SIM_SEEDS sets another number,
-EVERSTEP_SIM_SEED plays one alone.
+EVERSTEP_SIM_SEED plays one alone. Two of seven seeds are jobs on Megatron's own loop.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Sequence
 
 import pytest
+from megatron_world import MegatronWorld, world_of
 from world import Ended, World
 
 from everstep.elastic.controller import generations
@@ -38,16 +39,21 @@ def few_plans(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("half", HALVES)
 def test_all_invariants_hold_for_all_seeds(half: int) -> None:
-    ended: list[Ended] = [World(seed).run() for seed in seeds(half)]
-    outcomes = Counter(each.outcome for each in ended)
-    assert sum(outcomes.values()) == len(ended)
-    if len(ended) >= 100:
-        # The seeds must exercise recovery, and mostly a recovery that succeeds.
-        assert outcomes["completed"] > 0.6 * len(ended), outcomes
+    played: dict[type[World], list[Ended]] = {World: [], MegatronWorld: []}
+    for world in map(world_of, seeds(half)):
+        played[type(world)].append(world.run())
+    if len(seeds(half)) < 100:
+        return
+    # The seeds must exercise recovery, and mostly a recovery that succeeds.
+    for kind, least_completed in ((World, 0.6), (MegatronWorld, 0.4)):
+        ended = played[kind]
+        outcomes = Counter(each.outcome for each in ended)
+        assert outcomes["completed"] > least_completed * len(ended), outcomes
         assert outcomes["halted"] > 0, outcomes
         assert sum(each.generations for each in ended) > 2 * len(ended)
-        assert sum(each.salvages for each in ended) > 0.1 * len(ended)
         assert sum(each.leaders for each in ended) > 1.3 * len(ended)
+    assert sum(each.salvages for each in played[World]) > 0.1 * len(played[World])
+    assert any(each.outcome == "saved" for each in played[MegatronWorld])
 
 
 def decisions(world: World) -> list[tuple[float, str, str]]:
@@ -72,15 +78,16 @@ def test_wall_clocks_that_are_set_change_no_decision(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr("everstep.elastic.leader.term.POSITION_SECONDS", 0.0)
     noted = 0
     for seed in range(0, min(SEEDS, 400), 10):
-        world, calm = World(seed), World(seed, sets_clocks=False)
+        world, calm = world_of(seed), world_of(seed, sets_clocks=False)
         world.run(), calm.run()
         assert decisions(world) == decisions(calm), f"seed {seed}"
         noted += sum("wall_clock_set" in repr(arguments) for _, _, arguments in world.clock.lines)
     assert noted > 0
 
 
-def test_a_seed_tells_the_same_story_twice() -> None:
-    first, second = World(8), World(8)
+@pytest.mark.parametrize("seed", [8, 12])
+def test_a_seed_tells_the_same_story_twice(seed: int) -> None:
+    first, second = world_of(seed), world_of(seed)
     assert first.run() == second.run()
     assert [at for at, _, _ in first.clock.lines] == [at for at, _, _ in second.clock.lines]
     assert len(first.clock.lines) > 10

@@ -41,6 +41,7 @@ from everstep.elastic.planning.job_shape import JobShape, PlacementRules, SplitB
 from everstep.elastic.protocol.keys import job_prefix
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
+from everstep.elastic.snapshots.server import SnapshotServer
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import EXPERT, AtomCounts
 from everstep.ntp.layout.groups import GroupKey, GroupSpec, groups_of
@@ -90,8 +91,8 @@ class World:
         self.devices = self.draw_devices()
         self.disk = SimDisk(clock)
         self.location = SimLocation(clock)
-        self.checkpoints = _with_local_tier(_checkpoints(self.location.rng), clock.seed)
-        self.oracle = Oracle(clock, self.disk, self.shape, self.location, self.checkpoints)
+        self.checkpoints = self.draw_checkpoints()
+        self.oracle = self.new_oracle()
         self.store = SimStore(clock, self._observe)
         self.network = Network(clock, self._serves)
         self.numbers = SimNumbers(clock.seed, len(self.devices) > self.shape.workers)
@@ -103,7 +104,7 @@ class World:
             for node in nodes
         }
         self.candidates = [SimCandidate(self, f"controller {n}") for n in ("A", "B", "C")]
-        self.injector = FaultInjector(self, sets_clocks=sets_clocks)
+        self.injector = self.new_injector(sets_clocks=sets_clocks)
         self._communicators: dict[tuple[int, GroupKey], Comm] = {}
         self._sync: dict[int, SyncPlan] = {}
         self._digests: dict[int, tuple[Plan, str]] = {}
@@ -117,6 +118,26 @@ class World:
     def draw_devices(self) -> tuple[DeviceId, ...]:
         """Its cluster."""
         return _devices(self.clock, self.shape)
+
+    def draw_checkpoints(self) -> CheckpointConfig:
+        """When it saves."""
+        return _with_local_tier(_checkpoints(self.location.rng), self.clock.seed)
+
+    def new_oracle(self) -> Oracle:
+        """What checks the run."""
+        return Oracle(self.clock, self.disk, self.shape, self.location, self.checkpoints)
+
+    def new_injector(self, *, sets_clocks: bool) -> FaultInjector:
+        """What disturbs it."""
+        return FaultInjector(self, sets_clocks=sets_clocks)
+
+    def new_worker(self, *arguments: Any) -> SimWorker:
+        """A worker process, for an agent."""
+        return SimWorker(self, *arguments)
+
+    def new_memory(self, *arguments: Any) -> Any:
+        """The snapshot memory of an agent, which this job never starts."""
+        return SnapshotServer(*arguments)
 
     def run(self) -> Ended:
         """Play the whole run."""
@@ -183,7 +204,7 @@ class World:
         heal_at_step: int | None = 0
         match clock.rng.choice(returns):
             case "later":
-                heal_at_step = worker.machine.session.step + clock.rng.randint(1, 4)
+                heal_at_step = worker.step + clock.rng.randint(1, 4)
             case "never":
                 heal_at_step = None
         agent = self.agents[worker.member.device.node]
@@ -194,7 +215,7 @@ class World:
     def end_process(self, worker: SimWorker) -> None:
         """A worker is no more: its connections break."""
         if not worker.dead:
-            self.clock.log("%s dies in step %d", worker.member, worker.machine.session.step)
+            self.clock.log("%s dies in step %d", worker.member, worker.step)
             worker.process.dead = True
             self.sever(worker)
 

@@ -1,0 +1,45 @@
+"""Planted bugs in jobs on Megatron's own loop: each is found, by the invariant that it breaks."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+import pytest
+from megatron_world import MegatronWorld
+from violations import first_violation
+
+from everstep.elastic.controller import megatron_job
+from everstep.elastic.controller.megatron_job import MegatronJob
+from everstep.elastic.snapshots.commits import Commits
+
+
+def test_a_commit_that_does_not_wait_for_the_buddy_is_found(monkeypatch) -> None:
+    count = Commits.count
+
+    def all_complete(commits: Commits, incomplete: Collection[int]) -> int | None:
+        return count(commits, ())
+
+    monkeypatch.setattr(Commits, "count", all_complete)
+    assert "is committed, but node" in first_violation(world=MegatronWorld)[0]
+
+
+def test_a_rank_that_never_skips_a_snapshot_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    take_slot = Commits.take_slot
+
+    def else_the_oldest(commits: Commits, step: int) -> int | None:
+        """If the network is slow and no slot is free, it takes that of the committed snapshot."""
+        slot = take_slot(commits, step)
+        return commits._slots.get(commits.committed) if slot is None else slot
+
+    monkeypatch.setattr(Commits, "take_slot", else_the_oldest)
+    assert "the committed snapshot is overwritten" in first_violation(world=MegatronWorld)[0]
+
+
+def test_a_plan_that_keeps_only_an_uncommitted_snapshot_is_found(monkeypatch) -> None:
+    monkeypatch.setattr(megatron_job, "fallback_for", lambda *_: None)
+    assert "was committed, and is lost" in first_violation(270, world=MegatronWorld)[0]
+
+
+def test_a_halt_that_does_not_save_first_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(MegatronJob, "_is_unsaved", lambda job, state: False)
+    assert "is not saved" in first_violation(80, world=MegatronWorld)[0]

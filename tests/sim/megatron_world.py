@@ -1,0 +1,243 @@
+"""A simulated cluster whose job runs Megatron's own loop.
+
+Store, leaders and agents are those of any `World`, and so are most strikes. The workers are
+`sim_ranks`, their state is in `sim_snapshots`, and `megatron_oracle` checks what must hold.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from random import Random
+from typing import Any
+
+from fault_injector import FaultInjector
+from megatron_oracle import MegatronOracle
+from sim_process import Body, Process, Task
+from sim_ranks import Collectives, SimRank, SimSupervisor
+from sim_snapshots import SaveDirectory, SimMemory
+from store_port import JOB
+from strikes import Kind, Strike, new_megatron_strikes
+from world import SPARES, World
+
+from everstep.elastic.config.checkpoint import CheckpointConfig
+from everstep.elastic.controller.saves import NO_SAVES
+from everstep.elastic.planning.job_shape import (
+    JobShape,
+    MegatronRules,
+    PlacementRules,
+    megatron_shape,
+)
+from everstep.elastic.protocol.keys import key_of
+from everstep.elastic.protocol.messages import StopRequested
+from everstep.elastic.protocol.plan import Plan
+from everstep.health.events import DeviceId
+
+GRIDS = (
+    *((1, 1, 3, 1, 1), (1, 1, 4, 1, 1), (2, 1, 2, 1, 1), (2, 1, 3, 1, 1), (1, 2, 3, 1, 1)),
+    *((2, 2, 2, 1, 1), (1, 1, 4, 2, 2), (1, 2, 4, 2, 1), (1, 1, 6, 2, 1)),
+)
+"""Tensor-parallel size, stages, replicas, replicas that go together, and context-parallel size."""
+RETURN_SECONDS = 20.0
+
+
+class Script:
+    """What goes wrong in the user's script, in some jobs, from `step` on.
+
+    It raises once; or on `broken_device`; or for good (`is_hopeless`), on one rank or on all, and
+    perhaps before it can save. Or its state becomes corrupt, once.
+    """
+
+    TROUBLES = ("once", "device", "one rank", "all ranks", "even to save", "corrupt", "corrupt")
+
+    def __init__(self, world: MegatronWorld, rng: Random) -> None:
+        self.trouble = rng.choice(self.TROUBLES) if rng.random() < 0.3 else ""
+        self.step = rng.randrange(1, world.shape.steps)
+        self.broken_device = rng.choice(world.devices) if self.trouble == "device" else None
+        self.is_hopeless = self.trouble in ("device", "one rank", "all ranks", "even to save")
+        self._world, self._has_raised = world, False
+
+    def runs(self, rank: SimRank, step: int, *, only_saves: bool = False) -> None:
+        """A rank runs the script's code for a step, and may raise."""
+        match self.trouble:
+            case "once":
+                raises = step == self.step and not self._has_raised
+            case "device":
+                raises = step >= self.step and rank.member.device == self.broken_device
+            case "one rank":
+                raises = step == self.step and rank.number == 0
+            case "all ranks" | "even to save":
+                raises = step == self.step
+            case _:
+                raises = False
+        if self.trouble == "even to save" and self._has_raised if only_saves else raises:
+            self._has_raised = True
+            self._world.oracle.avoidance.is_calm = False
+            rank.raises(step, f"ValueError: rank {rank.number} has a bad sample")
+
+    def corrupts(self, rank: SimRank, step: int) -> tuple[int, ...]:
+        """The step, if the rank computes it wrongly without anybody noticing."""
+        if self.trouble != "corrupt" or step != self.step:
+            return ()
+        self.trouble = ""
+        self._world.oracle.avoidance.is_calm = False
+        self._world.clock.log("%s corrupts step %d", rank.member, step)
+        return (step,)
+
+
+class MegatronWorld(World):
+    """One run. `memories` are those of all lives of all agents, by address."""
+
+    def __init__(self, seed: int, *, sets_clocks: bool = True) -> None:
+        self._rng = rng = Random(f"{seed} megatron")
+        self.memories: dict[str, SimMemory] = {}
+        self.save = SaveDirectory()
+        self.has_lost_files = False
+        self.notices_lost_peers = rng.random() < 0.5
+        self.slow_until: dict[int, tuple[float, float]] = {}
+        self._collectives: dict[int, Collectives] = {}
+        super().__init__(seed, sets_clocks=sets_clocks)
+        self.script = Script(self, rng)
+
+    def draw_shape(self) -> JobShape:
+        rng = self._rng
+        tensor, stages, replicas, together, context = rng.choice(GRIDS)
+        rules = MegatronRules(
+            replicas_together=together,
+            fewest_replicas=rng.choice((together, together, together, replicas)),
+            adjacent_replicas=rng.choice((0, together)),
+            context=context,
+        )
+        batch, steps = replicas // context * rng.randint(1, 3), rng.randint(8, 14)
+        placement = PlacementRules(tensor_across_nodes=rng.random() < 0.7)
+        return megatron_shape(
+            tensor, stages, replicas, batch, 1, steps, placement, rules, None, RETURN_SECONDS
+        )
+
+    def draw_devices(self) -> tuple[DeviceId, ...]:
+        shape, rng = self.shape, self._rng
+        size = shape.workers + rng.choice(SPARES) * rng.choice((1, shape.tensor))
+        smallest = 1 if shape.rules.tensor_across_nodes else shape.tensor
+        per_node = rng.choice((smallest, shape.tensor, shape.tensor, 2 * shape.tensor, size))
+        return tuple(DeviceId(rank // per_node, rank % per_node) for rank in range(size))
+
+    def draw_checkpoints(self) -> CheckpointConfig:
+        """Three of four jobs have a --save."""
+        if self._rng.random() < 0.25:
+            return NO_SAVES
+        return CheckpointConfig(
+            location="/save",
+            every_steps=self._rng.choice((3, 5, 100)),
+            every_seconds=self._rng.choice((None, None, 4.0)),
+            timeout_seconds=40.0,
+        )
+
+    def new_oracle(self) -> MegatronOracle:
+        return MegatronOracle(self)
+
+    def new_injector(self, *, sets_clocks: bool) -> FaultInjector:
+        return MegatronInjector(self, sets_clocks=sets_clocks)
+
+    def new_worker(self, *arguments: Any) -> SimSupervisor:
+        return SimSupervisor(self, *arguments)
+
+    def new_memory(self, node: int, _: str, notify: Callable[..., None]) -> SimMemory:
+        return SimMemory(self.agents[node], notify)
+
+    def collectives(self, plan: Plan) -> Collectives:
+        """Where the ranks of a plan meet."""
+        if plan.generation not in self._collectives:
+            self._collectives[plan.generation] = Collectives(self, plan)
+        return self._collectives[plan.generation]
+
+    def sever(self, worker: SimSupervisor) -> None:
+        if worker.rank is not None:
+            self.collectives(worker.rank.plan).cut()
+
+    def copy_seconds(self, node: int) -> float:
+        """How much longer than usual the node takes to copy a share to its buddy."""
+        until, seconds = self.slow_until.get(node, (0.0, 0.0))
+        return seconds if self.clock.now < until else 0.0
+
+
+class MegatronInjector(FaultInjector):
+    """The strikes of any job, some with another meaning, and those of `new_megatron_strikes`."""
+
+    _world: MegatronWorld
+
+    def __init__(self, world: MegatronWorld, *, sets_clocks: bool) -> None:
+        super().__init__(world, sets_clocks=sets_clocks)
+        self._rng = Random(f"{world.clock.seed} megatron strikes")
+        self._strikes += new_megatron_strikes(self._rng, world.shape.steps)
+
+    def reached(self, worker: SimSupervisor, point: str) -> None:
+        self._spring(point, worker.step, worker)
+
+    def _strike(self, strike: Strike, at: SimSupervisor | None) -> None:
+        world, clock, rng = self._world, self._clock, self._rng
+        ranks = [w.rank for w in world.workers() if w.rank and not w.dead and not w.rank.is_idle]
+        rank = rng.choice(ranks) if ranks else None
+        match strike.kind:
+            case Kind.SLOW_NETWORK:
+                node = rng.choice(list(world.agents))
+                clock.log("node %d copies slowly for %.1f s", node, 2 * strike.seconds)
+                world.slow_until[node] = clock.now + 2 * strike.seconds, 0.5 + 2.0 * rng.random()
+            case Kind.STOP:
+                clock.log("the job is asked to stop")
+                world.oracle.is_stopped = True
+                Task(operator := Process(clock, "operator"), self._ask_to_stop(operator)).start()
+            case Kind.LOCATION if world.save.checkpoints:
+                clock.log("the newest checkpoint is damaged")
+                world.has_lost_files = True
+                del world.save.checkpoints[max(world.save.checkpoints)]
+            case Kind.FORGET if rank is not None:
+                self._lose_with_buddy(rank, strike.seconds)
+            case Kind.DAMAGE if rank is not None:
+                self._damage(rank)
+            case Kind.LOSE if rank is not None:
+                clock.log("the GPU of %s hangs", rank.member)
+                rank.get_stuck()
+            case Kind.CUT if rank is not None:
+                clock.log("a connection of %s breaks", rank.member)
+                if rank.waits_since is not None:
+                    rank.task.advance(rank.task.token, error=ConnectionError("it was reset"))
+            case Kind.LOCATION | Kind.FORGET | Kind.DAMAGE | Kind.LOSE | Kind.CUT:
+                return
+            case _:
+                super()._strike(strike, at)
+                return
+        self.struck_at = max(self.struck_at, clock.now + strike.seconds)
+        world.oracle.avoidance.is_calm = False
+
+    def _ask_to_stop(self, operator: Process) -> Body:
+        request = StopRequested("SIGTERM", save=True)
+        yield self._world.store.put(operator, key_of(JOB, request), request)
+
+    def _lose_with_buddy(self, rank: SimRank, seconds: float) -> None:
+        """A node is lost, and at once or soon another: its buddy, or any."""
+        node, agents = rank.member.device.node, self._world.agents
+        buddy = rank.plan.snapshots.buddies.get(node, node)
+        other = self._rng.choice((buddy, self._rng.choice(list(agents))))
+        self._world.disturb(seconds + 3.0)
+        self._lose_node(node, seconds)
+        self._clock.after(3.0 * self._rng.random() ** 2, self._lose_node, other, seconds)
+
+    def _lose_node(self, node: int, seconds: float) -> None:
+        agent = self._world.agents[node]
+        if not agent.process.dead:
+            self._clock.log("agent %d dies, %.1f", node, seconds)
+            agent.kill()
+            self._clock.after(seconds, agent.start)
+
+    def _damage(self, rank: SimRank) -> None:
+        """Bits change in a node's own copies of a rank's shares, and then the rank dies."""
+        worker = next(each for each in self._world.workers() if each.rank is rank)
+        memory = self._world.memories[rank.plan.snapshots.servers[rank.member.device.node]]
+        self._clock.log("the shares of %s are damaged on its node", rank.member)
+        held = memory.shares._held.values()
+        memory.damaged |= {(each.snapshot, rank.number) for each in held}
+        self._world.kill(worker, returns=("at once",))
+
+
+def world_of(seed: int, *, sets_clocks: bool = True) -> World:
+    """The world of a seed: two of seven run Megatron's own loop."""
+    return (MegatronWorld if seed % 7 >= 5 else World)(seed, sets_clocks=sets_clocks)
