@@ -228,7 +228,7 @@ def test_recomputation_in_a_pipeline_knows_which_microbatch_is_padding(tmp_path)
     full = job.run_full(tmp_path / "full")
     assert_same_training(full, job.run_fewer(tmp_path / "fewer"))
     planted = job.run_fewer(tmp_path / "planted", PADDING_COUNTS_IN="_backward")
-    assert "gradient norm of step 1" in "\n".join(differences(full, planted))
+    assert "decoder.layers.0.mlp.router.weight" in differences(full, planted)
 
 
 @pytest.mark.chaos
