@@ -43,7 +43,9 @@ def counters() -> Any:
     """The object on which Megatron counts iterations and samples."""
     from megatron.training import global_vars
 
-    return getattr(global_vars, "get_train_state", global_vars.get_args)()
+    state = getattr(global_vars, "get_train_state", global_vars.get_args)()
+    # 0.20.1 has a TrainState already, but it only counts along, and no checkpoint restores it.
+    return state if hasattr(state, "resume_iteration") else global_vars.get_args()
 
 
 class TrainingState:
