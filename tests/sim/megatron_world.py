@@ -165,7 +165,9 @@ class MegatronInjector(FaultInjector):
     _world: MegatronWorld
 
     def __init__(self, world: MegatronWorld, *, sets_clocks: bool) -> None:
-        super().__init__(world, sets_clocks=sets_clocks)
+        # Every strike draws a rank, so those on clocks must come up even if they set nothing.
+        super().__init__(world, sets_clocks=True)
+        self._sets_clocks = sets_clocks
         self._rng = Random(f"{world.clock.seed} megatron strikes")
         self._strikes += new_megatron_strikes(self._rng, world.shape.steps)
 
@@ -177,6 +179,8 @@ class MegatronInjector(FaultInjector):
         ranks = [w.rank for w in world.workers() if w.rank and not w.dead and not w.rank.is_idle]
         rank = rng.choice(ranks) if ranks else None
         match strike.kind:
+            case Kind.CLOCK if not self._sets_clocks:
+                return
             case Kind.SLOW_NETWORK:
                 node = rng.choice(list(world.agents))
                 clock.log("node %d copies slowly for %.1f s", node, 2 * strike.seconds)
