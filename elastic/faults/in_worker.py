@@ -158,7 +158,8 @@ class FaultHook:
             if fault.id == struck and fault.target == here and fault.kind in ENDINGS:
                 with self._changing:
                     self._faults = [each for each in self._faults if each is not fault]
-                    self._announce(fault, step, fault.phase or FaultPhase.FORWARD)
+                    due = max(step, fault.at_step or 0)
+                    self._announce(fault, due, fault.phase or FaultPhase.FORWARD)
                     carry_out(fault)
 
     def take_for_scratch(self, step: int, now: float) -> Fault | None:

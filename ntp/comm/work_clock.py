@@ -88,12 +88,13 @@ class CudaWorkClock(WorkClock):
 
     def _stretch(self) -> None:
         if self._usual:
-            self._cycles = self._cycles or _cycles_per_millisecond()
+            self._cycles = self._cycles or cycles_per_millisecond()
             usual = self._usual[len(self._marks) // 2 % len(self._usual)]
             torch.cuda._sleep(int(usual * (self.slowed - 1.0) * self._cycles))
 
 
-def _cycles_per_millisecond() -> float:
+def cycles_per_millisecond() -> float:
+    """What `torch.cuda._sleep` takes for a millisecond on this GPU."""
     before, after = (torch.cuda.Event(enable_timing=True) for _ in range(2))
     torch.cuda._sleep(1)  # The first call loads its kernel.
     before.record()

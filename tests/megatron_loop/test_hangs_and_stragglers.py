@@ -115,8 +115,9 @@ def test_a_data_loader_has_a_deadline_of_its_own(stock, tmp_path, seconds, failu
 
 @pytest.mark.chaos
 def test_a_slow_gpu_is_told_from_its_tensor_parallel_neighbour_and_replaced(stock, tmp_path):
-    flags = *FLAGS, "--tensor-model-parallel-size 2 --train-iters 40 --eval-interval 100"
-    faults = [kill(12, "forward", slot=1, kind="slow", args={"factor": 6})]
+    flags = *FLAGS, "--tensor-model-parallel-size 2 --train-iters 28 --eval-interval 100"
+    flags += ("--global-batch-size 4",)
+    faults = [kill(10, "forward", slot=1, kind="slow", args={"factor": 5})]
     settings = ["health.straggler_seconds=0.1", "health.report_seconds=0.2"]
     job = run_job(tmp_path, *flags, gpus=3, spares=1, faults=faults, settings=settings)
 

@@ -7,7 +7,6 @@ that it has made slow or wrong stays so: the worker hands such a fault to its la
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -25,6 +24,7 @@ from everstep.elastic.faults.schema import (
 )
 from everstep.elastic.protocol.messages import FaultFired, NewFault, Struck
 from everstep.elastic.worker.link import AgentLink, Received
+from everstep.ntp.comm.work_clock import cycles_per_millisecond
 from everstep.trainer.megatron_loop.seat import Seat
 
 DEFAULT_BIT: Final = 20
@@ -39,6 +39,7 @@ class Strikes:
         self._hook = FaultHook(seat.faults, seat.node, spec.started_at, self._announce)
         self._lasting = list(seat.lasting_faults)
         self._step = seat.plan.resume_step
+        self._cycles = self._added_milliseconds = 0.0
 
     def receive(self, message: Received) -> None:
         """Take a message of the agent, in the link's thread."""
@@ -64,15 +65,23 @@ class Strikes:
             self._hook.strike(self._seat.place, step, phase, self._now(), moment, run)
 
     def slowed(self, step: int, work: Callable[[], Any]) -> Any:
-        """Do `work`, and then leave the GPU idle for as long as a slow one would need more."""
+        """Do `work`, and then keep the GPU busy for as long as a slow one would need more."""
         fault = self._lasts(step, FaultInjection.SLOW)
         if fault is None or torch.cuda.is_current_stream_capturing():
             return work()
-        torch.cuda.current_stream().synchronize()
-        began = time.monotonic()
+        self._cycles = self._cycles or cycles_per_millisecond()
+        began, ended = torch.cuda.Event(enable_timing=True), torch.cuda.Event(enable_timing=True)
+        added_before = self._added_milliseconds
+        began.record()
         result = work()
-        torch.cuda.current_stream().synchronize()
-        time.sleep((time.monotonic() - began) * ((fault.argument("factor") or 1.0) - 1.0))
+        ended.record()
+        ended.synchronize()
+        # A part of the work may have been slowed already.
+        added = self._added_milliseconds - added_before
+        worked = began.elapsed_time(ended) - added
+        more = max(0.0, worked * ((fault.argument("factor") or 1.0) - 1.0) - added)
+        torch.cuda._sleep(int(more * self._cycles))
+        self._added_milliseconds += more
         return result
 
     def wrong_factor(self, step: int) -> float:
