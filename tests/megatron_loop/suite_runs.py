@@ -14,7 +14,7 @@ from everstep.trainer.script import user_files
 from tests.emulator.reports import read_reports
 from tests.megatron_loop.jobs import check_same_bits, kill, run_job
 from tests.stock.oracle import StockFailed, run_stock
-from tests.stock.results import read_run
+from tests.stock.results import NO_TRACES, read_run
 
 STOCK_SECONDS = 240
 
@@ -31,7 +31,7 @@ def stock_run(folder, checkout, script, arguments, ranks, environment):
             ranks=ranks,
             script=checkout / script,
             transformer_engine=True,
-            environment=environment,
+            environment=environment | {NO_TRACES: "1"},
             seconds=STOCK_SECONDS,
             checkout=checkout,
         )
@@ -76,5 +76,5 @@ def difference(folder, checkout, script, arguments, ranks, environment, stock):
 def _prepare(checkout, environment):
     """The fork server has imported the checkout's Megatron already. A snapshot of that code would
     not be used, and would take a quarter of the time."""
-    os.environ.update(environment)
+    os.environ.update(environment | {NO_TRACES: "1"})
     user_files._NEVER_THE_USERS += (checkout / "megatron",)

@@ -5,6 +5,8 @@ no race. It does not depend on who started the process.
 """
 
 import inspect
+import os
+from contextlib import nullcontext
 from functools import wraps
 
 import torch
@@ -12,7 +14,7 @@ from megatron.core.utils import unwrap_model
 from megatron.training import training
 
 from tests.emulator.trace import traced
-from tests.stock.results import Rank, Step
+from tests.stock.results import NO_TRACES, Rank, Step
 
 
 class Recorder:
@@ -21,6 +23,7 @@ class Recorder:
     def __init__(self):
         self._logged, self._traces, self._weights, self._optimizer_state = {}, {}, {}, {}
         self._between, self._peak_bytes = {}, 0
+        self._traced = (lambda: nullcontext([])) if os.environ.get(NO_TRACES) else traced
         _wrap("train", self._train)
         _wrap("checkpoint_and_decide_exit", self._end_step)
         _wrap("train_step", self._train_step)
@@ -54,16 +57,16 @@ class Recorder:
         return result
 
     def _train_step(self, call, iteration, **_):
-        with traced() as self._traces[iteration + 1]:
+        with self._traced() as self._traces[iteration + 1]:
             return call()
 
     def _training_log(self, call, iteration, loss_dict, grad_norm, learning_rate, loss_scale, **_):
         self._logged[iteration] = (dict(loss_dict), grad_norm, learning_rate, loss_scale)
-        with traced() as self._between[iteration]:
+        with self._traced() as self._between[iteration]:
             return call()
 
     def _end_step(self, call, iteration, **_):
-        with traced() as operators:
+        with self._traced() as operators:
             result = call()
         self._between[iteration] += operators
         self._peak_bytes = max(self._peak_bytes, torch.cuda.max_memory_allocated())
@@ -123,4 +126,6 @@ def _is_among(tensor, others):
 
 
 def _on_host(named):
-    return {name: tensor.detach().to("cpu", copy=True) for name, tensor in named}
+    """Of a tensor that FSDP shards, this rank's part."""
+    local = ((name, getattr(tensor, "_local_tensor", tensor)) for name, tensor in named)
+    return {name: tensor.detach().to("cpu", copy=True) for name, tensor in local}

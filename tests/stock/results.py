@@ -10,6 +10,9 @@ import torch
 from tests.emulator.reports import Report
 from tests.emulator.trace import Operator
 
+NO_TRACES = "STOCK_RANK_NO_TRACES"
+"""Ranks that have this variable leave their traces empty, which is quicker."""
+
 
 @dataclass(frozen=True)
 class Step:
