@@ -94,8 +94,9 @@ class Reruns:
         ends = finding in (Finding.TRANSIENT, Finding.REPEATED)
         if ends:
             self._steps.commit_what_was_taken()
+        ranks: dict[int, Member] = {}
         if doubt is not None and finding is Finding.PASSED:
-            kind, ranks = doubt.kind, {}
+            kind = doubt.kind
         else:
             kind, ranks = self._agree(checked)
         found = verdict(finding, tuple(ranks.values()), doubt, self._has_snapshot)

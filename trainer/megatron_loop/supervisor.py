@@ -136,8 +136,8 @@ class Supervisor:
                 return True
             case SaveRequested():
                 self._save_request = message
-            case Struck(fault):
-                self._faults = without_struck(self._faults, [fault])
+            case Struck(struck):
+                self._faults = without_struck(self._faults, [struck])
             case NewFault() if (fault := injected(message)) is not None:
                 # What is to strike now is not for a spare, whenever that gets a place.
                 self._faults += [fault] * (fault.at_step is not None or self._rank is not None)

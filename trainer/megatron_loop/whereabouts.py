@@ -12,7 +12,7 @@ import sysconfig
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 import torch
 from torch.distributed import distributed_c10d
@@ -109,7 +109,8 @@ class Locator:
 def _collectives_begun() -> dict[str, int]:
     """How many collectives this rank has enqueued in each of its process groups."""
     begun = {}
-    for group, name in list(distributed_c10d._world.pg_names.items()):
+    names: dict[Any, str] = dict(distributed_c10d._world.pg_names)
+    for group, name in names.items():
         # Not every backend counts. The stages of a pipeline send different numbers of messages.
         with suppress(RuntimeError):
             if group.size() > 1 and "PIPELINE" not in group.group_desc:

@@ -113,7 +113,7 @@ class FaultPoints:
                 self._strike(FaultPhase.BACKWARD)
 
         if vectors:
-            vectors[len(vectors) // 2].register_hook(arrived)  # type: ignore[no-untyped-call]
+            vectors[len(vectors) // 2].register_hook(arrived)
 
     def _evaluate(self, call: Call) -> Any:
         forward = call.arguments["forward_step_func"]
