@@ -45,7 +45,7 @@ def forecast_losses(
         draws = [[homes[p] for p in random_places(shape, lose, seed)] for seed in range(seeds)]
         losses = {f"without {counted(lose, 'random GPU')}": draws}
     else:
-        losses = {"if a GPU is lost": [devices[:1]]}
+        losses = {"if a GPU is lost": [[devices[0]]]}
         if config.cluster.nodes > 1:
             losses["if a node is lost"] = [[each for each in devices if each.node == 0]]
     figures, waits = list[Figure](), False
