@@ -1,11 +1,11 @@
 """What the fork server imports for the workers of Megatron's loop.
 
-An import must not start threads or CUDA here. Where Megatron's does, as with Transformer Engine,
-each worker's standby process makes it instead.
+An import must not start threads or CUDA here. Where Megatron's does, as in version 0.21 or with
+Transformer Engine, each worker's standby process makes it instead, and finds torch's part done.
 """
 
 import everstep.trainer.megatron_loop.supervisor
-from everstep.trainer.megatron_loop.adapter.imports import import_training
+from everstep.trainer.megatron_loop.adapter.imports import import_torch, import_training
 from everstep.trainer.model.megatron_import import may_precede_fork
 from everstep.trainer.script import snapshot
 
@@ -13,5 +13,7 @@ from everstep.trainer.script import snapshot
 snapshot.install()
 if may_precede_fork(import_training):
     import_training()
+elif may_precede_fork(import_torch):
+    import_torch()
 
 __all__ = ["everstep"]

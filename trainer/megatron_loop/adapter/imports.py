@@ -1,20 +1,35 @@
 """The imports that take most of the time until a script has begun to train."""
 
+import gc
 import os
+from collections.abc import Iterable
 from importlib import import_module
 
 PRIVATE = ()
-MODULES = (
-    "megatron.training",
-    "megatron.core.models.gpt",
-    "torch.distributed.checkpoint",
-    "torch._dynamo",
-)
+TORCH = ("torch._dynamo", "torch.distributed.checkpoint")
+MEGATRON = ("megatron.training", "megatron.core.models.gpt")
 
 
 def import_training() -> None:
     """Import Megatron's training loop, unless that is done."""
+    _import((*MEGATRON, *TORCH))
+
+
+def import_torch() -> None:
+    """Import the parts of torch that it needs. They take half of the time, and start no CUDA."""
+    _import(TORCH)
+
+
+def _import(names: Iterable[str]) -> None:
     # Asked whether there is a GPU, torch would start the driver itself.
     os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
-    for name in MODULES:
-        import_module(name)
+    # What is imported stays, so a search for garbage would only take time, now and later.
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        for name in names:
+            import_module(name)
+    finally:
+        gc.freeze()
+        if was_enabled:
+            gc.enable()
