@@ -14,9 +14,9 @@ from typing import Any, Final
 
 import torch
 
-from everstep.trainer.megatron_loop.host_copies import wait_for
+from everstep.trainer.megatron_loop.host_copies import current_stream, wait_for
 
-SAMPLES: Final = 8
+SAMPLES: Final = 4
 
 _Sample = tuple[torch.cuda.Event, torch.cuda.Event]
 
@@ -41,9 +41,9 @@ class OwnTime:
         if not is_turn or torch.cuda.is_current_stream_capturing():
             return work()
         began, ended = torch.cuda.Event(enable_timing=True), torch.cuda.Event(enable_timing=True)
-        began.record()
+        began.record(stream := current_stream())
         result = work()
-        ended.record()
+        ended.record(stream)
         samples.append((began, ended))
         return result
 

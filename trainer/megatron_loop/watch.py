@@ -28,6 +28,7 @@ from everstep.health.heartbeat import Activity, ActivityLog, Heartbeat
 from everstep.trainer.megatron_loop.adapter import data_waits
 from everstep.trainer.megatron_loop.adapter.attention import around_core_attention
 from everstep.trainer.megatron_loop.adapter.fault_points import FaultPoints
+from everstep.trainer.megatron_loop.host_copies import current_stream
 from everstep.trainer.megatron_loop.own_time import OwnTime
 from everstep.trainer.megatron_loop.seat import Seat
 from everstep.trainer.megatron_loop.strikes import Strikes
@@ -129,7 +130,7 @@ class Watch:
         """The training thread begins an activity; with a `step`, that step too."""
         if step is not None:
             self.step, self._steps_begun = step, self._steps_begun + 1
-            self._locator.stream = torch.cuda.current_stream()
+            self._locator.stream = current_stream()
             self._own_time.step_begins()
         self._activity, generation = activity, self._seat.plan.generation
         self._log.begin(

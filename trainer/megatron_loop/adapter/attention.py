@@ -18,13 +18,18 @@ Wrapper = Callable[[Callable[[], Any]], Any]
 
 
 def around_core_attention(chunks: Iterable[nn.Module], wrapper: Wrapper) -> None:
-    """Send each call of core attention to `wrapper`, if it is the same work on all replicas and
-    holds no collective. It has none with tensor or expert parallelism, unlike the linear layers."""
-    for chunk in chunks:
-        for module in chunk.modules():
-            if type(module).__name__ in _CLASSES and not _shares_sequences(module.config):
-                # Hooks would be around the hooks in which Megatron waits for parameters.
-                module.forward = _wrapped(module.forward, wrapper)
+    """Send the calls of core attention in the middle and the last layer to `wrapper`, if it is the
+    same work on all replicas and holds no collective. It has none with tensor or expert
+    parallelism, unlike the linear layers. A wrapper in every layer would cost too much time."""
+    modules = [
+        module
+        for chunk in chunks
+        for module in chunk.modules()
+        if type(module).__name__ in _CLASSES and not _shares_sequences(module.config)
+    ]
+    for module in {modules[(len(modules) - 1) // 2], modules[-1]} if modules else ():
+        # Hooks would be around the hooks in which Megatron waits for parameters.
+        module.forward = _wrapped(module.forward, wrapper)
 
 
 def _shares_sequences(config: Any) -> bool:
