@@ -2,6 +2,8 @@
 
     python -m benchmarks.recovery [--runs 10] [--workers 4 8] [--strikes ...] [--systems ...]
 
+That is for everstep's loop. `benchmarks.megatron_jobs.recovery` explains --loop megatron.
+
 Theory of operation. All train the model of configs/demo.yaml in float32, as two replicas of CPU
 workers, each replica on a node with an agent of its own; nobody has a spare. The strikes
 (`benchmarks.strikes`): SIGKILL or SIGSTOP of a worker, an exception in one, SIGKILL of
@@ -42,6 +44,7 @@ from benchmarks.common import (
 )
 from benchmarks.everstep_recovery import PARTS, REPLICAS, PhasedRecovery, shape
 from benchmarks.everstep_recovery import measure as measure_everstep
+from benchmarks.megatron_jobs.recovery import compare as compare_on_megatron_loop
 from benchmarks.peers.driver import measure
 from benchmarks.peers.systems import PEERS, Peer
 from benchmarks.strikes import Cell, Missing, Recovery, Strike, cell_text, median_seconds
@@ -70,6 +73,9 @@ def main() -> None:
     """Measure and print."""
     options = _options()
     console = Console() if sys.stdout.isatty() else Console(width=PLAIN_WIDTH)
+    if options.loop == "megatron":
+        compare_on_megatron_loop(options.runs, options.save_interval, options.systems, console)
+        return
     peers = [peer for peer in PEERS if _chosen(peer.name, options.systems)]
     for workers in options.workers:
         rows: dict[str, Row] = {}
@@ -103,7 +109,19 @@ def _options() -> argparse.Namespace:
     parser.add_argument(
         "--limit", type=float, default=60.0, help="seconds that a run waits for a step (default 60)"
     )
+    parser.add_argument(
+        "--loop",
+        choices=(EVERSTEP, "megatron"),
+        default=EVERSTEP,
+        help="megatron compares everstep, torchrun and ft_launcher on a Megatron script, "
+        "and ignores --workers, --strikes and --limit",
+    )
+    parser.add_argument(
+        "--save-interval", type=int, default=20, help="steps, for --loop megatron (default 20)"
+    )
     options = parser.parse_args()
+    if options.save_interval < 2:
+        parser.error("--save-interval must be at least 2")
     if options.runs < 1 or any(workers < 4 or workers % REPLICAS for workers in options.workers):
         parser.error("--runs must be at least 1, --workers even and at least 4")
     return options

@@ -1,11 +1,14 @@
 """What a snapshot costs under Megatron's own loop.
 
-    python -m benchmarks.snapshot [--mebibytes 256] [--rounds 15]
+    python -m benchmarks.snapshot [--mebibytes 256] [--rounds 15] [--only copy|host-time]
 
 The copy to the buddy is `SnapshotWriter.seal` between two agents' servers, each in a process of its
 own, with the checksums on both sides. It is compared with bare TCP transfers of the same bytes to
 another process, by `sendall` and by `sendfile`. All use the loopback interface and memory that was
 touched before. They take turns, so that a change of the machine's speed affects all alike.
+
+The host time in the training thread is measured in a real job, as
+`benchmarks.megatron_jobs.host_time` explains.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ from multiprocessing.connection import Connection
 from statistics import median, quantiles
 
 from benchmarks.common import run_main
+from benchmarks.megatron_jobs import host_time
 from everstep.elastic.linux.system_calls import memfd_create
 from everstep.elastic.protocol.snapshots import SnapshotPlan
 from everstep.elastic.snapshots.client import SnapshotWriter
@@ -128,12 +132,15 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--mebibytes", type=int, default=256, help="size of a rank's share")
     parser.add_argument("--rounds", type=int, default=15, help="transfers of each kind")
+    parser.add_argument("--only", choices=("copy", "host-time"), help="make one measurement")
     arguments = parser.parse_args()
     if arguments.mebibytes < 1 or arguments.rounds < 2:
         parser.error("--mebibytes must be at least 1, and --rounds at least 2")
-    size = arguments.mebibytes << 20
-    report_copies(size, measure_copies(size, arguments.rounds))
-    # The second measurement goes here: the host time of a snapshot in the training thread.
+    if arguments.only != "host-time":
+        size = arguments.mebibytes << 20
+        report_copies(size, measure_copies(size, arguments.rounds))
+    if arguments.only != "copy":
+        host_time.report()
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Check everstep's guarantees on the NVIDIA GPUs of this machine, in at most eight minutes.
+"""Check everstep's guarantees on the NVIDIA GPUs of this machine, in at most 15 minutes.
 
 It prints a table and writes it to a file. The exit code is 0 if all checks pass, 1 if one fails,
 and 2 if there is no GPU. With --cpu it is 3 if the emulator reports a fault, such as a race.
@@ -28,7 +28,7 @@ from benchmarks.gpu_check.session import Row, Session, Verdict, is_emulated
 from benchmarks.ranks import rank_server
 from everstep.trainer.launch.preflight import count_accelerators
 
-LIMIT_SECONDS = 470.0
+LIMIT_SECONDS = 890.0
 NO_GPU = "torch finds no NVIDIA GPU here. Use --cpu to run the checks on emulated GPUs."
 EMULATED_GPUS = 4
 Check = Callable[[Session], Iterator[Row]]
@@ -88,7 +88,7 @@ def _restart_on_emulator() -> NoReturn:
 
 
 def _checks() -> dict[str, Check]:
-    from benchmarks.gpu_check import aborts, jobs, precisions
+    from benchmarks.gpu_check import aborts, beside_stock, jobs, precisions
 
     return {
         "one worker": jobs.alone,
@@ -101,6 +101,9 @@ def _checks() -> dict[str, Check]:
         "between cards": jobs.between_cards,
         "kill in an all-reduce": partial(aborts.peer_killed, connecting=False),
         "kill while connecting": partial(aborts.peer_killed, connecting=True),
+        "Megatron's loop": beside_stock.bfloat16,
+        "Megatron's loop, delayed scaling": beside_stock.delayed_fp8,
+        "Megatron's loop, CUDA graphs": beside_stock.cuda_graphs,
     }
 
 

@@ -1,0 +1,100 @@
+"""One Megatron script under torchrun and under everstep, on Megatron's own loop."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from benchmarks.gpu_check.session import Row, Session, measured, needs, promise
+from benchmarks.megatron_jobs import launchers
+from benchmarks.megatron_jobs.launchers import EVERSTEP, TORCHRUN, Launcher
+from benchmarks.megatron_jobs.records import Records
+
+MOST_GPUS, MOST_EMULATED_GPUS = 8, 2
+SAVE_INTERVAL, STEPS = 10, 20
+MOST_MEMORY = 1.01
+LARGE = """--num-layers 8 --hidden-size 1024 --num-attention-heads 16 --seq-length 1024
+--max-position-embeddings 1024 --vocab-size 8191"""
+"""110 million parameters."""
+DETERMINISTIC = {
+    "CUBLAS_WORKSPACE_CONFIG": ":4096:8",
+    "NCCL_ALGO": "Ring",
+    "NVTE_ALLOW_NONDETERMINISTIC_ALGO": "0",
+}
+DELAYED_FP8 = """--fp8-format hybrid --fp8-recipe delayed --fp8-amax-history-len 16
+--fp8-amax-compute-algo max"""
+"""The history is longer than the steps that follow the kill, so its loss would show."""
+CUDA_GRAPHS = "--cuda-graph-impl transformer_engine --te-rng-tracker --cuda-graph-warmup-steps 2"
+"""The graphs are captured in both processes, while snapshots are under way."""
+
+
+def bfloat16(session: Session) -> Iterator[Row]:
+    """Bits, step time and memory while nothing fails, and bits and time after a kill."""
+    if not launchers.has_megatron_training():
+        yield needs(launchers.NEEDED)
+        return
+    stock, ours = (_run(session, each, "calm") for each in (TORCHRUN, EVERSTEP))
+    yield _same_bits("same bits as under torchrun", ours, stock)
+    yield measured("step, ms", 1e3 * ours.step_seconds)
+    yield measured("step, torchrun: 1", ours.step_seconds / stock.step_seconds)
+    memory = ours.peak_bytes / stock.peak_bytes
+    yield promise("peak memory, torchrun: 1", memory < MOST_MEMORY, memory)
+    for launcher in EVERSTEP, TORCHRUN:
+        killed = _run(session, launcher, "killed", is_killed=True)
+        if launcher is EVERSTEP:
+            yield _same_bits("same bits after a kill", killed, stock)
+        yield measured(f"{launcher.name}: time to recover, s", killed.recovery.seconds)
+        yield measured(f"{launcher.name}: steps redone", killed.recovery.lost_steps)
+
+
+def delayed_fp8(session: Session) -> Iterator[Row]:
+    """The scaling factors of FP8 follow from earlier steps, and must survive a kill."""
+    can_run = session.machine.has_fp8 and not session.machine.is_emulated
+    return _killed(session, "fp8", DELAYED_FP8, can_run, "a real GPU with FP8")
+
+
+def cuda_graphs(session: Session) -> Iterator[Row]:
+    """Graphs have random states of their own kind, and no other thread may disturb a capture."""
+    can_run = launchers.has_engine() and not session.machine.is_emulated
+    return _killed(session, "graphs", CUDA_GRAPHS, can_run, "a real GPU")
+
+
+def _killed(session: Session, name: str, flags: str, can_run: bool, gpu: str) -> Iterator[Row]:
+    if not launchers.has_megatron_training():
+        yield needs(launchers.NEEDED)
+    elif not can_run:
+        yield needs(f"{gpu}, and Transformer Engine")
+    else:
+        stock = _run(session, TORCHRUN, name, flags)
+        killed = _run(session, EVERSTEP, name, flags, is_killed=True)
+        yield _same_bits("same bits after a kill", killed, stock)
+        yield measured("time to recover, s", killed.recovery.seconds)
+
+
+def _same_bits(what: str, ours: Records, stock: Records) -> Row:
+    """Of all losses, and of each rank's final weights, master weights and moments."""
+    losses = ours.losses
+    if different := [number for number, loss in stock.losses.items() if losses.get(number) != loss]:
+        return promise(what, False, f"the loss of iteration {different[0]} differs")
+    if ours.digests != stock.digests:
+        return promise(what, False, "the final weights or moments differ")
+    return promise(what, True)
+
+
+def _run(
+    session: Session, launcher: Launcher, name: str, *flags: str, is_killed: bool = False
+) -> Records:
+    machine, folder = session.machine, session.folder / f"megatron-{name}-{launcher.name}"
+    most, sizes = (
+        (MOST_EMULATED_GPUS, launchers.TINY) if machine.is_emulated else (MOST_GPUS, LARGE)
+    )
+    return launchers.run(
+        launcher,
+        folder,
+        min(len(machine.cards), most),
+        sizes,
+        f"--deterministic-mode --train-iters {STEPS}",
+        launchers.kill_between_checkpoints(folder, SAVE_INTERVAL) if is_killed else "",
+        *flags,
+        limit_seconds=session.limit_seconds,
+        environment=DETERMINISTIC,
+    )

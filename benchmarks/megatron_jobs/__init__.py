@@ -1,0 +1,1 @@
+"""Measurements of one Megatron script under everstep, torchrun and ft_launcher."""

@@ -1,0 +1,164 @@
+"""A data-parallel GPT in Megatron-LM's form, for megatron-core 0.19 to 0.21, under any launcher.
+
+Each rank appends a line of JSON to --records when it has started, after each iteration, and at the
+end of training. With --kill-in, the last rank kills itself in the middle of that iteration, once.
+"""
+
+import hashlib
+import json
+import os
+import signal
+import time
+from argparse import ArgumentParser
+from collections.abc import Callable, Iterator
+from functools import partial, wraps
+from inspect import signature
+from pathlib import Path, PosixPath
+from typing import Any
+
+import torch
+from megatron.core import safe_globals
+from megatron.core.datasets import utils as dataset_utils
+from megatron.core.enums import ModelType
+from megatron.core.num_microbatches_calculator import get_num_microbatches
+from megatron.training import get_args, global_vars, pretrain, training
+from megatron.training.argument_utils import gpt_config_from_args, pretrain_cfg_container_from_args
+from megatron.training.arguments import parse_and_validate_args
+from torch import Tensor
+
+
+class Strides(torch.utils.data.Dataset[Tensor]):
+    """The tokens of a sample count upwards, by a stride of its own."""
+
+    def __init__(self, samples: int) -> None:
+        self._samples = samples
+
+    def __len__(self) -> int:
+        return self._samples
+
+    def __getitem__(self, number: int) -> Tensor:
+        args = get_args()
+        first, stride = torch.randint(1, 9, (2,), generator=torch.Generator().manual_seed(number))
+        tokens: Tensor = (first + stride * torch.arange(args.seq_length + 1)) % args.vocab_size
+        return tokens
+
+
+class Progress:
+    """The iteration of this process, and the records of it."""
+
+    def __init__(self) -> None:
+        self._iteration, self._microbatches, self._began = 0, 0, 0.0
+        self._started: float | None = time.monotonic()
+
+    def train_step(self, call: Callable[[], Any], iteration: int, **_: Any) -> Any:
+        """Note that an iteration begins."""
+        if self._started is not None:
+            _record("start", at=self._started)
+        self._iteration, self._microbatches, self._started = iteration + 1, 0, None
+        self._began = time.monotonic()
+        return call()
+
+    def microbatch_begins(self) -> None:
+        """Die here if --kill-in says so, and no earlier process has."""
+        args = get_args()
+        self._microbatches += 1
+        is_middle = self._microbatches == get_num_microbatches() // 2 + 1
+        is_due = self._iteration == args.kill_in and is_middle and args.rank == args.world_size - 1
+        if is_due and '"kill"' not in Path(args.records).read_text():
+            _record("kill", iteration=self._iteration)
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    def training_log(self, call: Callable[[], Any], loss_dict: dict[str, Tensor], **_: Any) -> Any:
+        """Record the iteration. Reading its loss waits for the GPU, as Megatron's log does."""
+        result, loss = call(), float(loss_dict["lm loss"])
+        _record("step", iteration=self._iteration, began=self._began, loss=loss)
+        return result
+
+
+def _record(event: str, **fields: float | str) -> None:
+    args = get_args()
+    line = {"event": event, "rank": args.rank, "pid": os.getpid(), "at": time.monotonic(), **fields}
+    with Path(args.records).open("a") as file:
+        file.write(json.dumps(line) + "\n")
+
+
+def _train(call: Callable[[], Any], model: list[Any], optimizer: Any, **_: Any) -> Any:
+    result = call()
+    peak_bytes, digest = torch.cuda.max_memory_allocated(), hashlib.sha256()
+    for tensor in _state(model, optimizer):
+        digest.update(tensor.detach().cpu().flatten().view(torch.uint8).numpy().tobytes())
+    _record("end", peak_bytes=peak_bytes, digest=digest.hexdigest())
+    return result
+
+
+def _state(model: list[Any], optimizer: Any) -> Iterator[Tensor]:
+    """Weights, master weights and moments."""
+    for chunk in model:
+        yield from chunk.parameters()
+    for part in getattr(optimizer, "chained_optimizers", [optimizer]):
+        for weight in (each for group in part.optimizer.param_groups for each in group["params"]):
+            moments = part.optimizer.state[weight]
+            yield from (weight, moments["exp_avg"], moments["exp_avg_sq"])
+
+
+def _wrap(name: str, wrapper: Callable[..., Any]) -> None:
+    """Megatron has callbacks only from 0.20 on."""
+    function = getattr(training, name)
+    parameters = signature(function)
+
+    @wraps(function)
+    def wrapped(*given: Any, **named: Any) -> Any:
+        arguments = parameters.bind(*given, **named).arguments
+        return wrapper(partial(function, *given, **named), **arguments)
+
+    setattr(training, name, wrapped)
+
+
+def _work_around_megatron() -> None:
+    # The wheel has no Makefile for the helpers of Megatron's data sets, which are not used here.
+    dataset_utils.compile_helpers = lambda: None
+    # On Python 3.13, version 0.21 refuses the paths in its own checkpoints.
+    if reader := getattr(safe_globals, "SafeDCPUnpickler", None):
+        reader._SAFE_CLASSES |= {(PosixPath.__module__, "PosixPath")}
+
+
+def _datasets(sizes: list[int], vp_stage: int | None = None) -> tuple[Strides, None, None]:
+    return Strides(sizes[0]), None, None
+
+
+def _loss(losses: Tensor) -> tuple[Tensor, Tensor, dict[str, Tensor]]:
+    loss, tokens = losses.float().sum(), torch.ones_like(losses, dtype=torch.int).sum().int()
+    return loss, tokens, {"lm loss": torch.stack([loss.detach(), tokens])}
+
+
+def _add_arguments(parser: ArgumentParser) -> ArgumentParser:
+    parser.add_argument("--records", required=True, help="file for the ranks' records")
+    parser.add_argument("--kill-in", type=int, help="iteration in which the last rank dies")
+    return parser
+
+
+def main() -> None:
+    """Train."""
+    progress = Progress()
+
+    def forward_step(iterator: Iterator[Tensor], model: Any) -> tuple[Tensor, Callable[..., Any]]:
+        progress.microbatch_begins()
+        text = next(iterator).cuda(non_blocking=True)
+        tokens, labels = text[:, :-1].contiguous(), text[:, 1:].contiguous()
+        positions = torch.arange(tokens.shape[1], device=text.device).expand_as(tokens)
+        return model(tokens, positions, None, labels=labels), _loss
+
+    _work_around_megatron()
+    _wrap("train", _train)
+    _wrap("train_step", progress.train_step)
+    _wrap("training_log", progress.training_log)
+    defaults = {"tokenizer_type": "NullTokenizer"}
+    args = parse_and_validate_args(_add_arguments, args_defaults=defaults)
+    config = pretrain_cfg_container_from_args(args, gpt_config_from_args(args))
+    if hasattr(global_vars, "set_run_config"):
+        global_vars.set_run_config(config)
+    pretrain(config, _datasets, ModelType.encoder_or_decoder, forward_step)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,78 @@
+"""What the ranks of `pretrain.py` recorded. Times are by the monotonic clock of their host."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from itertools import pairwise
+from statistics import median
+from typing import Any, NamedTuple
+
+WARM_UP_STEPS = 5
+
+
+class Recovery(NamedTuple):
+    """The seconds from a kill until the iteration that failed is done on all ranks, in parts.
+
+    `restart` ends when the script has its imports in all new processes, and `set_up` when their
+    first iteration begins. `redone` is for the `lost_steps` that had been done before the kill.
+    """
+
+    seconds: float
+    restart: float
+    set_up: float
+    redone: float
+    failed_step: float
+    lost_steps: int
+
+
+@dataclass(frozen=True, slots=True)
+class Records:
+    """The lines of a job that has trained to its end."""
+
+    lines: list[dict[str, Any]]
+
+    @property
+    def losses(self) -> dict[int, float]:
+        """By iteration. Of one that was done twice, the second counts."""
+        return {step["iteration"]: step["loss"] for step in self._of("step") if step["rank"] == 0}
+
+    @property
+    def digests(self) -> dict[int, str]:
+        """Of each rank's final weights, master weights and moments."""
+        return {end["rank"]: end["digest"] for end in self._of("end")}
+
+    @property
+    def peak_bytes(self) -> int:
+        """The most GPU memory that tensors took in any rank."""
+        return int(max(end["peak_bytes"] for end in self._of("end")))
+
+    @property
+    def step_seconds(self) -> float:
+        """The median time from the end of an iteration to the end of the next."""
+        ends = [step["at"] for step in self._of("step") if step["rank"] == 0][WARM_UP_STEPS:]
+        return float(median(later - earlier for earlier, later in pairwise(ends)))
+
+    @property
+    def recovery(self) -> Recovery:
+        """What followed the kill."""
+        (kill,) = self._of("kill")
+        starts = {start["pid"]: start["at"] for start in self._of("start")}
+        steps = [step for step in self._of("step") if starts[step["pid"]] > kill["at"]]
+        first = min(step["iteration"] for step in steps)
+
+        def latest(field: str, iteration: int) -> float:
+            return float(max(step[field] for step in steps if step["iteration"] == iteration))
+
+        moments = (
+            kill["at"],
+            max(starts[step["pid"]] for step in steps if step["iteration"] == first),
+            latest("began", first),
+            latest("began", kill["iteration"]),
+            latest("at", kill["iteration"]),
+        )
+        restart, set_up, redone, failed = (later - earlier for earlier, later in pairwise(moments))
+        lost_steps = kill["iteration"] - first
+        return Recovery(moments[-1] - kill["at"], restart, set_up, redone, failed, lost_steps)
+
+    def _of(self, event: str) -> list[dict[str, Any]]:
+        return [line for line in self.lines if line["event"] == event]
