@@ -111,6 +111,8 @@ conda-test: conda-install engine-install $(OPTIONAL)/.installed $(OLDEST)/.versi
 		tests/released/test_released_megatron_lm.py tests/gloo/test_models.py \
 		tests/gloo/test_models_beside_megatron.py -k 'megatron_lm or beside or regains or uneven_shards or fast_paths'
 	$(CONDA_PYTEST) tests/engine tests/stock tests/megatron_loop
+	PYTHONPATH=$(CURDIR)/$(OLDEST):$(CURDIR)/src $(CONDA)/bin/python -m pytest -q -m chaos \
+		tests/megatron_loop/test_any_version.py
 
 # What a machine with Python 3.12 and torch may lack, for one without a package index.
 WHEELS := build/wheels

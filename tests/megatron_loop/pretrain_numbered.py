@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 
 import torch
-from megatron.core import mpu
+from megatron.core import mpu, package_info
 from megatron.core.enums import ModelType
 from megatron.training import get_args, global_vars, pretrain, training
 from megatron.training.argument_utils import gpt_config_from_args, pretrain_cfg_container_from_args
@@ -106,6 +106,9 @@ if __name__ == "__main__":
     config = pretrain_cfg_container_from_args(args, gpt_config_from_args(args))
     if hasattr(global_vars, "set_run_config"):
         global_vars.set_run_config(config)
+    if package_info.MINOR == 20 and hasattr(global_vars, "initialize_runtime_services"):
+        # Before 0.20.1 the parser starts them, and afterwards `pretrain` does.
+        global_vars.initialize_runtime_services(args, training=True)
     pretrain(
         config,
         datasets_provider,

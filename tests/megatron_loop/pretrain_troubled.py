@@ -1,7 +1,7 @@
 """pretrain_focal.py with more state, or with bugs, as the variable TROUBLE says.
 
 - drift: the logits depend on a buffer, an extra state and an amax history, which each forward pass
-  changes.
+  changes. The optimizer keeps a number and a list of matrices for each parameter.
 - raise: the loss function raises in iteration 4.
 - nan: the update of iteration 4 leaves a NaN in a master weight of rank 1, the first time.
 """
@@ -78,7 +78,19 @@ def look_up_the_label():
     raise KeyError("no such label")
 
 
+def drift(weight, state):
+    state["updates"] = state.get("updates", 0) + 1
+    first = torch.arange(6.0, device="cuda").view(2, 3)
+    factors = state.get("factors", [first, first.t()])
+    state["factors"] = [each * 1.5 for each in factors]
+    weight += 1e-4 * (state["updates"] + factors[0][0, 1] + factors[1][2, 0])
+
+
 def update(optimizer):
+    if TROUBLE == "drift":
+        for inner in optimizer.chained_optimizers:
+            for weight, state in inner.optimizer.state.items():
+                drift(weight.detach(), state)
     result, once = plain_update(optimizer), Path("has-struck")
     is_due = (get_train_state().iteration, torch.distributed.get_rank()) == (3, 1)
     if TROUBLE == "nan" and is_due and not once.exists():

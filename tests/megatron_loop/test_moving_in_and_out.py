@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from everstep.trainer.cli.exit_codes import ExitCode
-from tests.megatron_loop.disturbances import signal_launcher
+from tests.megatron_loop.disturbances import signal_the_job
 from tests.megatron_loop.jobs import check_same_bits, kill, run_job
 from tests.stock.jobs import SMALL, TUNED
 from tests.stock.oracle import run_stock
@@ -22,14 +22,16 @@ def test_a_job_moves_in_is_stopped_and_moves_out(stock, tmp_path):
         tmp_path / "everstep",
         *FLAGS,
         f"--load {whole.folder}/saved --ckpt-step 3 --save saved --save-interval 100",
+        "--num-workers 1",
         # The recovery must not go back to --ckpt-step.
         faults=[kill(5, "backward", heal_at_step=0)],
-        patches=[partial(signal_launcher, 6, signal.SIGTERM)],
+        patches=[partial(signal_the_job, 6, signal.SIGTERM)],
         transformer_engine=True,
     )
     assert (job.run.summary["outcome"], job.run.exit_code) == ("saved", ExitCode.SAVED)
     # The ranks agree in the step after they have heard of the signal.
     assert [line["step"] for line in job.run.steps] == [3, 4, 5, 6, 7], job.run.output
+    assert len(job.entries("plan")) == 2, "the signal has ended a rank, or its data loader"
     assert [line["loss"] for line in job.run.steps] == whole.losses[3:8]
     load = f"--load {job.folder}/saved"
     rest = run_stock(tmp_path / "torchrun", *FLAGS, load, ranks=2, transformer_engine=True)

@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 
-from tests.megatron_loop.disturbances import lose_memory_with_workers
+from tests.megatron_loop.disturbances import cut_checkpoint, damage_shares, lose_memory_with_workers
 from tests.megatron_loop.jobs import check_same_bits, kill, run_job
 from tests.stock.jobs import LOCAL_LAYERS, SMALL, TUNED
 
@@ -115,6 +115,23 @@ def test_a_node_is_lost_with_its_memory(stock, tmp_path):
     assert last["snapshot"] >= 2 and not last["lost_steps"]
 
 
+def test_a_damaged_copy_is_refused_and_the_other_one_is_used(stock, tmp_path):
+    job = run_job(
+        tmp_path,
+        SMALL,
+        TUNED,
+        gpus=1,
+        nodes=2,
+        faults=[kill(4, "backward", 1, heal_at_step=0)],
+        patches=[partial(damage_shares, 0, 0)],
+        transformer_engine=True,
+    )
+    check_same_bits(job, stock(SMALL, TUNED, ranks=2, transformer_engine=True))
+    (damaged,) = job.entries("snapshot_damaged")
+    _, recovery = job.entries("plan")
+    assert (damaged["node"], damaged["rank"], damaged["step"]) == (0, 0, recovery["snapshot"])
+
+
 def test_a_node_and_its_buddy_are_lost(stock, tmp_path):
     """The checkpoint is this run's own, and all of it is loaded, whatever the flags say."""
     flags = (SMALL, TUNED, SAVES, "--train-iters 10")
@@ -131,6 +148,23 @@ def test_a_node_and_its_buddy_are_lost(stock, tmp_path):
     check_same_bits(job, stock(*flags, ranks=2, transformer_engine=True))
     last = job.entries("plan")[-1]
     assert (last["action"], last["resume_step"]) == ("RESTORE", 3)
+
+
+@pytest.mark.chaos
+def test_a_damaged_checkpoint_gives_way_to_the_start(stock, tmp_path):
+    """--load is --save, as usual, so Megatron by itself would load the damaged one again."""
+    flags = (SMALL, TUNED, SAVES, "--train-iters 10")
+    job = run_job(
+        tmp_path,
+        *flags,
+        "--load saved",
+        faults=[kill(4, "backward", 1, heal_at_step=0)],
+        patches=[partial(lose_memory_with_workers, 0), partial(cut_checkpoint, 3)],
+        transformer_engine=True,
+    )
+    check_same_bits(job, stock(*flags, ranks=2, transformer_engine=True))
+    assert [each["step"] + 1 for each in job.entries("checkpoint_refused")] == [3]
+    assert [plan["resume_step"] for plan in job.entries("plan")] == [0, 3, 0]
 
 
 def validation_lines(folder):

@@ -35,7 +35,6 @@ from everstep.elastic.run_files.script_output import RESTARTS, STARTS, mark_of
 from everstep.elastic.snapshots.client import SnapshotLost
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.heartbeat import Activity
-from everstep.ntp.comm.process_groups import connection_error
 from everstep.trainer.megatron_loop.adapter import (
     arguments,
     data_indexes,
@@ -43,6 +42,7 @@ from everstep.trainer.megatron_loop.adapter import (
     workarounds,
 )
 from everstep.trainer.megatron_loop.adapter.loop import CheckpointUnusable
+from everstep.trainer.megatron_loop.errors import is_lost_peer
 from everstep.trainer.megatron_loop.reruns import Reruns
 from everstep.trainer.megatron_loop.seat import Seat
 from everstep.trainer.megatron_loop.signals import outlive_managers_signals
@@ -66,7 +66,7 @@ def run_rank(connection: Connection, seat: Seat) -> NoReturn:
         _run(seat, link, watch)
     except Paused:
         link.send(Quiesced(seat.plan.generation, seat.spec.member, None, False, 0.0))
-    except (Exception, SystemExit) as error:
+    except BaseException as error:
         if is_device_error(error) or isinstance(error, InjectedFault):
             raise
         link.send(_report_of(error, seat, watch.step))
@@ -162,21 +162,17 @@ def _report_of(error: BaseException, seat: Seat, step: int) -> WorkerMessage:
         on_disk = CheckpointId(seat.snapshots.restore.step, seat.snapshots.restore.generation)
         return CheckpointRefused(generation, member, on_disk, _told(error), Tier.LOCAL)
     frames = users_frames(error)
-    is_of_snapshots = isinstance(error, SnapshotLost | ConnectionError) and not _raised_in(error)
-    if lost := error if is_of_snapshots else connection_error(error):
-        return ConnectionLost(generation, member, _told(lost))
+    if is_lost_peer(error):
+        return ConnectionLost(generation, member, _told(error))
     lines = traceback.format_list(frames[-MOST_FRAMES:])
     shown = "".join(["Traceback (most recent call last):\n", *lines, _told(error)])
     step = error.step if isinstance(error, WeightsNotFinite) else step
     return ScriptRaised(generation, member, step, _told(error), shown)
 
 
-def _raised_in(error: BaseException) -> bool:
-    """Whether the script, or a package that it uses, raised the error, and not everstep."""
-    innermost = traceback.extract_tb(error.__traceback__)[-1]
-    return innermost in users_frames(error)
-
-
 def _told(error: BaseException) -> str:
     text = "".join(traceback.format_exception_only(error)).strip()
-    return text[:MOST_ERROR_CHARACTERS].encode(errors="replace").decode()
+    if len(text) > MOST_ERROR_CHARACTERS:
+        # torch's errors of checkpoints quote whole tracebacks, which end with the reason.
+        text = f"{text[: MOST_ERROR_CHARACTERS // 2]} ... {text[-MOST_ERROR_CHARACTERS // 2 :]}"
+    return text.encode(errors="replace").decode()

@@ -7,7 +7,7 @@ the elements that it owns now from the ranks that owned them before.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -17,16 +17,19 @@ from torch import Tensor
 from everstep.elastic.protocol.messages import StepDone
 
 ALIGNMENT = 64
+PIECE_BYTES = 16 << 20
 WEIGHT = "weight"
 """The kind of the tensor that the optimizer updates: the master weight, in mixed precision."""
 
 
 class Form(msgspec.Struct, frozen=True, array_like=True):
-    """What is needed to make a tensor anew. Without a `shape`, it has the parameter's."""
+    """What is needed to make a tensor anew. Without `shape` and `strides`, it has those of its
+    parameter."""
 
     dtype: str
     is_cuda: bool
     shape: tuple[int, ...] | None = None
+    strides: tuple[int, ...] = ()
 
     @property
     def torch_dtype(self) -> torch.dtype:
@@ -84,6 +87,20 @@ def view_of(entry: Entry, memory: Tensor) -> Tensor:
     """The elements of an entry, in the bytes of its share."""
     dtype = entry.form.torch_dtype
     return memory[entry.offset : entry.offset + entry.count * dtype.itemsize].view(dtype)
+
+
+def in_pieces(tensors: Iterable[Tensor]) -> list[list[Tensor]]:
+    """Flat tensors, cut and grouped so that a group has at most `PIECE_BYTES`."""
+    pieces: list[list[Tensor]] = []
+    room = -1
+    for tensor in tensors:
+        for part in tensor.split(PIECE_BYTES // tensor.itemsize):
+            if part.nbytes > room:
+                pieces.append([])
+                room = PIECE_BYTES
+            pieces[-1].append(part)
+            room -= part.nbytes
+    return pieces
 
 
 def divide(sizes: Sequence[int], part: int, parts: int) -> Iterator[range]:

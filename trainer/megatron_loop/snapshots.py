@@ -9,7 +9,9 @@ thread checks the weights and hands the share to the agent, which copies it to t
 from __future__ import annotations
 
 import io
+import math
 import mmap
+import threading
 from collections.abc import Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
@@ -20,8 +22,19 @@ import torch
 from torch import Tensor
 
 from everstep.elastic.protocol.messages import StepDone
-from everstep.trainer.megatron_loop.host_copies import HostCopies, wait_for
-from everstep.trainer.megatron_loop.regions import WEIGHT, Entry, Index, Region, lay_out, view_of
+from everstep.trainer.megatron_loop.host_copies import HostCopies, current_stream, wait_for
+from everstep.trainer.megatron_loop.regions import (
+    WEIGHT,
+    Entry,
+    Index,
+    Region,
+    in_pieces,
+    lay_out,
+    view_of,
+)
+
+PIECE_SECONDS = 0.001
+"""How often the copier looks whether a piece has arrived."""
 
 
 class WeightsNotFinite(FloatingPointError):
@@ -70,11 +83,11 @@ class Small:
 
 @dataclass(frozen=True, slots=True)
 class _Slot:
-    """Pinned memory, with a view for each region."""
+    """Pinned memory, with a view for each region, and these in the pieces that are copied."""
 
-    mapped: mmap.mmap
     whole: Tensor
     views: list[Tensor]
+    pieces: list[list[Tensor]]
 
 
 class Snapshots:
@@ -89,9 +102,12 @@ class Snapshots:
         self._launched: Future[torch.cuda.Event] | None = None
         self._arrived: Future[Any] | None = None
         self._sent: dict[int, Future[None]] = {}
+        self._is_awaited = threading.Event()
+        """Training waits for the copy, so it need not leave room for training any more."""
+        self._was_read_back = False
         # Only the copier changes these.
         self._addresses: list[int] = []
-        self._sources: list[Tensor] = []
+        self._pieces: list[list[Tensor]] = []
         self._entries: list[Entry] = []
         self._encoded, self._size = b"", 0
         self._slots: dict[int, _Slot] = {}
@@ -99,19 +115,30 @@ class Snapshots:
     def take(self, step: int, slot: int, small: Small) -> None:
         """Begin a snapshot of the state as it is now."""
         copies = HostCopies(small.tensors, self._small_stream)
-        updated = torch.cuda.current_stream().record_event()
+        updated = current_stream().record_event()
+        self._is_awaited.clear()
         launched = self._launched = self._copier.submit(self._launch, slot, updated)
         self._arrived = self._copier.submit(self._await_copies, slot, launched, copies)
         self._sent[step] = self._sender.submit(self._send, step, slot, small, self._arrived)
 
+    def check_weights(self, step: int) -> None:
+        """Raise WeightsNotFinite now, and not beside the next step. This waits for the GPU."""
+        weights = [each for each in self._state.regions() if _is_weight(each.kind, each.values)]
+        sums = [_sum(each.values).cuda() for each in weights]
+        for each, total in zip(weights, torch.stack(sums).tolist() if sums else (), strict=True):
+            if not math.isfinite(total):
+                raise WeightsNotFinite(step, each.parameter)
+
     def before_update(self) -> None:
         """Make the kernels that are launched from now on wait for the copy."""
         if self._launched is not None:
-            torch.cuda.current_stream().wait_event(self._launched.result())
+            self._is_awaited.set()
+            current_stream().wait_event(self._launched.result())
             self._launched = None
 
     def wait_for_gpu(self) -> None:
         """Wait until the background threads leave the GPU alone."""
+        self._is_awaited.set()
         if self._arrived is not None:
             self._arrived.result()
 
@@ -121,6 +148,7 @@ class Snapshots:
 
     def wait(self) -> None:
         """Wait until all are."""
+        self._is_awaited.set()
         for each in self._sent.values():
             each.result()
 
@@ -133,27 +161,43 @@ class Snapshots:
     def _launch(self, number: int, updated: torch.cuda.Event) -> torch.cuda.Event:
         if (addresses := self._state.addresses()) != self._addresses or not self._size:
             # The optimizer makes its state in the first update that is not skipped.
-            regions = self._state.regions()
-            self._addresses, self._sources = addresses, [each.values for each in regions]
-            self._entries, self._size = lay_out(regions)
-            self._encoded = msgspec.msgpack.encode(self._entries)
-            self._unpin()
+            self._addresses = addresses
+            self._describe()
         slot = self._slot(number)
         with torch.cuda.stream(self._stream), torch.no_grad():
             self._stream.wait_event(updated)
-            if self._sources:
-                torch._foreach_copy_(slot.views, self._sources, non_blocking=True)
+            for targets, sources in zip(slot.pieces, self._pieces, strict=True):
+                # Training's own small copies wait behind whatever is queued for the same engine.
+                while not self._stream.query() and not self._is_awaited.wait(PIECE_SECONDS):
+                    pass
+                torch._foreach_copy_(targets, sources, non_blocking=True)
             event: torch.cuda.Event = self._stream.record_event()
         return event
+
+    def _describe(self) -> None:
+        regions, size_before = self._state.regions(), self._size
+        self._pieces = in_pieces(each.values for each in regions)
+        self._entries, self._size = lay_out(regions)
+        self._encoded = msgspec.msgpack.encode(self._entries)
+        if self._size != size_before:
+            self._unpin()
+        self._slots = {number: self._laid_out(slot.whole) for number, slot in self._slots.items()}
 
     def _slot(self, number: int) -> _Slot:
         mapped = self._memory.memory(number, self._size)
         if number not in self._slots:
             whole = torch.frombuffer(mapped, dtype=torch.uint8)
-            pin = torch.cuda.cudart().cudaHostRegister
-            torch.cuda.check_error(pin(whole.data_ptr(), whole.nbytes, 0))
-            self._slots[number] = _Slot(mapped, whole, [view_of(e, whole) for e in self._entries])
+            if error := int(torch.cuda.cudart().cudaHostRegister(whole.data_ptr(), self._size, 0)):
+                raise RuntimeError(
+                    f"CUDA cannot pin {self._size:,} bytes of host memory for a snapshot (code "
+                    f"{error}); give the job more memory, or raise `ulimit -l`"
+                )
+            self._slots[number] = self._laid_out(whole)
         return self._slots[number]
+
+    def _laid_out(self, whole: Tensor) -> _Slot:
+        views = [view_of(entry, whole) for entry in self._entries]
+        return _Slot(whole, views, in_pieces(views))
 
     def _unpin(self) -> None:
         while self._slots:
@@ -170,12 +214,14 @@ class Snapshots:
     def _send(self, step: int, slot: int, small: Small, arrived: Future[Any]) -> None:
         placed, entries, tensors = arrived.result()
         for entry, view in placed:
-            # A sum is finite only if all terms are, and needs no memory.
-            is_weight = entry.kind == WEIGHT and view.is_floating_point() and view.itemsize > 1
-            if is_weight and not view.sum(dtype=torch.float32).isfinite():
+            if _is_weight(entry.kind, view) and not math.isfinite(_sum(view).item()):
                 raise WeightsNotFinite(step, entry.parameter)
         values = io.BytesIO()
         torch.save((small.values, tensors), values)
+        if not self._was_read_back:
+            # What cannot be loaded is better found now than in the first recovery.
+            torch.load(io.BytesIO(values.getvalue()), weights_only=True)
+            self._was_read_back = True
         unreported = tuple(each.result() for each in small.unreported)
         index = Index(
             small.position,
@@ -185,3 +231,12 @@ class Snapshots:
             small.owes_checkpoint,
         )
         self._memory.seal(slot, step, msgspec.msgpack.encode(index))
+
+
+def _is_weight(kind: str, values: Tensor) -> bool:
+    return kind == WEIGHT and values.is_floating_point() and values.itemsize > 1
+
+
+def _sum(values: Tensor) -> Tensor:
+    """It is finite only if all values are, and needs no memory."""
+    return values.sum(dtype=torch.float32)

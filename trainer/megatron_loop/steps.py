@@ -91,6 +91,8 @@ class Steps:
             self._loop.load_nothing()
         elif seat.plan.checkpoint is not None:
             self._loop.load_checkpoint(seat.plan.checkpoint.step + 1)
+        elif seat.config.megatron.load.folder == seat.config.checkpoint.location:
+            self._loop.load_as_at_first(seat.plan.resume_step)
         around(torch.cuda.CUDAGraph, "capture_begin", self._capture_graph)
 
     def receive(self, message: Received) -> None:
@@ -193,6 +195,9 @@ class Steps:
         """A save has deadlines of its own too."""
         began = self._seat.spec.clock.now()
         with self._watch.during(Activity.SAVING):
+            if self._snapshots is not None:
+                # A checkpoint commits its step too, and would be loaded rather than a snapshot.
+                self._snapshots.check_weights(step)
             yield
         self._reports.add_save(self._seat.spec.clock.now() - began)
         self._saved = step
@@ -208,6 +213,8 @@ class Steps:
             # The job ends with this step, or it is redone: its final save and tests belong to it.
             self._watch.show(Activity.SAVING)
             return not is_last
+        if PAUSE in agreed:
+            self._loop.finish_saving()
         if self._unsealed and not self._loop.is_saving:
             self._seal()
         if PAUSE in agreed:

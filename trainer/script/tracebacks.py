@@ -12,7 +12,8 @@ import torch
 FRAMES = 5
 USER_ERRORS: Final = (Exception, SystemExit)
 _OF_A_DEVICE: Final = re.compile(
-    "CUDA error|CUBLAS_STATUS|cuDNN error|CUDA out of memory|can't allocate memory"
+    r"(CUDA|cuDNN|cuBLAS) [eE]rror|CUBLAS_STATUS|Triton Error \[CUDA\]"
+    "|CUDA out of memory|can't allocate memory"
 )
 
 

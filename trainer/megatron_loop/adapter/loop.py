@@ -9,13 +9,16 @@ import inspect
 from argparse import Namespace
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from pathlib import Path
 from typing import Any, NamedTuple, Protocol
+from unittest.mock import patch
 
 from torch import Tensor
 
-from everstep.ntp.comm.process_groups import is_connection_error
+from everstep.elastic.checkpoint.megatron_tracker import latest_iteration
 from everstep.trainer.megatron_loop.adapter.state import TrainingState, counters
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around, edit_arguments
+from everstep.trainer.megatron_loop.errors import is_lost_peer
 from everstep.trainer.script.tracebacks import is_device_error
 
 PRIVATE = (
@@ -28,6 +31,7 @@ PRIVATE = (
     "megatron.training.training:train",
     "megatron.training.training:train_step",
     "megatron.training.training:training_log",
+    "megatron.training.checkpointing:_get_non_persistent_iteration",
     "megatron.training.async_utils:is_empty_async_queue",
     "megatron.training.async_utils:maybe_finalize_async_save",
 )
@@ -133,17 +137,42 @@ class MegatronLoop:
 
         def load(call: Call) -> Any:
             try:
-                loaded = call()
-            except (Exception, SystemExit) as error:
-                if is_connection_error(error) or is_device_error(error):
+                with self._without_non_persistent_checkpoints():
+                    loaded = call()
+            # torch's CheckpointException is no Exception, and Megatron exits on some errors.
+            except BaseException as error:
+                if is_lost_peer(error) or is_device_error(error):
                     raise
                 raise CheckpointUnusable(f"{type(error).__name__}: {error}") from error
-            if loaded[0] < iteration:
+            if loaded[0] != iteration:
                 raise CheckpointUnusable(f"Megatron found iteration {loaded[0]} there")
             return loaded
 
         edit_arguments(edit)
         around(self._training, "load_checkpoint", load)
+
+    def load_as_at_first(self, iteration: int) -> None:
+        """Have Megatron start as the flags say, though its --load is its --save: the job may have
+        saved there since it first started after this `iteration`."""
+
+        def edit(args: Namespace) -> None:
+            from megatron.training.checkpointing import get_checkpoint_name
+
+            if args.finetune or args.ckpt_step or args.override_ckpt_iteration is not None:
+                return
+            if Path(get_checkpoint_name(args.load, iteration, return_base_dir=True)).is_dir():
+                args.ckpt_step = iteration
+            elif iteration == 0 and latest_iteration(args.load):
+                args.load = None
+
+        edit_arguments(edit)
+
+    @staticmethod
+    def _without_non_persistent_checkpoints() -> AbstractContextManager[Any]:
+        """Megatron would prefer a newer one of them to the checkpoint that it is told to load."""
+        from megatron.training import checkpointing
+
+        return patch.object(checkpointing, "_get_non_persistent_iteration", lambda *_, **__: -1)
 
     def save(self) -> None:
         """Save a checkpoint of the present state, as --save-interval does. All ranks call it."""

@@ -17,6 +17,7 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor
 
 from everstep.trainer.megatron_loop.regions import WEIGHT, Form, Region, divide
+from everstep.trainer.megatron_loop.state_entries import as_tensors, from_tensors
 
 PRIVATE = (
     "megatron.core.optimizer.cpu_offloading.hybrid_optimizer:"
@@ -55,7 +56,8 @@ class Owners:
 @dataclass(frozen=True, slots=True)
 class _Shard:
     """The elements of a parameter, from `start` on, that this rank updates in `weight`, if an
-    `optimizer` does. So many `copies` of them exist, and this rank has number `copy`.
+    `optimizer` does, with that `state`. So many `copies` of them exist, and this rank has number
+    `copy`.
 
     --qk-clip scales the model's weights apart from their master weights, so that they round
     differently. Then `clipped` has these elements of the model.
@@ -64,6 +66,7 @@ class _Shard:
     name: str
     weight: Tensor
     optimizer: Any
+    state: Any
     start: int
     copy: int
     copies: int
@@ -76,10 +79,11 @@ class _Shard:
             return found
         if self.clipped is not None:
             found[CLIPPED] = self.clipped
-        if (updated := self._updated) is not self.weight:
+        if (updated := self.updated) is not self.weight:
             found[OFFLOADED] = updated
-        state = self._state().get(updated, {})
-        found |= {k: v for k, v in state.items() if isinstance(v, Tensor) and v is not updated}
+        for key, value in self.state.get(updated, {}).items():
+            if value is not updated:
+                found |= as_tensors(key, value)
         scales = getattr(self.optimizer, "_scales", {}).get(updated, {})
         return found | {SCALE + kind: scale for kind, scale in scales.items()}
 
@@ -87,24 +91,28 @@ class _Shard:
         """Give it a kind of state that the optimizer would only make in its first update."""
         shape = _local(self.weight).shape if form.shape is None else form.shape
         tensor = torch.empty(shape, dtype=form.torch_dtype, device=_device(form))
+        if form.strides:
+            tensor = tensor.as_strided(shape, form.strides)
         if isinstance(self.weight, DTensor) and form.shape is None:
             tensor = torch.empty_like(self.weight, dtype=form.torch_dtype)
         if kind.startswith(SCALE):
-            self.optimizer._scales.setdefault(self._updated, {})[kind.removeprefix(SCALE)] = tensor
+            self.optimizer._scales.setdefault(self.updated, {})[kind.removeprefix(SCALE)] = tensor
         else:
-            self._state()[self._updated][kind] = tensor
+            self.state[self.updated][kind] = tensor
 
     def regions(self, elements: range) -> Iterator[Region]:
         """The state of some of its elements, with all that is not kept for each element."""
         shape = _local(self.weight).shape
         for kind, tensor in self.tensors().items():
             local = _local(tensor).detach()
-            flat, form = local.view(-1), Form(str(local.dtype), local.is_cuda)
-            if local.shape == shape and not kind.startswith(SCALE):
-                part = flat[elements.start : elements.stop]
+            form = Form(str(local.dtype), local.is_cuda)
+            if local.shape == shape and local.is_contiguous() and not kind.startswith(SCALE):
+                part = local.view(-1)[elements.start : elements.stop]
                 yield Region(self.name, kind, form, self.start + elements.start, part)
             else:
-                yield Region(self.name, kind, Form(form.dtype, form.is_cuda, local.shape), 0, flat)
+                form = Form(form.dtype, form.is_cuda, local.shape, local.stride())
+                by_stride = sorted(range(local.ndim), key=local.stride, reverse=True)
+                yield Region(self.name, kind, form, 0, local.permute(by_stride).view(-1))
 
     @property
     def size(self) -> int:
@@ -112,16 +120,10 @@ class _Shard:
         return _local(self.weight).numel()
 
     @property
-    def _updated(self) -> Tensor:
+    def updated(self) -> Tensor:
         """With --optimizer-cpu-offload, the update is made in a copy of the weight."""
         copies: dict[Tensor, Tensor] = getattr(self.optimizer, "param_to_inner_param", {})
         return copies.get(self.weight, self.weight)
-
-    def _state(self) -> Any:
-        for each in getattr(self.optimizer, "sub_optimizers", ()):
-            if any(p is self._updated for group in each.param_groups for p in group["params"]):
-                return each.state
-        return self.optimizer.state
 
 
 class OptimizerState:
@@ -167,6 +169,8 @@ class OptimizerState:
                 if kind not in present:
                     shard.create(kind, form)
         source.read([region for shard in shards for region in shard.regions(range(shard.size))])
+        for shard in self._trained:
+            from_tensors(shard.state.get(shard.updated, {}))
         if self._optimizer is None:
             return
         for leaf in leaves(self._optimizer):
@@ -200,7 +204,9 @@ def _shards(
     dealt_out = {leaf for each in _layer_wise(optimizer) for leaf in leaves(each)}
     with_clipping = _clipped_parameters(chunks)
     for number, leaf in enumerate(leaves(optimizer)):
+        offloaded = _offloaded_states(leaf.optimizer)
         for place, (weight, parameter, start) in enumerate(_weights(leaf)):
+            state = offloaded.get(weight, leaf.optimizer.state)
             unknown = f"rank {torch.distributed.get_rank()} optimizer {number} weight {place}"
             name, owners = names.get(parameter, (unknown, Owners("")))
             copy, copies = (0, 1) if leaf in dealt_out else (owners.rank, owners.size)
@@ -212,25 +218,37 @@ def _shards(
             if parameter in with_clipping and parameter.dtype != weight.dtype:
                 clipped = parameter.detach().view(-1).narrow(0, start, weight.numel())
                 clipped = clipped.view_as(weight)
-            yield _Shard(name, weight, leaf.optimizer, start, copy, copies, clipped)
+            yield _Shard(name, weight, leaf.optimizer, state, start, copy, copies, clipped)
     for parameter, (name, owners) in names.items():
         if not parameter.requires_grad and parameter.is_contiguous():
-            yield _Shard(name, parameter, None, 0, owners.rank, owners.size)
+            yield _Shard(name, parameter, None, {}, 0, owners.rank, owners.size)
 
 
 def _weights(leaf: Any) -> Iterator[tuple[Tensor, Tensor, int]]:
     """Each tensor that an optimizer updates, with its parameter and its first element there."""
     groups = [group["params"] for group in leaf.optimizer.param_groups]
     if _is_distributed(leaf):
-        for parameter, (group, place) in leaf.model_param_group_index_map.items():
-            start = leaf._get_model_param_range_map(parameter)["param"].start
-            yield groups[group][place], parameter, start
+        # Before 0.20, model_param_group_index_map is wrong for a group with both kinds.
+        kinds = zip(groups, leaf.model_fp32_groups, leaf.model_float16_groups, strict=True)
+        for weights, in_float32, in_half in kinds:
+            for weight, parameter in zip(weights, in_float32 + in_half, strict=True):
+                yield weight, parameter, leaf._get_model_param_range_map(parameter)["param"].start
         return
     halves = (each for group in getattr(leaf, "float16_groups", ()) for each in group)
     masters = (each for group in getattr(leaf, "fp32_from_float16_groups", ()) for each in group)
     parameters = dict(zip(masters, halves, strict=True))
     for weight in (each for group in groups for each in group):
         yield weight, parameters.get(weight, weight), 0
+
+
+def _offloaded_states(optimizer: Any) -> dict[Tensor, Any]:
+    """With --optimizer-cpu-offload, the state of the inner optimizer that updates each weight."""
+    return {
+        optimizer.inner_param_to_orig_param[updated]: inner.state
+        for inner in getattr(optimizer, "sub_optimizers", ())
+        for group in inner.param_groups
+        for updated in group["params"]
+    }
 
 
 def _clipped_parameters(chunks: Sequence[Any]) -> set[Tensor]:

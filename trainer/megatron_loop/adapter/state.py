@@ -8,10 +8,12 @@ FP8, the loss scale, random states and counters.
 from __future__ import annotations
 
 import copy
+import os
 import random
 from collections.abc import Iterator, MutableMapping
-from dataclasses import asdict
+from dataclasses import fields
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import torch
@@ -84,7 +86,7 @@ class TrainingState:
 
         held = counters()
         if hasattr(held, "__dataclass_fields__"):
-            counted = asdict(held)
+            counted = {field.name: getattr(held, field.name) for field in fields(held)}
         else:
             counted = {name: getattr(held, name) for name in COUNTERS if hasattr(held, name)}
         counted |= {"iteration": self.iteration, "num_floating_point_operations_so_far": self.flops}
@@ -124,7 +126,9 @@ class TrainingState:
         for scaler, saved in zip(self._scalers, values["loss scalers"], strict=True):
             vars(scaler).update(saved)
         for name, extra in values["extra state"].items():
-            self._modules[name].set_extra_state(extra)
+            # Transformer Engine asks for trust in its own pickles. These bytes are the job's own.
+            with patch.dict(os.environ, NVTE_ALLOW_UNSAFE_PICKLE_EXTRA_STATE="1"):
+                self._modules[name].set_extra_state(extra)
         self._load_tensors(tensors)
         self._random = values["random"]
         load_spike_history(*values["spikes"])
@@ -268,7 +272,7 @@ def _random_states() -> dict[str, Any]:
         "python": random.getstate(),
         "numpy": (kind, torch.from_numpy(np.asarray(keys, np.int64)), *rest),
         "torch": torch.get_rng_state(),
-        "cuda": torch.cuda.get_rng_state(),
+        "cuda": torch.cuda.default_generators[torch.cuda.current_device()].get_state(),
         "tracker": {name: megatron.convert_cuda_rng_state(each) for name, each in tracked.items()},
     }
 

@@ -1,0 +1,35 @@
+"""One job that touches most private names, for whichever megatron-core is first on the path.
+
+`make conda-test` runs it on the oldest version. All other tests have the newest.
+"""
+
+from functools import partial
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+
+from tests.megatron_loop.disturbances import lose_memory_with_workers
+from tests.megatron_loop.jobs import check_same_bits, kill, run_job
+from tests.megatron_loop.test_fewer_replicas import SCRIPT
+from tests.stock.jobs import SMALL, TUNED
+
+FLAGS = (SMALL, TUNED, "--train-iters 8 --save saved --save-interval 3")
+
+
+@pytest.mark.chaos
+def test_a_job_recovers_from_a_checkpoint_and_then_from_a_snapshot(stock, tmp_path):
+    options = {"script": SCRIPT, "transformer_engine": True}
+    job = run_job(
+        tmp_path,
+        *FLAGS,
+        gpus=1,
+        nodes=2,
+        faults=[kill(4, "backward", 1, heal_at_step=0), kill(7, "backward", heal_at_step=0)],
+        patches=[partial(lose_memory_with_workers, 0, 1)],
+        **options,
+    )
+    installed = Path(find_spec("megatron").submodule_search_locations[0]).parent
+    check_same_bits(job, stock(*FLAGS, ranks=2, checkout=installed, **options))
+    sources = [plan["state_source"] for plan in job.entries("plan")]
+    assert sources[-2:] == ["checkpoint", "peers"]
