@@ -22,6 +22,11 @@ _IMPOSSIBLE: Final = {
     r"--tp-comm-overlap\b": "Transformer Engine's Userbuffers",
     r"--moe-token-dispatcher-type flex": "needs DeepEP or HybridEP",
     r"--experimental-attention-variant gated_delta_net": "needs flash-linear-attention",
+    r"--experimental-attention-variant dsa": "needs fast-hadamard-transform",
+    r"--fine-grained-activation-offloading": "needs cuda-python",
+    r"--defer-embedding-wgrad-compute": "needs Apex",
+    r"--use-transformer-engine-op-fuser": "Transformer Engine's fused grouped MLP",
+    r"--error-injection-rate": "stock Megatron exits on purpose, for the error that is injected",
     r"--export-kd-": "needs ModelOpt and a teacher's checkpoint",
     r"--fim-data": "needs a tokenizer with tokens for fill-in-the-middle",
 }
