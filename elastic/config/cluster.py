@@ -58,7 +58,9 @@ class ClusterConfig(Settings):
     return_timeout_seconds: Seconds | None = None
     """Seconds that a job which cannot go on waits for nodes to come back; then it goes on from its
     newest checkpoint. null: it waits health.spawn_timeout_seconds for lost nodes, and where one of
-    them drains it ends with a checkpoint, to be started again."""
+    them drains it ends with a checkpoint, to be started again. On Megatron's loop, a job that can
+    neither shrink nor find a spare writes its snapshot to --save and waits so long for GPUs; it
+    resumes if they come, and else ends as saved."""
     device_memory_bytes: int = Field(
         default=0, ge=0, le=10**13, json_schema_extra={"unit": "bytes"}
     )

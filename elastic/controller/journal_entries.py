@@ -58,6 +58,7 @@ _IDENTIFYING_FIELDS: Mapping[str, tuple[str, ...]] = {
     "runs_compared": ("step",),
     "script_error": ("generation", "step", "error"),
     "snapshot_written": ("generation", "step"),
+    "steps_corrupt": ("generation", "step", "last_step"),
     "drained": ("node", "life"),
     "damaged_file": ("problem",),
     "checkpoint": ("step", "generation", "tier"),

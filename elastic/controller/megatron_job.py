@@ -7,7 +7,8 @@ Pure. It goes through the same phases as any `Job`, and differs in this:
   started, rather than shrink now and grow again a moment later.
 - **With too few GPUs** the agents write the snapshot to disk, and the job waits for devices.
 - **The script ends the job.** A job that is to end sooner has its ranks save and exit. If they are
-  gone, a last generation saves the snapshot as a checkpoint, or else the agents write it.
+  gone, a last generation saves the snapshot as a checkpoint, or else the agents write it. If the
+  end has a deadline, the agents write it first, as new ranks may take too long to start.
 """
 
 from __future__ import annotations
@@ -66,6 +67,9 @@ from everstep.ntp.layout.groups import Coordinate
 
 SAVE_ATTEMPTS = 3
 """So many last generations may fail to save a checkpoint before the agents write the snapshot."""
+WRITING_SHARE = 0.25
+"""If nothing is saved when this share of checkpoint.grace_seconds is left, the ranks are stopped
+and the agents write the snapshot."""
 
 
 class MegatronJob(Job):
@@ -156,12 +160,17 @@ class MegatronJob(Job):
             self._restart_for = cause
         elif anomaly.remedy is Remedy.ROLLBACK:
             self._rollback, self._restart_for = (anomaly.sound_before, cause), cause
+            # Megatron's tracker may name a checkpoint of these steps, which no start may load.
+            steps = {"step": anomaly.sound_before, "last_step": anomaly.step}
+            result.append(JournalEntry("steps_corrupt", {"generation": anomaly.generation} | steps))
             if not self.anomalies.may_roll_back(anomaly.step):
                 settings = self.anomalies.settings
                 self._begin_ending(
                     "halted",
                     f"{cause}, after {settings.max_rollbacks} rollbacks within "
-                    f"{settings.rollback_window_steps} steps; raise rerun.max_rollbacks to go on",
+                    f"{settings.rollback_window_steps} steps; the weights were last known to be "
+                    f"sound after iteration {anomaly.sound_before}, and the next start loads no "
+                    "later checkpoint; raise rerun.max_rollbacks to go on",
                 )
         elif anomaly.remedy is Remedy.HALT:
             self._rollback = anomaly.step, cause
@@ -309,9 +318,12 @@ class MegatronJob(Job):
             return state
         newest = max(self.committed, plan.resume_step - 1 if plan else -1)
         lost = self._rollback[1] if self._rollback else f"no snapshot of step {newest} is left"
-        if rules.resumes or rules.snapshot_on_disk is not None:
-            location = self._checkpoints.location
-            return NoPlan(f"{lost}, and no checkpoint that is known in {location} can be loaded")
+        if rules.saved is not None or rules.snapshot_on_disk is not None:
+            location, written = self._checkpoints.location, rules.snapshot_on_disk
+            reason = f"{lost}, and no checkpoint that is known in {location} can be loaded"
+            if written and self.tiers[Tier.LOCAL].is_excluded(CheckpointId(*reversed(written))):
+                reason += f"; remove {written.folder_in(location)} to start without that snapshot"
+            return NoPlan(reason)
         if newest >= rules.first_step and not self.saves.is_on:
             return NoPlan(f"{lost}, and there are no checkpoints, as the script has no --save")
         return State(rules.first_step - 1)
@@ -330,10 +342,8 @@ class MegatronJob(Job):
                 self._begin_ending("halted", self._with_first_failure(state.reason))
             return result + self._finish(None)
         self._judge_errors(state, now)
-        if self.ending is not None and not self._is_unsaved(state):
-            return result + self._finish(state)
-        if self.ending is not None and (why_not := self._why_not_save()):
-            return result + self._end_by_writing(state, why_not, now)
+        if self.ending is not None and (ends := self._end_without_ranks(state, now)):
+            return result + ends
         restart, situation = self._restart(state), self.situation(now)
         plan = plan_restart(self.shape, situation, restart)
         if (waits := self._await_replacement(situation, restart, plan, now)) is not None:
@@ -498,21 +508,49 @@ class MegatronJob(Job):
             return self._finish(None, "that took too long")
         if self._announced is not None:
             return self._store_ending(now)
+        if self._is_short_of_time(now) and not self._is_saved(None):
+            return self._store_ending(now) + self.announce(ending.reason, True, now)
         if plan.snapshots.saves_first:
             seconds = self.limits.progress_initial_seconds + self._checkpoints.timeout_seconds
             is_late = now >= self._planned_at + seconds
             return self.halt(f"saving took more than {duration(seconds)}", now) if is_late else []
-        if ending.outcome in SAYS_MORE:
+        # Ranks that are starting may not get to save before the deadline.
+        is_recovering = self.ran != self.generation and bool(plan.snapshots.holders)
+        if ending.outcome in SAYS_MORE or is_recovering:
             return self._store_ending(now) + self.announce(ending.reason, True, now)
         if self.ran == self.generation:
             return self._store_ending(now, self.generation)
-        if not plan.snapshots.holders and self.committed < plan.resume_step:
+        if self.committed < plan.resume_step:
             # The ranks are still loading from disk, so there is nothing new to save.
             return self._finish(None)
         return self._store_ending(now)
 
-    def _why_not_save(self) -> str:
+    def _is_short_of_time(self, now: float) -> bool:
+        """Whether the time until the job must end is needed to write the snapshot."""
+        seconds = WRITING_SHARE * self._checkpoints.grace_seconds
+        return self.ending is not None and now >= self.ending.deadline - seconds
+
+    def _end_without_ranks(self, state: State, now: float) -> list[Effect]:
+        """What is to be done for a job that is ending; nothing: ranks are to save `state`."""
+        assert self.ending is not None
+        has_deadline = self.ending.deadline < math.inf
+        # torchrun cannot load a snapshot, so the time that is left is used to make it a checkpoint.
+        converts = has_deadline and bool(state.holders) and not self.saves.holds(state.step - 1)
+        if not (self._is_unsaved(state) or (converts and self.saves.is_on)):
+            return self._finish(state)
+        if why_not := self._why_not_save(now):
+            return self._end_by_writing(state, why_not, now)
+        return self._write(state, now) if has_deadline else []
+
+    def _write(self, state: State, now: float) -> list[Effect]:
+        """Have the agents write the snapshot for the job's end, unless they have or cannot."""
+        order = self._writes.begin(state, now) if self._is_unsaved(state) else []
+        return self._store_ending(now) + order if order else []
+
+    def _why_not_save(self, now: float) -> str:
         """Why no generation is to save a checkpoint for the job that is ending; empty: one is."""
+        if self._is_short_of_time(now):
+            return "that took too long"
         newest_first = (self.plans[number] for number in sorted(self.plans, reverse=True))
         tried = list(takewhile(lambda p: p.snapshots and p.snapshots.saves_first, newest_first))
         if tried and (errors := self._errors.came_in(tried[0].generation)):
@@ -523,8 +561,8 @@ class MegatronJob(Job):
 
     def _end_by_writing(self, state: State, why: str, now: float) -> list[Effect]:
         """No ranks can save a checkpoint, because of `why`: have the agents write the snapshot."""
-        if order := self._writes.begin(state, now):
-            return self._store_ending(now) + order
+        if order := self._write(state, now):
+            return order
         problem = f"{why}; nor could the snapshot be written: {self._writes.problem}"
         return self._finish(state, problem)
 

@@ -20,8 +20,25 @@ from everstep.elastic.planning.job_shape import MegatronRules
 from everstep.elastic.protocol.messages import StepDone
 
 
+def journaled_checkpoints(journaled: Collection[EntryId]) -> list[CheckpointId]:
+    """The checkpoints that the journal names, by step and then by generation."""
+    saves = (each for each in journaled if each[0] == "checkpoint" and each[-1] == Tier.SHARED)
+    return sorted(CheckpointId(*each[1:3]) for each in saves)
+
+
+class CorruptSteps:
+    """The steps whose weights were found to be wrong after they had been committed."""
+
+    def __init__(self, journaled: Collection[EntryId]) -> None:
+        self._ranges = [each[1:] for each in journaled if each[0] == "steps_corrupt"]
+
+    def include(self, generation: int, step: int) -> bool:
+        """Whether what `generation` saved of `step` is among them."""
+        return any(generation <= of and first <= step <= last for of, first, last in self._ranges)
+
+
 class MegatronSaves(Saves):
-    """The checkpoints of a job with so many `workers`, beginning with the one that it loads."""
+    """The checkpoints of a job with so many `workers`."""
 
     def __init__(
         self, settings: CheckpointConfig, rules: MegatronRules, workers: int, now: float
@@ -32,9 +49,6 @@ class MegatronSaves(Saves):
         super().__init__(settings, workers, now)
         self.is_listed = True
         self._rules = rules
-        on_disk = rules.snapshot_on_disk
-        if rules.resumes and (on_disk is None or on_disk.step >= rules.first_step):
-            self.record_known(CheckpointId(rules.first_step - 1, 0))
 
     @property
     def newest(self) -> CheckpointId | None:
@@ -54,24 +68,29 @@ class MegatronSaves(Saves):
         return any(generation < later and step >= first for later, first in self._taken_back)
 
     def recall(self, journaled: Collection[EntryId]) -> None:
-        """Learn the checkpoints that the journal names.
+        """Learn the checkpoints that the journal, the plans and the launcher name.
 
         Those of earlier starts count only if this start continues from --save, and only if they
         are older than what it loads.
         """
-        rules = self._rules
-        continues = rules.resumes or rules.snapshot_on_disk is not None
-        loaded = {each.step for each in self._complete}
-        for event, *fields in journaled:
-            if event == "checkpoint" and fields[-1] == Tier.SHARED:
-                checkpoint = CheckpointId(*fields[:2])
-                if checkpoint.step >= rules.first_step:
-                    # If it is of an earlier start, the first plan of this one has taken it back.
-                    is_known = bool(self._plans)
-                else:
-                    is_known = continues and checkpoint.step not in loaded
-                if is_known:
-                    self.record_known(checkpoint)
+        rules, is_running = self._rules, bool(self._plans)
+        continues = rules.saved is not None or rules.snapshot_on_disk is not None
+        # A newer one of an earlier start has been taken back by the first plan of this one.
+        known = [
+            each
+            for each in journaled_checkpoints(journaled)
+            if (continues if each.step < rules.first_step else is_running)
+        ]
+        known += filter(None, (plan.checkpoint for plan in self._plans.values()))
+        # A step has one folder, which its newest save has overwritten.
+        by_step = {each.step: each for each in sorted(known)}
+        # A job that is running may have given up the one that this controller found in --save.
+        if rules.saved is not None and not (is_running and rules.saved.step in by_step):
+            by_step[rules.saved.step] = rules.saved
+        corrupt = CorruptSteps(journaled)
+        for each in by_step.values():
+            if not corrupt.include(each.generation, each.step):
+                self.record_known(each)
 
     def record_step(self, report: StepDone, now: float) -> None:
         """A step is committed. Megatron decides by itself whether it saves that step."""

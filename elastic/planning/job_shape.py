@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
-from everstep.elastic.checkpoint.manifest import Unsettled
+from everstep.elastic.checkpoint.manifest import CheckpointId, Unsettled
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import AtomCounts, AtomSizes
@@ -61,8 +61,9 @@ class MegatronRules:
     """As in `elastic.protocol.snapshots.SnapshotPlan`."""
     first_step: int = 0
     """The step with which this start of the job begins, which is the iteration that it loads."""
-    resumes: bool = False
-    """Whether it loads that from the run's own --save, and not as the script's flags say."""
+    saved: CheckpointId | None = None
+    """The checkpoint in the run's own --save from which it resumes; None: it starts as the script's
+    flags say. Its generation is the newest in the journal, so that only later ones take it back."""
     snapshot_on_disk: SnapshotId | None = None
     """What it loads instead, if agents wrote a snapshot that is newer than every checkpoint."""
     context: int = 1

@@ -12,7 +12,7 @@ import os
 import re
 import secrets
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
@@ -31,16 +31,14 @@ _FOLDER = re.compile(r"snapshot-(\d+)-g(\d+)")
 _FILE = re.compile(r"rank-(\d+)-of-(\d+)-([0-9a-f]+)\.share")
 
 
-def folder_of(save: str, snapshot: SnapshotId) -> str:
-    """Where a snapshot of the job with this --save is written."""
-    return snapshot.folder_in(save)
-
-
-def newest_on_disk(save: str) -> SnapshotId | None:
-    """The complete snapshot with the highest step; None if there is none."""
+def newest_on_disk(
+    save: str, counts: Callable[[SnapshotId], bool] = lambda _: True
+) -> SnapshotId | None:
+    """The complete snapshot with the highest step, of those that count; None if there is none."""
     # Generations are counted anew in each start of a job, so only steps can be compared.
-    newest_first = sorted(_on_disk(save), key=lambda each: (each.step, each), reverse=True)
-    return next((each for each in newest_first if share_files(folder_of(save, each))), None)
+    found = filter(counts, _on_disk(save))
+    newest_first = sorted(found, key=lambda each: (each.step, each), reverse=True)
+    return next((each for each in newest_first if share_files(each.folder_in(save))), None)
 
 
 def remove_up_to(save: str, step: int) -> None:
@@ -48,7 +46,7 @@ def remove_up_to(save: str, step: int) -> None:
     cannot be removed stays, and does no harm."""
     for snapshot in _on_disk(save):
         if snapshot.step <= step:
-            shutil.rmtree(folder_of(save, snapshot), ignore_errors=True)
+            shutil.rmtree(snapshot.folder_in(save), ignore_errors=True)
 
 
 def share_files(folder: str) -> list[Path]:

@@ -53,7 +53,7 @@ from everstep.elastic.protocol.plan_history import publication
 from everstep.elastic.protocol.snapshots import SnapshotId, SnapshotPlan
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.snapshots.client import SnapshotWriter
-from everstep.elastic.snapshots.files import folder_of, newest_on_disk
+from everstep.elastic.snapshots.files import newest_on_disk
 from everstep.elastic.store.memory import MemoryStore
 from everstep.elastic.store.port import Change
 from everstep.health.events import DeviceId, FaultKind
@@ -498,7 +498,7 @@ def test_snapshots_are_reported_and_fenced_with_the_answers_and_end_with_the_lif
         )
         await node.received(node.devices[0])
         for snapshot in (SnapshotId(1, 0), restore):
-            await node.command(WriteSnapshot(snapshot, (0,), folder_of(str(tmp_path), snapshot)))
+            await node.command(WriteSnapshot(snapshot, (0,), snapshot.folder_in(str(tmp_path))))
             progress = await node.written(lambda m: isinstance(m, NodeProgress))
             (written,) = progress.reports
             assert (written.snapshot, not written.problem) == (snapshot, snapshot == restore)

@@ -455,9 +455,7 @@ def test_an_invalid_request_ends_its_connection_and_is_counted(nodes: Nodes, sen
 
 
 def write(nodes: Nodes, node: int, save: Path, snapshot: SnapshotId, *writers: int) -> Any:
-    nodes.servers[node].write(
-        WriteSnapshot(snapshot, writers, files.folder_of(str(save), snapshot))
-    )
+    nodes.servers[node].write(WriteSnapshot(snapshot, writers, snapshot.folder_in(str(save))))
     return nodes.notice()
 
 
@@ -470,13 +468,13 @@ def test_a_snapshot_on_disk_is_complete_once_all_writers_are_done(
     assert write(nodes, 0, tmp_path, FIRST, 0, 0, 1) == SnapshotWritten(0, FIRST)
     assert files.newest_on_disk(save) is None
     with pytest.raises(SnapshotLost, match="does not have a file for every rank"):
-        nodes.reader(folder=files.folder_of(save, FIRST))
+        nodes.reader(folder=FIRST.folder_in(save))
     assert write(nodes, 1, tmp_path, FIRST, 0, 0, 1) == SnapshotWritten(1, FIRST)
     assert files.newest_on_disk(save) == FIRST
 
     for server in nodes.servers:
         server.close()
-    reader = nodes.reader(folder=files.folder_of(save, FIRST))
+    reader = nodes.reader(folder=FIRST.folder_in(save))
     assert reader.world_size == 3
     for rank in range(3):
         assert reader.index(rank) == f"index 0 {rank}".encode()
@@ -525,7 +523,7 @@ def test_the_newest_on_disk_has_the_highest_step_and_goes_with_a_checkpoint(tmp_
     # Two starts of the job have each written a half of step 30.
     starts = {SnapshotId(7, 10): "aa", SnapshotId(2, 20): "bb", SnapshotId(1, 30): "cd"}
     for snapshot, tokens in starts.items():
-        folder = Path(files.folder_of(save, snapshot))
+        folder = Path(snapshot.folder_in(save))
         folder.mkdir(parents=True)
         for rank, token in enumerate(tokens):
             (folder / files.share_name(rank, 2, token)).touch()

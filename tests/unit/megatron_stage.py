@@ -31,9 +31,11 @@ from everstep.elastic.planning.job_shape import (
     PlacementRules,
     megatron_shape,
 )
+from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.keys import agent_key, key_of
 from everstep.elastic.protocol.messages import (
     AgentRecord,
+    Anomaly,
     NodeProgress,
     NodeReport,
     PhaseDone,
@@ -46,6 +48,7 @@ from everstep.elastic.protocol.messages import (
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId
 from everstep.elastic.protocol.topology import INCARNATIONS_PER_LIFE, Member
+from everstep.elastic.run_files.journal import Recorder
 from everstep.health.events import DeviceId
 
 LIMITS = limits(max_recoveries=30)
@@ -68,7 +71,8 @@ def shape_of(
 class MegatronStage:
     """By default three replicas of two ranks, each on a node of its own, whose first generation
     runs. `effects` are all so far, and `memory` has the ranks that each node holds of each
-    snapshot. With `successors`, a new leader takes over before every event but a tick."""
+    snapshot. With `successors`, a new leader takes over before every event but a tick. A
+    `recorder` writes the real journal."""
 
     def __init__(
         self,
@@ -78,6 +82,7 @@ class MegatronStage:
         successors: bool = False,
         journaled: tuple[tuple[Any, ...], ...] = (),
         runs: bool = True,
+        recorder: Recorder | None = None,
     ) -> None:
         self.shape = shape or shape_of()
         self.devices = devices_of(self.shape, spares=spares)
@@ -88,7 +93,8 @@ class MegatronStage:
         self.ready = {device: Member(device, 1) for device in self.devices}
         self.lives = {device.node: 1 for device in self.devices}
         self._stored: dict[str, Any] = {}
-        self._journaled = set(journaled)
+        self._recorder = recorder
+        self._journaled = recorder.entry_ids if recorder else set(journaled)
         self._statuses: dict[Member, Any] = {}
         self.succeed()
         for node in self.lives:
@@ -119,6 +125,9 @@ class MegatronStage:
         for effect in effects:
             if isinstance(effect, Send):
                 self._stored[key_of("job", effect.message)] = effect.message
+            elif self._recorder is not None:
+                self._recorder.record(self.now, effect)
+                self._recorder.write()
             elif isinstance(effect, JournalEntry) and (id := entry_id(effect.event, effect.fields)):
                 self._journaled.add(id)
 
@@ -235,6 +244,12 @@ class MegatronStage:
     def script_ends(self, step: int, rank: int = 0, *, is_early: bool = False) -> None:
         member = self.ranks[rank]
         self.report(member.device.node, ScriptEnded(self.plan.generation, member, step, is_early))
+
+    def weights_differ(self, step: int, sound_before: int) -> None:
+        first, found = self.ranks[0], (AnomalyKind.WEIGHTS, Diagnosis.PERSISTENT, Remedy.ROLLBACK)
+        rest = (), "the hashes differ", 0.0, 0.0, sound_before
+        self.report(first.device.node, Anomaly(self.plan.generation, first, step, 0, *found, *rest))
+        self.answer()
 
     def raises(self, step: int, *ranks: int, error: str = "ValueError: bad sample") -> None:
         """These ranks raise, and all agents answer the announcement that follows."""

@@ -174,7 +174,10 @@ def megatron(
     faults: FaultsFile = None,
     run_dir: Annotated[
         Path | None,
-        typer.Option(help="Where the run's files go; default SAVE/run, or runs/JOB-TIME."),
+        typer.Option(
+            help="Where the run's files go; default SAVE/run, or runs/JOB-TIME. Under srun or "
+            "torchrun, and on several hosts, the default is runs/SCRIPT."
+        ),
     ] = None,
     dry_run: Annotated[
         bool,

@@ -1,11 +1,12 @@
 """Which training loop a script runs on, and the job that it amounts to there.
 
-A run that has begun stays on its loop. A new one gets everstep's loop if that accepts the job, and
-else Megatron's, which needs GPUs.
+A run that has begun stays on its loop, and so do the checkpoints in --save. A new one gets
+everstep's loop if that accepts the job, and else Megatron's, which needs GPUs.
 """
 
 from __future__ import annotations
 
+import re
 import tempfile
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -22,7 +23,7 @@ from everstep.trainer.config.script import Script
 from everstep.trainer.launch import megatron_job
 from everstep.trainer.launch.job_code import final_code
 from everstep.trainer.launch.megatron_job import Flags, check_against_flags, read_flags
-from everstep.trainer.launch.megatron_start import loop_of_run
+from everstep.trainer.launch.megatron_start import loop_of_run, loop_of_save
 from everstep.trainer.launch.preflight import count_accelerators
 from everstep.trainer.launch.script_job import (
     Read,
@@ -36,6 +37,9 @@ from everstep.trainer.model.apart import apart
 from everstep.trainer.model.job_shape import job_shape
 
 ON_GPUS: Final = "on GPUs, Megatron's own loop takes any flags: everstep megatron --loop megatron"
+IO_ERROR: Final = re.compile(r"\[Errno \d+\]|\b(OS|Timeout)Error: |\.bin files cannot be found")
+"""Finds an I/O error in a refusal, which comes from another process as text. The last alternative
+is the assertion with which Megatron reports missing data."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,7 +92,18 @@ def chosen_job(launch: Launch) -> ScriptJob:
     if run_dir is not None and (begun := loop_of_run(run_dir)):
         job = job if begun == job.config.script.loop else _on(begun, launch)
         return job._replace(why=f"the run in {run_dir} began on it")
+    save = job.config.checkpoint.location
+    saved_on = loop_of_save(save)
+    # Without GPUs, Megatron's checkpoint can only give everstep's loop its first weights.
+    if saved_on == "everstep" or (saved_on == "megatron" and _may_use_gpus(launch)):
+        job = job if saved_on == job.config.script.loop else _on(saved_on, launch)
+        return job._replace(why=f"--save {save} has its checkpoints")
     return job
+
+
+def _may_use_gpus(launch: Launch) -> bool:
+    """A dry run may be for another machine."""
+    return count_accelerators() != 0 or launch.is_dry_run
 
 
 def _on(loop: str, launch: Launch) -> ScriptJob:
@@ -98,7 +113,7 @@ def _on(loop: str, launch: Launch) -> ScriptJob:
 
 
 def _first_that_accepts(launch: Launch) -> ScriptJob:
-    if count_accelerators() == 0 and not launch.is_dry_run:
+    if not _may_use_gpus(launch):
         try:
             return _on("everstep", launch)
         except ModelRefused as error:
@@ -113,6 +128,12 @@ def _first_that_accepts(launch: Launch) -> ScriptJob:
             return unfit._replace(why="it accepts the job")
         except (ModelRefused, ConfigError) as error:
             refusal = str(error)
+    if IO_ERROR.search(refusal):
+        # The run would stay on Megatron's loop, even if the files can be read a moment later.
+        raise ModelRefused(
+            f"{refusal}\nan I/O error does not decide the loop: start again when the files can be "
+            "read, or give --loop megatron"
+        )
     try:
         if isinstance(readings.megatron, str):
             raise ModelRefused(readings.megatron)

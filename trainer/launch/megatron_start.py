@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from everstep.elastic.checkpoint.folder import folders
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.checkpoint.megatron_tracker import latest_iteration
 from everstep.elastic.launch.code import Code
@@ -21,33 +22,38 @@ from everstep.elastic.launch.restart import Restart
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.run_files.earlier_run import EarlierRun, read_config, read_earlier
-from everstep.elastic.run_files.lines import read_lines
-from everstep.elastic.run_files.run_dir import JOURNAL, STEPS
-from everstep.elastic.snapshots.files import folder_of, newest_on_disk
+from everstep.elastic.run_files.run_dir import STEPS
+from everstep.elastic.snapshots.files import newest_on_disk
 from everstep.health.words import counted
 from everstep.trainer.config.megatron import LoadConfig
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.launch.megatron_history import History
 from everstep.trainer.launch.resume import Resumable, Unreadable, earlier_run
 
 
 @dataclass(frozen=True, slots=True)
 class MegatronStart(Resumable):
     """`saved` is the iteration of the newest checkpoint in `save`, if it has one. The job starts
-    after `iteration`, which it loads from `source`, or from nowhere if that is empty. The other
-    fields are those of `MegatronRules`."""
+    after `iteration`, which it loads from `source`, or from nowhere if that is empty. `checkpoint`
+    and `snapshot_on_disk` are as in `MegatronRules`. `notes` say which newer states it ignores."""
 
     save: str = ""
     saved: int | None = None
     iteration: int = 0
     source: str = ""
-    resumes: bool = False
+    checkpoint: CheckpointId | None = None
     snapshot_on_disk: SnapshotId | None = None
+    is_own_save: bool = False
+    """Whether the run in the directory has saved what is in `save`."""
+    notes: tuple[str, ...] = ()
 
     @property
     def newest(self) -> CheckpointId | None:
         """The newest state in --save."""
         if self.snapshot_on_disk is not None:
             return CheckpointId(self.snapshot_on_disk.step, self.snapshot_on_disk.generation)
+        if self.is_own_save:
+            return self.checkpoint
         return CheckpointId(self.saved - 1, 0) if self.saved else None
 
     def shaped(self, shape: JobShape) -> JobShape:
@@ -56,7 +62,7 @@ class MegatronStart(Resumable):
         rules = replace(
             shape.megatron,
             first_step=self.iteration,
-            resumes=self.resumes,
+            saved=self.checkpoint,
             snapshot_on_disk=self.snapshot_on_disk,
         )
         return replace(shape, megatron=rules)
@@ -65,7 +71,7 @@ class MegatronStart(Resumable):
         """How the run continues, with Megatron's name of the checkpoint."""
         if (restart := Resumable.restart(self, now, code)) is None:
             return None
-        name = f"iter_{self.iteration:07}" if self.resumes else None
+        name = f"iter_{self.iteration:07}" if self.checkpoint else None
         name = self.snapshot_on_disk.folder if self.snapshot_on_disk else name
         return replace(restart, fields={**restart.fields, "checkpoint": name})
 
@@ -75,6 +81,7 @@ class MegatronStart(Resumable):
         if not self.iteration:
             weights = f", with the weights in {self.source}" if self.source else ""
             how = f"it starts with the first iteration{weights}"
+        how = "; ".join((how, *self.notes))
         if self.earlier is not None:
             steps = counted(self.earlier.committed_steps, "committed step")
             return f"{run_dir} has a run with {steps}: {how}"
@@ -105,19 +112,50 @@ def _start(config: RunConfig, run_dir: Path, earlier: EarlierRun | None) -> Mega
     save = config.checkpoint.location if config.checkpoint.is_on else ""
     saved = latest_iteration(save) if save else None
     found = MegatronStart(earlier, save=save, saved=saved)
+    history = History(run_dir) if earlier is not None else History()
     is_same_job = earlier is not None and earlier.job == config.job
     # Where --load is --save, the checkpoint may be the one that the user brought.
-    if saved and is_same_job and (not _is_same(load.folder, save) or _has_saved(run_dir)):
-        found = replace(found, iteration=saved, source=save, resumes=True)
+    if saved and is_same_job and (not _is_same(load.folder, save) or history.checkpoints):
+        found = _resumed(found, saved, history, load)
     else:
         iteration, source = _as_flags_say(load)
         found = replace(found, iteration=iteration, source=source)
-    # Agents write a snapshot there if too few GPUs are left for Megatron to save a checkpoint.
-    written = newest_on_disk(save) if save else None
+    # Agents write a snapshot there if Megatron cannot save a checkpoint, or not in time.
+    written = newest_on_disk(save, history.has_snapshot) if save else None
     if written is not None and written.step >= found.iteration:
-        source = folder_of(save, written)
+        source = written.folder_in(save)
         found = replace(found, iteration=written.step + 1, source=source, snapshot_on_disk=written)
+    if found.checkpoint or found.snapshot_on_disk:
+        found = replace(found, notes=(*found.notes, *_non_persistent(found, load)))
     return found
+
+
+def _resumed(found: MegatronStart, saved: int, history: History, load: LoadConfig) -> MegatronStart:
+    """The start of a run whose tracker names iteration `saved`. Raises OSError."""
+    found, sound = replace(found, is_own_save=True), [saved]
+    if history.is_corrupt(saved):
+        note = f"the checkpoint of iteration {saved} is not loaded, as its weights may be corrupt"
+        found = replace(found, notes=(note,))
+        older = history.sound_before(saved)
+        sound = [each for each in older if Path(found.save, f"iter_{each:07}").is_dir()]
+    if sound:
+        checkpoint = CheckpointId(max(sound) - 1, history.generation)
+        return replace(found, iteration=max(sound), source=found.save, checkpoint=checkpoint)
+    if _is_same(load.folder, found.save):
+        # The ranks then load what they loaded at the run's first start.
+        first = history.first_iteration
+        return replace(found, iteration=first, source=found.save if first else "")
+    iteration, source = _as_flags_say(load)
+    return replace(found, iteration=iteration, source=source)
+
+
+def _non_persistent(found: MegatronStart, load: LoadConfig) -> Iterator[str]:
+    """Notes on global non-persistent checkpoints that are newer than what the run resumes from."""
+    is_of_load = load.non_persistent in (None, f"{load.folder}/non_persistent")
+    folder = f"{found.save}/non_persistent" if is_of_load else str(load.non_persistent)
+    with suppress(OSError):
+        if (iteration := latest_iteration(folder) or 0) > found.iteration:
+            yield f"the non-persistent checkpoint of iteration {iteration} in {folder} is not used"
 
 
 def start_problems(found: MegatronStart, config: RunConfig, run_dir: Path) -> Iterator[str]:
@@ -128,17 +166,57 @@ def start_problems(found: MegatronStart, config: RunConfig, run_dir: Path) -> It
             f"{run_dir} has a run of job {earlier.job}, and this is job {config.job}; choose "
             "another --run-dir, or set job to that name"
         )
+    elif (other := _other_save(found, run_dir)) is not None:
+        before, now = (f"--save {each}" if each else "no --save" for each in (other, found.save))
+        yield (
+            f"{run_dir} has a run with {before}, and this job has {now}; choose another --run-dir "
+            "for it, and give --load if it is to continue from checkpoints that were moved"
+        )
+    elif not found.is_own_save and loop_of_save(found.save) == "everstep":
+        yield (
+            f"--save {found.save} has checkpoints of everstep's loop, which Megatron cannot load; "
+            "give --loop everstep to resume from them, or choose another --save"
+        )
     elif found.snapshot_on_disk is not None and (earlier is None or earlier.job is None):
         yield (
             f"{found.source} has the newest state of a run that is not in {run_dir}; give that "
             "run's --run-dir, or remove the snapshot, or choose another --save"
         )
-    elif not (found.saved is None or found.resumes or _is_same(load, found.save)):
+    elif not (found.saved is None or found.is_own_save or _is_same(load, found.save)):
         yield (
             f"--save {found.save} has a checkpoint of iteration {found.saved}, which this new run "
             f"would not load and may overwrite; give --load {found.save} to resume from it, or "
             "choose another --save"
         )
+
+
+def _other_save(found: MegatronStart, run_dir: Path) -> str | None:
+    """The --save of the run in the directory, if it has trained with another one; empty: none."""
+    earlier = found.earlier
+    if earlier is None or not earlier.committed_steps or "checkpoint" not in earlier.config:
+        return None
+    location = str(earlier.config["checkpoint"].get("location", ""))
+    before = location if Path(location).is_absolute() else ""
+    if not (before and found.save):
+        return None if before == found.save else before
+    # A run directory in --save was moved with it.
+    is_moved = _is_same(str(run_dir.absolute().parent), found.save)
+    return None if is_moved or _is_same(before, found.save) else before
+
+
+def loop_of_save(save: str) -> str | None:
+    """The loop whose checkpoints are in a --save folder; None if it has none.
+
+    A run on everstep's loop may have taken its first weights from Megatron's checkpoint there.
+    """
+    if not Path(save).is_absolute():
+        return None
+    with suppress(OSError):
+        if folders(save):
+            return "everstep"
+        if latest_iteration(save):
+            return "megatron"
+    return None
 
 
 def loop_of_run(run_dir: Path) -> str | None:
@@ -167,8 +245,3 @@ def _as_flags_say(load: LoadConfig) -> tuple[int, str]:
 
 def _is_same(folder: str | None, other: str) -> bool:
     return folder is not None and os.path.realpath(folder) == os.path.realpath(other)
-
-
-def _has_saved(run_dir: Path) -> bool:
-    entries = read_lines(run_dir / JOURNAL, dict[str, Any], on_damage=lambda _: None)
-    return any(entry.get("event") == "checkpoint" for _, entry in entries)

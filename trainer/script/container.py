@@ -8,9 +8,8 @@ from math import ceil
 from pathlib import Path
 from typing import Any
 
+from everstep.elastic.checkpoint.megatron_tracker import TRACKER
 from everstep.ntp.layout.description import ModelRefused
-
-TRACKER = "latest_checkpointed_iteration.txt"
 
 
 def settings_of(container: Any, model: Any, length: int, notes: list[str]) -> dict[str, Any]:

@@ -6,11 +6,10 @@ from pathlib import Path
 
 from everstep.elastic.checkpoint.folder import list_checkpoints
 from everstep.elastic.checkpoint.manifest import checkpoint_id
+from everstep.elastic.checkpoint.megatron_tracker import TRACKER
 from everstep.elastic.config.limits import read_limited
 from everstep.ntp.layout.description import ModelRefused
 from everstep.trainer.config.file import load
-
-LATEST = "latest_checkpointed_iteration.txt"
 
 
 def newest_checkpoint(where: str) -> str:
@@ -36,7 +35,7 @@ def pinned(initial: str) -> str:
         return initial
     if kind != "megatron":
         return newest_checkpoint(initial)
-    if ((folder := Path(name).expanduser().absolute()) / LATEST).exists():
-        latest = read_limited(folder / LATEST).decode().strip()
+    if ((folder := Path(name).expanduser().absolute()) / TRACKER).exists():
+        latest = read_limited(folder / TRACKER).decode().strip()
         folder /= f"iter_{int(latest):07}" if latest.isdecimal() else latest
     return f"megatron:{folder}"

@@ -17,10 +17,10 @@ from torch.distributed.checkpoint import metadata as records
 from torch.distributed.checkpoint.filesystem import _StorageInfo
 
 from everstep.elastic.checkpoint.manifest import StateKind
+from everstep.elastic.checkpoint.megatron_tracker import TRACKER
 from everstep.ntp.layout.atoms import EXPERT, VOCAB_ROW, TensorSpec, Update
 from everstep.ntp.layout.description import ModelRefused
 from everstep.trainer.weights.hf_names import Cut
-from everstep.trainer.weights.places import LATEST
 from everstep.trainer.weights.sources import Saved, Source
 from everstep.trainer.weights.torch_records import read_records
 
@@ -149,7 +149,7 @@ def write_torch_dist(
     backends = {"sharded_backend": "torch_dist", "common_backend": "torch"}
     versions = {f"{name}_version": 1 for name in backends}
     (folder / "metadata.json").write_text(json.dumps(backends | versions))
-    (out / LATEST).write_text("release")
+    (out / TRACKER).write_text("release")
 
 
 _Index = tuple[int, ...]

@@ -58,7 +58,7 @@ def save(tmp_path: Path) -> Path:
     (tmp_path / "iter_0000030/__0_0.distcp").write_bytes(b"PK")
     (tmp_path / "latest_checkpointed_iteration.txt").write_text("20")
     for step, world_size in ((33, 1), (35, 2)):
-        folder, buffer = files.folder_of(str(tmp_path), SnapshotId(2, step)), memoryview(b"weights")
+        folder, buffer = SnapshotId(2, step).folder_in(str(tmp_path)), memoryview(b"weights")
         path = Path(folder, files.share_name(0, world_size, "token"))
         files.write_share(path, checksums_of(buffer, b"index"), b"index", buffer)
     return tmp_path

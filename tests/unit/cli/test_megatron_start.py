@@ -12,14 +12,19 @@ from pathlib import Path
 import pytest
 import torch
 import yaml
+from megatron_stage import MegatronStage, shape_of
 
 from everstep.elastic.allocation.allocation import Allocation
+from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER, TRAIN_STATE, latest_iteration
+from everstep.elastic.protocol.messages import CheckpointRefused
 from everstep.elastic.protocol.snapshots import SnapshotId
-from everstep.elastic.snapshots.files import folder_of, share_name
+from everstep.elastic.run_files.journal import Recorder
+from everstep.elastic.snapshots.files import share_name
+from everstep.ntp.layout.description import ModelRefused
 from everstep.trainer.config.file import ConfigError, load, overridden
 from everstep.trainer.config.script import Script
-from everstep.trainer.launch import megatron_job, preflight
+from everstep.trainer.launch import loop_choice, megatron_job, preflight
 from everstep.trainer.launch.megatron_job import Flags, job_settings
 from everstep.trainer.launch.prepare import Existing, Role, RunRefused, newest_saved, prepare
 from everstep.trainer.model.job_shape import job_shape
@@ -59,18 +64,45 @@ class Job:
 
     def start(self, **load_flags):
         rules = self.prepare(**load_flags).run.shape.megatron
-        return rules.first_step, rules.resumes
+        return rules.first_step, rules.saved is not None
+
+    def controlled(self, *iterations, runs=True):
+        """A start with a real controller and journal, whose ranks save these iterations."""
+        _, run, found = self.prepare()
+        self.run_dir.mkdir(parents=True, exist_ok=True)
+        recorder = Recorder(self.run_dir, "pretrain", {}, lambda *_: None)
+        recorder.add_entry(0.0, "start" if recorder.is_new else "restart", {"job": "pretrain"})
+        shape = replace(shape_of(), megatron=run.shape.megatron)
+        stage = MegatronStage(shape, recorder=recorder, runs=runs)
+        assert stage.plan.resume_step == found.iteration, found.describe(self.run_dir)
+        self.saves(stage, *iterations)
+        return stage
+
+    def saves(self, stage, *iterations):
+        for iteration in iterations:
+            stage.commit(iteration - 1)
+            (saved(self.save, iteration) / f"iter_{iteration:07}").mkdir(exist_ok=True)
+            stage.seal(iteration - 1)
+
+    def replace_controller(self, stage):
+        """A controller that starts only now takes over."""
+        late = self.prepare(role=Role(has_controller=True)).run.shape.megatron
+        stage.shape = replace(stage.shape, megatron=late)
+        stage.succeed()
 
     def has_run(self, steps, *events, loop="megatron", outcome="saved"):
         self.run_dir.mkdir(parents=True, exist_ok=True)
-        entries = [{"event": "start", "job": "pretrain"}, *({"event": each} for each in events)]
+        last = {"step": steps - 1, "generation": 1, "tier": "shared"}
+        entries = [{"event": "start", "job": "pretrain"}, *({"event": e} | last for e in events)]
         (self.run_dir / "journal.jsonl").write_text("".join(f"{json.dumps(e)}\n" for e in entries))
         (self.run_dir / "steps.jsonl").write_text(f'{{"step": {steps - 1}}}\n' if steps else "")
         (self.run_dir / "summary.json").write_text(json.dumps({"outcome": outcome}))
-        (self.run_dir / "config.yaml").write_text(f"script: {{loop: {loop}}}")
+        (self.run_dir / "config.yaml").write_text(
+            yaml.safe_dump({"script": {"loop": loop}, "checkpoint": self.settings["checkpoint"]})
+        )
 
     def has_snapshot(self, snapshot_id):
-        (folder := Path(folder_of(str(self.save), snapshot_id))).mkdir(parents=True)
+        (folder := Path(snapshot_id.folder_in(str(self.save)))).mkdir(parents=True)
         (folder / share_name(0, 1, "token")).touch()
 
 
@@ -78,6 +110,23 @@ def saved(folder, iteration):
     folder.mkdir(parents=True, exist_ok=True)
     (folder / TRACKER).write_text(f"{iteration}\n")
     return folder
+
+
+def lose_memory(stage):
+    """All snapshots are lost. Returns the iteration from which the job then resumes."""
+    stage.memory.clear()
+    stage.replace(stage.kill(stage.devices[0], starting=True))
+    stage.answer()
+    return stage.plan.resume_step
+
+
+def refuse(stage):
+    """The ranks cannot load what the plan names."""
+    plan = stage.plan
+    what = plan.checkpoint or CheckpointId(*reversed(plan.snapshots.restore))
+    tier = Tier.SHARED if plan.checkpoint else Tier.LOCAL
+    stage.report(0, CheckpointRefused(plan.generation, stage.ranks[0], what, "cut short", tier))
+    stage.answer()
 
 
 @pytest.fixture
@@ -142,6 +191,169 @@ def test_a_run_that_has_saved_resumes_from_there_whatever_the_flags_say(job):
     assert f"resumes after iteration 20, from {job.save}" in found.describe(job.run_dir)
     assert found.restart({}).fields["checkpoint"] == "iter_0000020"
     assert newest_saved(job.config(), job.run_dir).step == 19
+
+
+def test_every_start_resumes_from_the_newest_checkpoint(job):
+    starts = [job.controlled(iteration).plan.resume_step for iteration in (10, 20, 30, 40)]
+    assert starts == [0, 10, 20, 30]
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+def test_what_torchrun_saved_between_two_starts_is_resumed(job, is_late):
+    job.controlled(10)
+    job.controlled(20)
+    saved(job.save, 55)
+    stage = job.controlled()
+    if is_late:
+        job.replace_controller(stage)
+    assert lose_memory(stage) == 55
+
+
+def test_a_controller_that_starts_late_knows_the_newest_checkpoint(job):
+    job.controlled(10)
+    # The rank that saved them is replaced, so only the journal knows of them.
+    lose_memory(stage := job.controlled(20, 30))
+    stage.run()
+    job.replace_controller(stage)
+    assert lose_memory(stage) == 30
+
+
+def test_a_refused_checkpoint_is_tried_again_by_the_next_start_but_not_by_a_late_controller(job):
+    job.controlled(10, 20)
+    refuse(stage := job.controlled(runs=False))
+    stage.run()
+    job.replace_controller(stage)
+    assert lose_memory(stage) == 10
+    assert job.controlled().plan.resume_step == 20
+
+
+def test_a_checkpoint_that_was_rolled_back_stays_void_until_it_is_saved_again(job):
+    stage = job.controlled(10, 20, 30)
+    stage.weights_differ(33, sound_before=15)
+    stage.run()
+    job.replace_controller(stage)
+    assert lose_memory(stage) == 10
+    assert "iteration 30 is not loaded" in job.prepare().found.describe(job.run_dir)
+    assert job.controlled().plan.resume_step == job.controlled(20).plan.resume_step == 10
+    assert job.controlled().plan.resume_step == 20
+
+
+@pytest.mark.parametrize(("sound_before", "iteration"), [(15, 10), (5, 0)])
+def test_a_halt_after_too_many_rollbacks_voids_the_checkpoints_too(job, sound_before, iteration):
+    stage = job.controlled(10)
+    while stage.finish is None:
+        stage.run()
+        job.saves(stage, 20)
+        stage.weights_differ(23, sound_before)
+    assert "raise rerun.max_rollbacks" in stage.finish.reason
+    assert f"sound after iteration {sound_before}" in stage.finish.reason
+    assert job.controlled().plan.resume_step == iteration
+
+
+def test_a_corrupt_checkpoint_is_no_fallback_and_is_not_loaded_by_the_flags(job):
+    stage = job.controlled()
+    while stage.finish is None:
+        stage.run()
+        job.saves(stage, 20)
+        stage.weights_differ(23, sound_before=15)
+    assert job.start(folder=job.save) == (0, False)
+    saved(job.save, 55)
+    refuse(stage := job.controlled(runs=False))
+    assert stage.finish.outcome == "halted"
+
+
+def test_a_refused_snapshot_gives_way_to_the_checkpoint_that_the_tracker_names(job):
+    job.controlled()
+    saved(job.save, 20)
+    job.has_snapshot(SnapshotId(1, 24))
+    refuse(stage := job.controlled(runs=False))
+    assert (stage.finish, stage.plan.resume_step) == (None, 20)
+    job.has_snapshot(SnapshotId(stage.plan.generation, 22))
+    assert job.controlled().plan.resume_step == 23
+
+
+def test_a_refused_snapshot_without_a_checkpoint_is_named_for_removal(job):
+    job.controlled()
+    job.has_snapshot(written := SnapshotId(1, 24))
+    refuse(stage := job.controlled(runs=False))
+    assert f"remove {written.folder_in('/save')}" in stage.finish.reason
+
+
+def test_a_newer_non_persistent_checkpoint_that_a_resume_ignores_is_named(job):
+    job.has_run(25, "checkpoint")
+    saved(job.save, 20)
+    for iteration in (15, 25):
+        saved(job.save / "non_persistent", iteration)
+        said = job.prepare().found.describe(job.run_dir)
+        assert (f"non-persistent checkpoint of iteration {iteration}" in said) == (iteration > 20)
+
+
+def test_the_run_directory_of_a_run_with_another_save_is_refused(job):
+    job.run_dir = job.folder / "runs/pretrain"
+    job.has_run(100, "checkpoint", outcome="completed")
+    job.settings["checkpoint"]["location"] = str(job.folder / "sft")
+    with pytest.raises(RunRefused, match=f"with --save {job.save}, .* another --run-dir"):
+        job.prepare(folder=saved(job.save, 100), finetune=True)
+
+
+def test_a_run_that_was_moved_with_its_save_resumes(job):
+    job.has_run(20, "checkpoint")
+    moved = saved(job.save, 20).rename(job.folder / "moved")
+    job.run_dir, job.settings["checkpoint"]["location"] = moved / "run", str(moved)
+    assert job.start() == (20, True)
+
+
+def test_a_save_with_checkpoints_of_eversteps_loop_is_refused(job):
+    (job.save / CheckpointId(9, 1).folder).mkdir(parents=True)
+    with pytest.raises(RunRefused, match=r"checkpoints of everstep's loop.* --loop everstep"):
+        job.prepare()
+
+
+@pytest.fixture
+def choose(job, monkeypatch):
+    """The loop of a job that everstep's loop reads, and refuses with this text when it starts."""
+
+    def on(loop):
+        config = job.config()
+        script = config.script.model_copy(update={"loop": loop})
+        return lambda *_: loop_choice.ScriptJob(config.model_copy(update={"script": script}), [])
+
+    def choose(refusal=""):
+        def try_start(*_):
+            if refusal:
+                raise ModelRefused(refusal)
+
+        monkeypatch.setattr(loop_choice, "_try_start", try_start)
+        launch = loop_choice.Launch(Path(job.script.path), (), 8)
+        return loop_choice.chosen_job(launch).config.script.loop
+
+    for name, replacement in {
+        "count_accelerators": lambda: 8,
+        "read_flags": job.flags,
+        "read_script": lambda _: None,
+        "_read_for_either": lambda _: loop_choice.Readings(None),
+        "_on_everstep": on("everstep"),
+        "_on_megatron": on("megatron"),
+    }.items():
+        monkeypatch.setattr(loop_choice, name, replacement)
+    return choose
+
+
+def test_a_save_with_megatrons_checkpoints_decides_the_loop(job, choose):
+    assert choose() == "everstep"
+    saved(job.save, 20)
+    assert choose() == "megatron"
+
+
+def test_a_save_with_eversteps_checkpoints_decides_the_loop(job, choose):
+    assert choose("the mask is not causal") == "megatron"
+    (job.save / CheckpointId(9, 1).folder).mkdir(parents=True)
+    assert choose("the mask is not causal") == "everstep"
+
+
+def test_an_io_error_does_not_decide_the_loop(choose):
+    with pytest.raises(ModelRefused, match=r"Stale file handle\n.* --loop megatron"):
+        choose("OSError: [Errno 116] Stale file handle")
 
 
 def test_a_checkpoint_that_the_user_brought_in_save_is_loaded_as_the_flags_say(job):

@@ -28,7 +28,6 @@ from everstep.elastic.protocol.messages import (
 )
 from everstep.elastic.protocol.plan import Action, StateSource
 from everstep.elastic.protocol.snapshots import SnapshotId
-from everstep.elastic.snapshots.files import folder_of
 from everstep.health.events import DeviceId, FaultKind
 from everstep.health.hangs import Wait, Whereabouts
 
@@ -183,8 +182,9 @@ def test_a_damaged_copy_is_not_used(start):
 
 def test_what_was_trained_under_torchrun_meanwhile_comes_before_the_journal(start):
     earlier = (("plan", 3), ("checkpoint", 99, 3, "shared"), ("checkpoint", 699, 3, "shared"))
-    stage = start(shape_of(first_step=500, resumes=True), journaled=earlier, runs=False)
-    assert (stage.plan.generation, stage.plan.checkpoint) == (4, CheckpointId(499, 0))
+    saved = CheckpointId(499, 3)
+    stage = start(shape_of(first_step=500, saved=saved), journaled=earlier, runs=False)
+    assert (stage.plan.generation, stage.plan.checkpoint) == (4, saved)
     for older in (CheckpointId(99, 3), None):
         plan = stage.plan
         stage.report(0, CheckpointRefused(plan.generation, stage.ranks[0], plan.checkpoint, "cut"))
@@ -200,7 +200,7 @@ def test_a_start_loads_the_snapshot_that_the_last_one_wrote_unless_it_is_refused
     stage = start(shape_of(first_step=42, snapshot_on_disk=written), journaled=earlier, runs=False)
     plan = stage.plan
     assert (plan.generation, plan.resume_step, plan.snapshots.restore) == (8, 42, written)
-    assert plan.snapshots.folder == folder_of("/save", written)
+    assert plan.snapshots.folder == written.folder_in("/save")
     stage.report(0, CheckpointRefused(8, stage.ranks[0], CheckpointId(41, 7), "cut", Tier.LOCAL))
     stage.answer()
     assert stage.plan.checkpoint == CheckpointId(29, 2)
@@ -276,7 +276,7 @@ def test_a_job_that_cannot_shrink_writes_its_snapshot_waits_and_resumes_from_mem
     assert "its loader is external" in stage.entries("waiting_for_devices")[0]["reason"]
     write(stage)
     (written,) = stage.entries("snapshot_written")
-    assert written == {"generation": 1, "step": 4, "folder": folder_of("/save", SnapshotId(1, 4))}
+    assert written == {"generation": 1, "step": 4, "folder": SnapshotId(1, 4).folder_in("/save")}
     stage.succeed()
     stage.node_returns(1)
     stage.answer(1)
@@ -296,7 +296,7 @@ def test_the_written_snapshot_is_loaded_if_memory_is_lost_meanwhile(start):
     stage.node_returns(2)
     stage.answer()
     assert (stage.plan.resume_step, stage.plan.snapshots.holders) == (5, ())
-    assert stage.plan.snapshots.folder == folder_of("/save", SnapshotId(1, 4))
+    assert stage.plan.snapshots.folder == SnapshotId(1, 4).folder_in("/save")
 
 
 @pytest.mark.parametrize(("problem", "outcome"), [("", "saved"), ("disk full", "halted")])
@@ -387,16 +387,44 @@ def test_a_stop_has_the_ranks_save_and_exit(start):
     assert (stage.finish.outcome, stage.finish.reason) == ("saved", "SIGTERM")
 
 
-def test_a_failure_during_a_stop_leads_to_a_generation_that_only_saves(start):
+@pytest.mark.parametrize("problem", ["", "disk full"])
+def test_after_a_failure_during_a_stop_the_snapshot_is_written_and_then_saved(start, problem):
     stage = start()
     stage.commit(4)
     stage.handle(StopRequested("SIGTERM", save=True))
     restart(stage)
+    write(stage, problem)
     assert stage.plan.snapshots.saves_first
     stage.run()
     stage.seal(4)
     stage.script_ends(4, is_early=True)
     assert stage.finish.outcome == "saved"
+
+
+def test_a_stop_during_a_recovery_keeps_the_snapshot_though_new_ranks_start_too_slowly(start):
+    stage = start()
+    stage.commit(4)
+    restart(stage)
+    stage.handle(StopRequested("SIGTERM", save=True))
+    stage.answer()
+    write(stage)
+    assert stage.plan.snapshots.saves_first
+    stage.wait(SAVES.grace_seconds)
+    assert (stage.finish.outcome, stage.finish.reason) == ("saved", "SIGTERM")
+
+
+@pytest.mark.parametrize(("problem", "outcome"), [("", "saved"), ("disk full", "interrupted")])
+def test_the_snapshot_is_written_if_the_ranks_do_not_save_in_time(start, problem, outcome):
+    stage = start()
+    stage.commit(4)
+    stage.handle(StopRequested("SIGTERM", save=True))
+    stage.wait(0.7 * SAVES.grace_seconds)
+    assert not stage.sent(Quiesce)
+    stage.wait(0.1 * SAVES.grace_seconds)
+    stage.answer()
+    write(stage, problem)
+    assert (stage.finish.outcome, stage.plan.generation) == (outcome, 1)
+    assert problem in stage.finish.reason
 
 
 def test_a_stop_ends_the_job_without_a_checkpoint_after_the_grace_period(start):
