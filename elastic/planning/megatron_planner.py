@@ -128,7 +128,8 @@ def buddy_ring(racks: Mapping[int, str]) -> dict[int, int]:
     by_rack: defaultdict[str, list[int]] = defaultdict(list)
     for node, rack in sorted(racks.items()):
         by_rack[rack].append(node)
-    ring = list(chain.from_iterable(sorted(by_rack.values(), key=len, reverse=True)))
+    largest_first = sorted(by_rack.values(), key=len, reverse=True)
+    ring = list(chain.from_iterable(largest_first))
     if len(by_rack) > 1:
         half = (len(ring) + 1) // 2
         pairs = zip_longest(ring[:half], ring[half:])
