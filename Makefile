@@ -26,7 +26,7 @@ CPU_INDEX := https://download.pytorch.org/whl/cpu
 STAMP := $(VENV)/.everstep-$(TORCH)-$(firstword $(shell cat pyproject.toml constraints.txt | cksum))
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo compiler conda-install conda-demo engine-install conda-test gpu-check gpu-wheels test planted kube-setup kube-test slurm-tools slurm-test s3-test observe-tools image check bench chaos clean
+.PHONY: help setup demo compiler conda-install conda-demo engine-install nvrx-install conda-test gpu-check gpu-wheels test planted kube-setup kube-test slurm-tools slurm-test s3-test observe-tools image check bench chaos clean
 
 help: ## Show this help
 	@grep -E '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sort \
@@ -130,7 +130,7 @@ $(WHEELS)/unpacked:
 
 # With those wheels and no environment, it runs on the machine's own Python.
 BARE := $(if $(wildcard $(STAMP)),,$(wildcard $(WHEELS)))
-gpu-check: $(if $(CPU)$(DRIVER),$(if $(BARE),$(WHEELS)/unpacked,$(STAMP))) ## Check the guarantees on this machine's GPUs (8 minutes), or with CPU=1 on emulated ones
+gpu-check: $(if $(CPU)$(DRIVER),$(if $(BARE),$(WHEELS)/unpacked,$(STAMP))) ## Check the guarantees on this machine's GPUs (15 minutes), or with CPU=1 on emulated ones
 	$(if $(CPU)$(DRIVER),,$(error no NVIDIA GPU here; make gpu-check CPU=1 runs the same checks on emulated GPUs))
 	@$(if $(BARE),PYTHONPATH=$(CURDIR)/src:$(CURDIR)/$(WHEELS)/unpacked$${PYTHONPATH:+:$$PYTHONPATH} $(PYTHON),$(BIN)/python) \
 		-m benchmarks.gpu_check $(if $(CPU),--cpu --seconds 1500)
@@ -200,7 +200,7 @@ chaos: $(STAMP) planted s3-test conda-test ## Kill workers in every phase, cut n
 	$(BIN)/python -m pytest -q -n 2 --dist loadfile -m chaos \
 		tests/unit/burn_in tests/store tests/gloo tests/scripts tests/weights tests/observe tests/released \
 		tests/allocation tests/slurm tests/cuda tests/chaos
-	$(CONDA_PYTEST) -m chaos tests/engine tests/stock
+	$(CONDA_PYTEST) -m chaos tests/engine tests/stock tests/megatron_loop/test_benchmarks_of_the_loop.py
 	$(BIN)/python -m tests.emulator --gpus 16 -- \
 		$(BIN)/python -m pytest -q -n 2 --dist loadfile -m 'chaos or not chaos' \
 		$(addprefix tests/chaos/test_,$(addsuffix .py,$(ON_GPUS))) tests/gloo/test_sharded_optimizer.py
@@ -232,7 +232,20 @@ $(PEERS)/.installed: $(STAMP) Makefile
 	-$(PEERS)/bin/python -m pip install -c constraints.txt nvidia-resiliency-ext==0.4.1
 	touch $@
 
-bench: $(STAMP) $(KUBE) $(PEERS)/.installed ## Measure recovery, overhead, wrong numbers, hardware, checkpoints, scale, resharding and gradient sync
+# The newest nvidia-resiliency-ext, for the recovery on Megatron's loop. Its wheels are for Python 3.12
+# and 3.14 with glibc 2.39, but ft_launcher uses none of their compiled modules.
+NVRX := .venv-nvrx
+NVRX_VERSION := 0.7.1
+$(NVRX)/.version-$(NVRX_VERSION): | $(CONDA_STAMP)
+	rm -rf $(NVRX)
+	$(CONDA)/bin/python -m pip install --no-deps --target $(NVRX) --python-version 3.14 \
+		--platform manylinux_2_39_$(shell uname -m) nvidia-resiliency-ext==$(NVRX_VERSION)
+	$(CONDA)/bin/python -m pip install --target $(NVRX) defusedxml httpx nvidia-ml-py
+	touch $@
+
+nvrx-install: $(NVRX)/.version-$(NVRX_VERSION) ## Install the ft_launcher that Megatron's loop is measured beside
+
+bench: $(STAMP) $(KUBE) $(PEERS)/.installed conda-install nvrx-install ## Measure recovery, overhead, wrong numbers, hardware, checkpoints, scale, resharding and gradient sync
 	$(BIN)/python -m benchmarks.uneven
 	$(BIN)/python -m benchmarks.reshard
 	$(BIN)/python -m benchmarks.uneven_step
@@ -240,6 +253,7 @@ bench: $(STAMP) $(KUBE) $(PEERS)/.installed ## Measure recovery, overhead, wrong
 	$(BIN)/python -m benchmarks.teams
 	$(BIN)/python -m benchmarks.gradient_sync
 	$(BIN)/python -m benchmarks.recovery --runs $(RUNS)
+	PYTHONPATH=$(CURDIR)/src $(CONDA)/bin/python -m benchmarks.recovery --loop megatron --runs $(RUNS)
 	$(BIN)/python -m benchmarks.overhead
 	$(BIN)/python -m benchmarks.device_work
 	$(BIN)/python -m benchmarks.sanity
@@ -250,7 +264,7 @@ bench: $(STAMP) $(KUBE) $(PEERS)/.installed ## Measure recovery, overhead, wrong
 	$(BIN)/python -m benchmarks.observe
 	$(BIN)/python -m benchmarks.kubernetes
 	$(BIN)/python -m benchmarks.checkpoint
-	$(BIN)/python -m benchmarks.snapshot
+	PYTHONPATH=$(CURDIR)/src $(CONDA)/bin/python -m benchmarks.snapshot
 	$(BIN)/python -m benchmarks.scale
 	$(BIN)/python -m benchmarks.all_reduce
 

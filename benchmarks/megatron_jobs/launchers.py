@@ -85,7 +85,7 @@ def has_engine() -> bool:
 
 def has_real_gpus() -> bool:
     """Whether jobs run on real GPUs."""
-    return not is_emulated() and preflight.count_accelerators() > 0
+    return not is_emulated() and preflight.count_accelerators() != 0
 
 
 def kill_between_checkpoints(folder: Path, interval: int) -> str:
