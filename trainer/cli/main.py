@@ -141,7 +141,7 @@ def run(
     )
     if ended.outcome != "completed" and loaded.checkpoint.is_on:
         without = " and without --new" if new else ""
-        typer.echo(f"to go on with it, call the same command with --run-dir {target}{without}")
+        typer.echo(f"to resume it, call the same command with --run-dir {target}{without}")
     raise typer.Exit(ExitCode.of(ended.outcome))
 
 

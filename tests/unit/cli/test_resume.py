@@ -349,7 +349,7 @@ def test_a_job_that_ends_too_early_says_how_it_goes_on(
     monkeypatch.setattr(launch, "run_local", lambda _run, _listener: ended)
     result = everstep_run("checkpoint.every_seconds=null", f"checkpoint.every_steps={interval}")
     assert result.exit_code == ExitCode.of(outcome)
-    hint = f"to go on with it, call the same command with --run-dir {run_dir}"
+    hint = f"to resume it, call the same command with --run-dir {run_dir}"
     assert (hint in result.output) is is_told
 
 
