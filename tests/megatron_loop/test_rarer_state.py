@@ -57,16 +57,18 @@ def test_a_snapshot_restores(stock, tmp_path, ranks, flags):
 
 
 def test_the_save_before_a_larger_batch_is_redone(stock, tmp_path):
-    # Three steps of 4 samples with 16 tokens each, then steps of 8.
+    # Three steps of 4 samples with 16 tokens each, then steps of 8. Before these, 0.21 saves
+    # and exits.
     flags = (
-        re.sub(r"--(global-batch-size|train-iters|lr-warmup-iters) \d+", "", SHORT),
-        "--step-batch-size-schedule 0:4,192:8 --train-samples 20 --save saved --save-interval 9",
+        re.sub(r"--global-batch-size \d+", "", SHORT),
+        "--step-batch-size-schedule 0:4,192:8 --save saved --save-interval 9",
+        "--train-iters 8 --exit-interval 4",
     )
     fault = kill(2, "checkpoint", heal_at_step=0, args={"during": "writing"})
     job = with_a_kill(tmp_path, *flags, fault=fault)
-    check_same_bits(job, stock(*flags, transformer_engine=True))
+    check_same_bits(job, stock(*flags, transformer_engine=True), outcome="saved")
     assert len(job.entries("failure")) == 1
-    assert [each["step"] + 1 for each in job.entries("checkpoint")] == [3, 4]
+    assert [each["step"] + 1 for each in job.entries("checkpoint")] == [3]
 
 
 def test_iterations_are_skipped(stock, tmp_path):
