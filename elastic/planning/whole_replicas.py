@@ -72,9 +72,9 @@ def choose_whole_replicas(
     """The placement of as many replicas as `workers` can fill. `before` are the rows of the newest
     plan, if there is one."""
     together = rules_of(shape).replicas_together
-    seated = _seated(before, workers, homes)
+    placed = _placed(before, workers, homes)
     # Replicas that run are kept first, and of those the ones that lost the fewest workers.
-    present = Counter(place.replica // together for place in seated)
+    present = Counter(place.replica // together for place in placed)
     groups = sorted(
         range(shape.replicas // together),
         key=lambda group: (group * together not in before, -present[group], group),
@@ -82,7 +82,7 @@ def choose_whole_replicas(
     most = min(shape.replicas, len(workers) // (shape.tensor * shape.stages)) // together
     for count in range(most, fewest_replicas(shape) // together - 1, -1):
         kept = {group * together + each for group in groups[:count] for each in range(together)}
-        if (placement := _place(shape, kept, seated, workers, homes)) is not None:
+        if (placement := _place(shape, kept, placed, workers, homes)) is not None:
             if len(kept) == shape.replicas:
                 return Choice(placement, (), "")
             why_not = _shortage(shape, shape.replicas, len(workers))
@@ -105,7 +105,7 @@ def replicas_after_loss(
     return after if isinstance(after, NoPlan) else len(after.placement.rows)
 
 
-def _seated(
+def _placed(
     before: Mapping[int, Row], workers: Workers, homes: Devices
 ) -> dict[Coordinate, Member]:
     """The worker on the device that each place had, or on its home if its replica did not run."""
@@ -122,12 +122,12 @@ def _seated(
 def _place(
     shape: JobShape,
     kept: Collection[int],
-    seated: Mapping[Coordinate, Member],
+    placed: Mapping[Coordinate, Member],
     workers: Workers,
     homes: Devices,
 ) -> Placement | None:
     """Fill the `kept` replicas; None if the rules leave a place without a worker."""
-    staying = {place: member for place, member in seated.items() if place.replica in kept}
+    staying = {place: member for place, member in placed.items() if place.replica in kept}
     if not shape.rules.tensor_across_nodes:
         # A group that has to leave its node must not be drawn back to its home there.
         staying, homes = _without_stranded_groups(shape, staying, workers), {}

@@ -37,8 +37,8 @@ def wait_for_growth(step):
             received.notify_all()
 
     def beginning(steps, number):
-        seat = steps._seat
-        if number == step and seat.world_size < seat.config.parallel.devices:
+        assignment = steps._assignment
+        if number == step and assignment.world_size < assignment.config.parallel.devices:
             with received:
                 received.wait_for(lambda: steps._wants_pause, WAIT_SECONDS)
         begin(steps, number)
@@ -59,7 +59,7 @@ def signal_the_job(step, number):
 
     def beginning(steps, now):
         if now == step:
-            if steps._seat.rank == 0:
+            if steps._assignment.rank == 0:
                 # A rank is a child of its worker, whose parent has the agent.
                 launcher = psutil.Process().parent().parent()
                 for process in (launcher, *launcher.children(recursive=True)):

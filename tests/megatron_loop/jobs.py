@@ -83,17 +83,17 @@ def record_ranks(folder):
 
     recorders, begin, end = [], steps.Steps.__init__, rank._exit_as_python_does
 
-    def begin_recording(self, seat, *more, **named):
+    def begin_recording(self, assignment, *more, **named):
         from tests.stock.recorder import Recorder
 
-        begin(self, seat, *more, **named)
-        recorders.append((seat, Recorder()))
+        begin(self, assignment, *more, **named)
+        recorders.append((assignment, Recorder()))
 
     def write():
         end()
-        ((seat, recorder),) = recorders
-        (target := folder / f"ranks-{seat.plan.generation}").mkdir(exist_ok=True)
-        results.write_rank(target, seat.rank, recorder.result())
+        ((assignment, recorder),) = recorders
+        (target := folder / f"ranks-{assignment.plan.generation}").mkdir(exist_ok=True)
+        results.write_rank(target, assignment.rank, recorder.result())
 
     steps.Steps.__init__, rank._exit_as_python_does = begin_recording, write
 

@@ -91,7 +91,7 @@ def delay_a_read(seconds):
         read = RerunDataIterator.__next__
 
         def slow_read(iterator):
-            if (watch._seat.rank, watch.step) == (1, 4) and not Path("was-slow").exists():
+            if (watch._assignment.rank, watch.step) == (1, 4) and not Path("was-slow").exists():
                 Path("was-slow").touch()
                 time.sleep(seconds)
             return read(iterator)

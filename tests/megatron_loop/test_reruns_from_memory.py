@@ -57,7 +57,7 @@ def spoil_the_data():
     from everstep.trainer.megatron_loop.strikes import Strikes
 
     Strikes.wrong_factor = lambda self, step: float(
-        "nan" if (self._seat.rank, step) == (1, 3) else 1
+        "nan" if (self._assignment.rank, step) == (1, 3) else 1
     )
 
 

@@ -42,9 +42,9 @@ from everstep.trainer.megatron_loop.adapter import (
     workarounds,
 )
 from everstep.trainer.megatron_loop.adapter.loop import CheckpointUnusable
+from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.errors import is_lost_peer
 from everstep.trainer.megatron_loop.reruns import Reruns
-from everstep.trainer.megatron_loop.seat import Seat
 from everstep.trainer.megatron_loop.signals import outlive_managers_signals
 from everstep.trainer.megatron_loop.snapshots import WeightsNotFinite
 from everstep.trainer.megatron_loop.steps import Paused, Steps
@@ -58,44 +58,50 @@ FOREVER = timedelta(days=365)
 MOST_ERROR_CHARACTERS, MOST_FRAMES = 2000, 12
 
 
-def run_rank(connection: Connection, seat: Seat) -> NoReturn:
+def run_rank(connection: Connection, assignment: Assignment) -> NoReturn:
     """Run the script. Raises only what ends the worker too: errors of the GPU or of memory."""
     link = AgentLink(connection)
-    watch = Watch(seat, link)
+    watch = Watch(assignment, link)
     try:
-        _run(seat, link, watch)
+        _run(assignment, link, watch)
     except Paused:
-        link.send(Quiesced(seat.plan.generation, seat.spec.member, None, False, 0.0))
+        link.send(Quiesced(assignment.plan.generation, assignment.spec.member, None, False, 0.0))
     except BaseException as error:
         if is_device_error(error) or isinstance(error, InjectedFault):
             raise
-        link.send(_report_of(error, seat, watch.step))
+        link.send(_report_of(error, assignment, watch.step))
     sys.stdout.flush()
     watch.show(Activity.AWAITING_PLAN)
     while True:
         threading.Event().wait()
 
 
-def _run(seat: Seat, link: AgentLink, watch: Watch) -> None:
-    config, spec = seat.config, seat.spec
+def _run(assignment: Assignment, link: AgentLink, watch: Watch) -> None:
+    config, spec = assignment.config, assignment.spec
     script = config.script.called
     assert script is not None
-    setproctitle(f"everstep {config.job} {spec.member} rank {seat.rank}")
-    os.environ.update(_torchrun_variables(seat))
+    setproctitle(f"everstep {config.job} {spec.member} rank {assignment.rank}")
+    os.environ.update(_torchrun_variables(assignment))
     # The job's output follows the log, and a rank may be killed at any time.
     sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
-    print(mark_of(seat.rank, seat.plan.generation, RESTARTS if seat.snapshots.holders else STARTS))
+    print(
+        mark_of(
+            assignment.rank,
+            assignment.plan.generation,
+            RESTARTS if assignment.snapshots.holders else STARTS,
+        )
+    )
     outlive_managers_signals()
-    torch.cuda.set_device(seat.gpu)
+    torch.cuda.set_device(assignment.gpu)
     workarounds.install()
     data_indexes.install()
     arguments.install()
-    if seat.world_size < config.parallel.devices:
+    if assignment.world_size < config.parallel.devices:
         fewer_replicas.install(config.parallel.devices)
     # Megatron measures --exit-duration-in-mins by the wall clock.
     job_started = time.time() - (spec.clock.now() - spec.started_at)  # noqa: TID251
-    steps = Steps(seat, link, watch, job_started)
-    Reruns(seat, link, watch, steps)
+    steps = Steps(assignment, link, watch, job_started)
+    Reruns(assignment, link, watch, steps)
     watch.install()
 
     def receive(message: Received) -> None:
@@ -103,7 +109,7 @@ def _run(seat: Seat, link: AgentLink, watch: Watch) -> None:
         steps.receive(message)
 
     link.start(receive)
-    steps.votes = Votes(_meet(seat), seat.rank, seat.world_size)
+    steps.votes = Votes(_meet(assignment), assignment.rank, assignment.world_size)
     sys.argv = [script.path, *script.arguments]
     sys.path.insert(0, str(user_code.script_folder(script.path)))
     try:
@@ -115,28 +121,28 @@ def _run(seat: Seat, link: AgentLink, watch: Watch) -> None:
     steps.script_ended()
 
 
-def _torchrun_variables(seat: Seat) -> dict[str, str]:
-    nodes = [member.device.node for _, member in seat.plan.placement]
+def _torchrun_variables(assignment: Assignment) -> dict[str, str]:
+    nodes = [member.device.node for _, member in assignment.plan.placement]
     numbers = {
-        "RANK": seat.rank,
-        "WORLD_SIZE": seat.world_size,
-        "LOCAL_RANK": seat.gpu,
-        "LOCAL_WORLD_SIZE": nodes.count(seat.node),
-        "GROUP_RANK": sorted(set(nodes)).index(seat.node),
+        "RANK": assignment.rank,
+        "WORLD_SIZE": assignment.world_size,
+        "LOCAL_RANK": assignment.gpu,
+        "LOCAL_WORLD_SIZE": nodes.count(assignment.node),
+        "GROUP_RANK": sorted(set(nodes)).index(assignment.node),
         "GROUP_WORLD_SIZE": len(set(nodes)),
     }
     return {name: str(number) for name, number in numbers.items()}
 
 
-def _meet(seat: Seat) -> dist.TCPStore:
+def _meet(assignment: Assignment) -> dist.TCPStore:
     """Start the store of this generation in rank 0, and tell torch where it is."""
-    spec, key = seat.spec, f"{seat.plan.generation}/master"
-    meeting = RendezvousStore(seat.plan.rendezvous, FOREVER.total_seconds(), spec.token)
-    if seat.rank == 0:
+    spec, key = assignment.spec, f"{assignment.plan.generation}/master"
+    meeting = RendezvousStore(assignment.plan.rendezvous, FOREVER.total_seconds(), spec.token)
+    if assignment.rank == 0:
         store = dist.TCPStore(spec.host, 0, None, True, FOREVER, wait_for_workers=False)
         meeting.set(key, f"{spec.host}:{store.port}")
     host, _, port = meeting.get(key).decode().rpartition(":")
-    if seat.rank != 0:
+    if assignment.rank != 0:
         store = dist.TCPStore(host, int(port), None, False, FOREVER)
     # The agent keeps a generation's keys only while one of its ranks is connected.
     atexit.register(meeting.close)
@@ -152,14 +158,20 @@ def _exit_as_python_does() -> None:
     sys.stdout.flush()
 
 
-def _report_of(error: BaseException, seat: Seat, step: int) -> WorkerMessage:
-    generation, member = seat.plan.generation, seat.spec.member
+def _report_of(error: BaseException, assignment: Assignment, step: int) -> WorkerMessage:
+    generation, member = assignment.plan.generation, assignment.spec.member
     if isinstance(error, CheckpointUnusable):
-        assert seat.plan.checkpoint is not None
-        return CheckpointRefused(generation, member, seat.plan.checkpoint, _told(error))
-    if isinstance(error, SnapshotLost) and seat.snapshots.folder and seat.snapshots.restore:
+        assert assignment.plan.checkpoint is not None
+        return CheckpointRefused(generation, member, assignment.plan.checkpoint, _told(error))
+    if (
+        isinstance(error, SnapshotLost)
+        and assignment.snapshots.folder
+        and assignment.snapshots.restore
+    ):
         # No agent has it, so none would report the damage.
-        on_disk = CheckpointId(seat.snapshots.restore.step, seat.snapshots.restore.generation)
+        on_disk = CheckpointId(
+            assignment.snapshots.restore.step, assignment.snapshots.restore.generation
+        )
         return CheckpointRefused(generation, member, on_disk, _told(error), Tier.LOCAL)
     frames = users_frames(error)
     if is_lost_peer(error):

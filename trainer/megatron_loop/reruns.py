@@ -17,7 +17,7 @@ from everstep.elastic.protocol.topology import Member
 from everstep.elastic.worker.link import AgentLink
 from everstep.health.heartbeat import Activity
 from everstep.trainer.megatron_loop.adapter.rerun import Checked, Finding, RerunMachine
-from everstep.trainer.megatron_loop.seat import Seat
+from everstep.trainer.megatron_loop.assignment import Assignment
 
 if TYPE_CHECKING:
     from everstep.trainer.megatron_loop.steps import Steps
@@ -78,17 +78,21 @@ def verdict(
 class Reruns:
     """The `adapter.rerun.Judge` of a rank. Make it before the script runs."""
 
-    def __init__(self, seat: Seat, link: AgentLink, watch: Watch, steps: Steps) -> None:
-        self._seat, self._link, self._watch, self._steps = seat, link, watch, steps
-        plan = seat.plan
-        self._has_snapshot = seat.snapshots.restore is not None
+    def __init__(self, assignment: Assignment, link: AgentLink, watch: Watch, steps: Steps) -> None:
+        self._assignment, self._link, self._watch, self._steps = assignment, link, watch, steps
+        plan = assignment.plan
+        self._has_snapshot = assignment.snapshots.restore is not None
         is_recovery = self._has_snapshot or plan.checkpoint is not None
         RerunMachine(self, is_recovery, plan.doubt.step if plan.doubt else None)
 
     def step_checked(self, checked: Checked) -> None:
         """Report what was wrong. If Megatron would exit, this does not return."""
-        seat, (step, finding, _) = self._seat, checked
-        doubt = seat.plan.doubt if seat.plan.doubt and seat.plan.doubt.step == step else None
+        assignment, (step, finding, _) = self._assignment, checked
+        doubt = (
+            assignment.plan.doubt
+            if assignment.plan.doubt and assignment.plan.doubt.step == step
+            else None
+        )
         if finding is Finding.PASSED and doubt is None:
             return
         ends = finding in (Finding.TRANSIENT, Finding.REPEATED)
@@ -100,7 +104,7 @@ class Reruns:
         else:
             kind, ranks = self._agree(checked)
         found = verdict(finding, tuple(ranks.values()), doubt, self._has_snapshot)
-        if found is not None and seat.speaks_for_all:
+        if found is not None and assignment.speaks_for_all:
             named = [f"rank {rank} ({member.device})" for rank, member in ranks.items()]
             more = [f"{len(named) - MOST_RANKS_NAMED} more"] * (len(named) > MOST_RANKS_NAMED)
             where = ", ".join([*named[:MOST_RANKS_NAMED], *more])
@@ -113,13 +117,13 @@ class Reruns:
 
     def weights_differ(self, step: int, sound_before: int) -> NoReturn:
         """Have the job roll back. The ranks that saw no difference wait in Megatron's barrier."""
-        seat = self._seat
+        assignment = self._assignment
         if not self._has_snapshot:
             # Megatron checked the state that it began with too.
-            sound_before = max(sound_before, seat.plan.resume_step)
+            sound_before = max(sound_before, assignment.plan.resume_step)
         reason = (
-            f"Megatron found different weight hashes in the replicas of rank {seat.rank} after "
-            f"iteration {step + 1}; they were the same after iteration {sound_before}"
+            f"Megatron found different weight hashes in the replicas of rank {assignment.rank} "
+            f"after iteration {step + 1}; they were the same after iteration {sound_before}"
         )
         found = Verdict(Diagnosis.UNDECIDED, Remedy.ROLLBACK, (), reason)
         self._report(step, 1, AnomalyKind.WEIGHTS, found, sound_before)
@@ -127,9 +131,9 @@ class Reruns:
 
     def _agree(self, checked: Checked) -> tuple[AnomalyKind, dict[int, Member]]:
         """The gravest kind that any rank rejected, and the ranks that rejected a result."""
-        seat, plan = self._seat, self._seat.plan
+        assignment, plan = self._assignment, self._assignment.plan
         members = dict(sorted((plan.megatron_rank(at), member) for at, member in plan.placement))
-        own = [checked.rejected.value, str(seat.rank)] if checked.rejected else []
+        own = [checked.rejected.value, str(assignment.rank)] if checked.rejected else []
         choices = [*(kind.value for kind in _KINDS), *map(str, members)]
         words = self._steps.votes.cast(f"rerun {checked.step}", choices, own).result().words
         kind = next((each for each in _KINDS if each.value in words), AnomalyKind.SPIKE)
@@ -138,7 +142,7 @@ class Reruns:
     def _report(
         self, step: int, number: int, kind: AnomalyKind, found: Verdict, sound_before: int = 0
     ) -> None:
-        spec, generation = self._seat.spec, self._seat.plan.generation
+        spec, generation = self._assignment.spec, self._assignment.plan.generation
         times = self._steps.step_began, spec.clock.now()
         rest = sound_before, found.remedy not in (Remedy.CONTINUE, Remedy.FENCE)
         self._link.send(Anomaly(generation, spec.member, step, number, kind, *found, *times, *rest))

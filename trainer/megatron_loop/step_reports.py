@@ -18,8 +18,8 @@ from torch import Tensor
 from everstep.elastic.protocol.messages import StepDone, StepFigures
 from everstep.elastic.worker.link import AgentLink
 from everstep.trainer.megatron_loop.adapter.loop import Logged
+from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.host_copies import HostCopies
-from everstep.trainer.megatron_loop.seat import Seat
 
 GRAD_NORM, VALID_LOSS = "grad norm", "validation loss"
 
@@ -27,15 +27,15 @@ GRAD_NORM, VALID_LOSS = "grad norm", "validation loss"
 class StepReports:
     """The steps of this rank that the controller has not been told of, oldest first."""
 
-    def __init__(self, seat: Seat, link: AgentLink) -> None:
-        self._seat, self._link = seat, link
+    def __init__(self, assignment: Assignment, link: AgentLink) -> None:
+        self._assignment, self._link = assignment, link
         self._waiting: dict[int, Future[StepDone]] = {}
         self._figures: dict[int, StepFigures] = {}
         self._announced = -1
         self._valid_loss: Tensor | None = None
         self._valid_seconds = self._save_seconds = 0.0
         self._stream: torch.cuda.Stream | None = None
-        self._thread = ThreadPoolExecutor(1, "figures", torch.cuda.set_device, (seat.gpu,))
+        self._thread = ThreadPoolExecutor(1, "figures", torch.cuda.set_device, (assignment.gpu,))
 
     @property
     def unreported(self) -> list[Future[StepDone]]:
@@ -44,12 +44,12 @@ class StepReports:
 
     def take_over(self, unreported: tuple[StepDone, ...]) -> None:
         """Report the steps that came with a snapshot too."""
-        seat, now = self._seat, self._seat.spec.clock.now()
+        assignment, now = self._assignment, self._assignment.spec.clock.now()
         for done in unreported:
-            own = replace(done, member=seat.spec.member, own_seconds=0.0)
-            if seat.snapshots.folder:
+            own = replace(done, member=assignment.spec.member, own_seconds=0.0)
+            if assignment.snapshots.folder:
                 # It may be of an earlier start, whose plans the controller does not know.
-                own = replace(own, generation=seat.plan.generation, started_at=now, at=now)
+                own = replace(own, generation=assignment.plan.generation, started_at=now, at=now)
             self._waiting[done.step] = self._thread.submit(replace, own)
 
     def add_evaluation(self, losses: dict[str, Tensor], seconds: float) -> None:
@@ -64,11 +64,11 @@ class StepReports:
         self, step: int, logged: Logged, started_at: float, own_seconds: Callable[[], float]
     ) -> None:
         """A step is done. `own_seconds` is called in the background."""
-        seat, now = self._seat, self._seat.spec.clock.now()
+        assignment, now = self._assignment, self._assignment.spec.clock.now()
         done = StepDone(
-            generation=seat.plan.generation,
-            member=seat.spec.member,
-            replica=seat.place.replica,
+            generation=assignment.plan.generation,
+            member=assignment.spec.member,
+            replica=assignment.place.replica,
             step=step,
             figures=_figures(logged, {}),
             sharded_digest=None,
@@ -80,7 +80,7 @@ class StepReports:
             save_seconds=self._save_seconds,
         )
         copies = None
-        if seat.rank == seat.world_size - 1:
+        if assignment.rank == assignment.world_size - 1:
             self._stream = self._stream or torch.cuda.Stream()
             named = {**logged.losses, GRAD_NORM: logged.grad_norm, VALID_LOSS: self._valid_loss}
             tensors = {name: each for name, each in named.items() if isinstance(each, Tensor)}
@@ -110,7 +110,7 @@ class StepReports:
 
     def report(self, committed: int) -> None:
         """Report the steps up to this one, as far as their figures were heard."""
-        awaited = self._seat.speaks_for_all
+        awaited = self._assignment.speaks_for_all
         for step in [step for step in self._figures if step <= committed]:
             figures, waiting = self._figures.pop(step), self._waiting.pop(step, None)
             if waiting is not None:

@@ -37,9 +37,9 @@ from everstep.trainer.megatron_loop.adapter import loggers
 from everstep.trainer.megatron_loop.adapter.loop import Logged, MegatronLoop
 from everstep.trainer.megatron_loop.adapter.state import TrainingState
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.loggers import Loggers
 from everstep.trainer.megatron_loop.restore import Restore
-from everstep.trainer.megatron_loop.seat import Seat
 from everstep.trainer.megatron_loop.snapshots import Small, Snapshots
 from everstep.trainer.megatron_loop.step_reports import StepReports
 from everstep.trainer.megatron_loop.votes import Result, Votes
@@ -62,13 +62,15 @@ class HostMemoryShort(RuntimeError):
 class Steps:
     """The `adapter.loop.Listener` of a rank. Make it before the script runs."""
 
-    def __init__(self, seat: Seat, link: AgentLink, watch: Watch, job_started: float) -> None:
-        self._seat, self._link, self._watch = seat, link, watch
-        self._loggers = Loggers(seat.logs / "loggers")
-        if seat.rank == seat.world_size - 1:
+    def __init__(
+        self, assignment: Assignment, link: AgentLink, watch: Watch, job_started: float
+    ) -> None:
+        self._assignment, self._link, self._watch = assignment, link, watch
+        self._loggers = Loggers(assignment.logs / "loggers")
+        if assignment.rank == assignment.world_size - 1:
             loggers.install(self._loggers)
         self._loop = MegatronLoop(self, job_started)
-        self._reports = StepReports(seat, link)
+        self._reports = StepReports(assignment, link)
         self._commits = Commits()
         self._state: TrainingState
         self._snapshots: Snapshots | None = None
@@ -76,23 +78,23 @@ class Steps:
         self._vote: Future[Result] | None = None
         self._votes_cast = 0
         self.step_began = self._evaluation_began = 0.0
-        self._done = seat.plan.resume_step - 1
+        self._done = assignment.plan.resume_step - 1
         """The newest step that is done."""
         self._has_snapshot: list[bool] = []
         self._interval = 1.0
         # The link's thread sets these two.
-        self._save_request, self._wants_pause = seat.save_request, False
-        self._saved = seat.plan.checkpoint.step if seat.plan.checkpoint else -1
+        self._save_request, self._wants_pause = assignment.save_request, False
+        self._saved = assignment.plan.checkpoint.step if assignment.plan.checkpoint else -1
         """The newest step of which a checkpoint was begun."""
         self._unsealed: list[int] = []
         self._owes_checkpoint = False
         self._sealing = ThreadPoolExecutor(1, "checkpoint-reports")
-        if seat.snapshots.restore is not None:
+        if assignment.snapshots.restore is not None:
             self._loop.load_nothing()
-        elif seat.plan.checkpoint is not None:
-            self._loop.load_checkpoint(seat.plan.checkpoint.step + 1)
-        elif seat.config.megatron.load.folder == seat.config.checkpoint.location:
-            self._loop.load_as_at_first(seat.plan.resume_step)
+        elif assignment.plan.checkpoint is not None:
+            self._loop.load_checkpoint(assignment.plan.checkpoint.step + 1)
+        elif assignment.config.megatron.load.folder == assignment.config.checkpoint.location:
+            self._loop.load_as_at_first(assignment.plan.resume_step)
         around(torch.cuda.CUDAGraph, "capture_begin", self._capture_graph)
 
     def receive(self, message: Received) -> None:
@@ -106,15 +108,15 @@ class Steps:
 
     def model_built(self, state: TrainingState) -> None:
         """Load the snapshot, if the plan names one."""
-        seat, self._state = self._seat, state
+        assignment, self._state = self._assignment, state
         self._phase_done(RecoveryPhase.REBUILD)
         self._watch.time_model(state.model)
         self._watch.show(Activity.RESHARD)
-        if seat.snapshots.restore is None:
+        if assignment.snapshots.restore is None:
             self._check_host_memory()
         else:
-            reader = SnapshotReader(seat.snapshots, seat.node, seat.spec.token)
-            restore = Restore(reader, seat.rank, seat.world_size)
+            reader = SnapshotReader(assignment.snapshots, assignment.node, assignment.spec.token)
+            restore = Restore(reader, assignment.rank, assignment.world_size)
             index = restore.index_at(state.position)
             state.load(*restore.values_of(index))
             state.optimizer.load(restore)
@@ -125,46 +127,50 @@ class Steps:
 
     def training_begins(self) -> None:
         """A restored snapshot may be on one node only, so commit a new one before any step."""
-        seat = self._seat
+        assignment = self._assignment
         memory = SnapshotWriter(
-            seat.snapshots,
-            seat.node,
-            seat.spec.token,
-            seat.plan.generation,
-            seat.rank,
-            seat.world_size,
+            assignment.snapshots,
+            assignment.node,
+            assignment.spec.token,
+            assignment.plan.generation,
+            assignment.rank,
+            assignment.world_size,
         )
         # What a step has logged is on the disk before its snapshot counts.
         around(memory, "seal", self._loggers.once_written)
         self._snapshots = Snapshots(self._state.optimizer, memory)
-        if seat.snapshots.restore is not None:
+        if assignment.snapshots.restore is not None:
             self._state.load_random_states()
             self.commit_now()
-        print(mark_of(seat.rank, seat.plan.generation, TRAINS))
+        print(mark_of(assignment.rank, assignment.plan.generation, TRAINS))
         self._phase_done(RecoveryPhase.RESUME)
 
     def _check_host_memory(self) -> None:
-        seat = self._seat
-        ranks_here = sum(member.device.node == seat.node for _, member in seat.plan.placement)
+        assignment = self._assignment
+        ranks_here = sum(
+            member.device.node == assignment.node for _, member in assignment.plan.placement
+        )
         needed = self._state.optimizer.expected_bytes()
-        if problem := host_memory.problem(needed, ranks_here, bool(seat.snapshots.buddies)):
+        if problem := host_memory.problem(needed, ranks_here, bool(assignment.snapshots.buddies)):
             raise HostMemoryShort(problem)
 
     def _phase_done(self, phase: RecoveryPhase) -> None:
-        spec = self._seat.spec
-        self._link.send(PhaseDone(self._seat.plan.generation, spec.member, phase, spec.clock.now()))
+        spec = self._assignment.spec
+        self._link.send(
+            PhaseDone(self._assignment.plan.generation, spec.member, phase, spec.clock.now())
+        )
 
     # A step.
 
     def step_begins(self, step: int) -> None:
         """Before the first one, save what is still owed."""
-        if self._owes_checkpoint or self._seat.snapshots.saves_first:
+        if self._owes_checkpoint or self._assignment.snapshots.saves_first:
             self._owes_checkpoint = False
             self._loop.save()
-        if self._seat.snapshots.saves_first:
+        if self._assignment.snapshots.saves_first:
             self._loop.finish_saving()
             raise SystemExit
-        self.step_began = self._seat.spec.clock.now()
+        self.step_began = self._assignment.spec.clock.now()
         self._watch.show(Activity.COMPUTING, step)
 
     def update_begins(self) -> None:
@@ -181,25 +187,25 @@ class Steps:
     @contextmanager
     def evaluating(self) -> Iterator[None]:
         """An evaluation has deadlines of its own."""
-        self._evaluation_began = self._seat.spec.clock.now()
+        self._evaluation_began = self._assignment.spec.clock.now()
         with self._watch.during(Activity.VALIDATION):
             yield
 
     def evaluated(self, losses: dict[str, Tensor]) -> None:
         """Keep its loss for the report of the next step."""
-        seconds = self._seat.spec.clock.now() - self._evaluation_began
+        seconds = self._assignment.spec.clock.now() - self._evaluation_began
         self._reports.add_evaluation(losses, seconds)
 
     @contextmanager
     def saving(self, step: int) -> Iterator[None]:
         """A save has deadlines of its own too."""
-        began = self._seat.spec.clock.now()
+        began = self._assignment.spec.clock.now()
         with self._watch.during(Activity.SAVING):
             if self._snapshots is not None:
                 # A checkpoint commits its step too, and would be loaded rather than a snapshot.
                 self._snapshots.check_weights(step)
             yield
-        self._reports.add_save(self._seat.spec.clock.now() - began)
+        self._reports.add_save(self._assignment.spec.clock.now() - began)
         self._saved = step
         self._unsealed.append(step)
 
@@ -207,7 +213,11 @@ class Steps:
         """Act on the last vote, cast the next ballot, and take a snapshot."""
         self._watch.show(Activity.VOTE)
         agreed = self._count_vote()
-        if agreed & {SAVE, EXIT} and self._saved < step and self._seat.config.checkpoint.is_on:
+        if (
+            agreed & {SAVE, EXIT}
+            and self._saved < step
+            and self._assignment.config.checkpoint.is_on
+        ):
             self._loop.save()
         if is_last or EXIT in agreed:
             # The job ends with this step, or it is redone: its final save and tests belong to it.
@@ -255,7 +265,7 @@ class Steps:
         assert self._snapshots is not None
         under_way, request = self._commits.begin_vote(), self._save_request
         words = [str(step) for step in under_way if not self._snapshots.is_complete(step)]
-        if request is not None and request.generation == self._seat.plan.generation:
+        if request is not None and request.generation == self._assignment.plan.generation:
             words += [EXIT] if request.last else [SAVE] * (self._saved <= request.after)
         words += [PAUSE] * self._wants_pause
         self._votes_cast += 1
@@ -281,8 +291,8 @@ class Steps:
         if len(self._has_snapshot) < INTERVAL_STEPS:
             return
         interval = round(INTERVAL_STEPS / max(1, sum(self._has_snapshot)), 1)
-        if interval != self._interval and self._seat.rank == 0:
-            spec, generation = self._seat.spec, self._seat.plan.generation
+        if interval != self._interval and self._assignment.rank == 0:
+            spec, generation = self._assignment.spec, self._assignment.plan.generation
             self._link.send(SnapshotInterval(generation, spec.member, step, interval))
         self._has_snapshot, self._interval = [], interval
 
@@ -300,7 +310,7 @@ class Steps:
         """The checkpoints that were begun are complete, which commits their steps too."""
         self._share_figures(f"checkpoint {self._unsealed[-1]} after vote {self._votes_cast}")
         self._reports.report(self._unsealed[-1])
-        for step in self._unsealed if self._seat.rank == 0 else ():
+        for step in self._unsealed if self._assignment.rank == 0 else ():
             self._sealing.submit(self._report_checkpoint, step)
         self._unsealed = []
 
@@ -308,18 +318,20 @@ class Steps:
         self._reports.hear(self.votes.cast(name, news=self._reports.news()).result().news)
 
     def _report_checkpoint(self, step: int) -> None:
-        seat, size = self._seat, 0
-        save = seat.config.checkpoint.location
+        assignment, size = self._assignment, 0
+        save = assignment.config.checkpoint.location
         with suppress(OSError):
             for folder, _, names in os.walk(Path(save, f"iter_{step + 1:07}")):
                 size += sum(Path(folder, name).stat().st_size for name in names)
-        self._link.send(Sealed(CheckpointId(step, seat.plan.generation), seat.spec.member, size))
+        self._link.send(
+            Sealed(CheckpointId(step, assignment.plan.generation), assignment.spec.member, size)
+        )
         with suppress(OSError):
             files.remove_up_to(save, step)
 
     def script_ended(self) -> None:
         """The script has ended well here. Once it has on all ranks, report what is left."""
-        seat = self._seat
+        assignment = self._assignment
         self._watch.show(Activity.SAVING)
         self._count_vote()
         self._share_figures("end")
@@ -327,10 +339,12 @@ class Steps:
         if self._unsealed:
             self._seal()
         self._sealing.shutdown()
-        if seat.speaks_for_all:
+        if assignment.speaks_for_all:
             is_early = self._loop.has_exited
             self._link.send(
-                ScriptEnded(seat.plan.generation, seat.spec.member, self._done, is_early)
+                ScriptEnded(
+                    assignment.plan.generation, assignment.spec.member, self._done, is_early
+                )
             )
 
     def leave(self) -> None:

@@ -25,7 +25,7 @@ from everstep.elastic.faults.schema import (
 from everstep.elastic.protocol.messages import FaultFired, NewFault, Struck
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.ntp.comm.work_clock import cycles_per_millisecond
-from everstep.trainer.megatron_loop.seat import Seat
+from everstep.trainer.megatron_loop.assignment import Assignment
 
 DEFAULT_BIT: Final = 20
 
@@ -33,12 +33,12 @@ DEFAULT_BIT: Final = 20
 class Strikes:
     """The `adapter.fault_points.Striker` of a rank."""
 
-    def __init__(self, seat: Seat, link: AgentLink) -> None:
-        self._seat, self._link, spec = seat, link, seat.spec
+    def __init__(self, assignment: Assignment, link: AgentLink) -> None:
+        self._assignment, self._link, spec = assignment, link, assignment.spec
         self._now = spec.clock.now
-        self._hook = FaultHook(seat.faults, seat.node, spec.started_at, self._announce)
-        self._lasting = list(seat.lasting_faults)
-        self._step = seat.plan.resume_step
+        self._hook = FaultHook(assignment.faults, assignment.node, spec.started_at, self._announce)
+        self._lasting = list(assignment.lasting_faults)
+        self._step = assignment.plan.resume_step
         self._cycles = self._added_milliseconds = 0.0
 
     def receive(self, message: Received) -> None:
@@ -53,7 +53,7 @@ class Strikes:
         """Whether a fault names this phase of the step."""
         if self._hook.is_empty:
             return False
-        fault = self._hook.due(self._seat.place, step, phase, self._now(), run=run)
+        fault = self._hook.due(self._assignment.place, step, phase, self._now(), run=run)
         return fault is not None and fault.phase is phase
 
     def strike(
@@ -62,7 +62,7 @@ class Strikes:
         """Carry out the fault that is due, if any."""
         self._step = step
         if not self._hook.is_empty:
-            self._hook.strike(self._seat.place, step, phase, self._now(), moment, run)
+            self._hook.strike(self._assignment.place, step, phase, self._now(), moment, run)
 
     def slowed(self, step: int, work: Callable[[], Any]) -> Any:
         """Do `work`, and then keep the GPU busy for as long as a slow one would need more."""
@@ -100,7 +100,7 @@ class Strikes:
     def _take(self, step: int, *kinds: FaultInjection) -> Fault | None:
         if self._hook.is_empty:
             return None
-        return self._hook.take(kinds, self._seat.place, step, self._now())
+        return self._hook.take(kinds, self._assignment.place, step, self._now())
 
     def _lasts(self, step: int, *kinds: FaultInjection) -> Fault | None:
         for fault in self._lasting:
@@ -109,6 +109,8 @@ class Strikes:
         return None
 
     def _announce(self, fault: Fault, step: int, phase: FaultPhase) -> None:
-        self._link.send(FaultFired(fault.id, self._seat.spec.member, step, phase, self._now()))
+        self._link.send(
+            FaultFired(fault.id, self._assignment.spec.member, step, phase, self._now())
+        )
         if fault.lasts:
             self._lasting.append(fault)

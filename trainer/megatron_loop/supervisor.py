@@ -50,9 +50,9 @@ from everstep.health.heartbeat import Activity, ActivityLog
 from everstep.trainer.burn_in.admission import accelerator_name, find_defect, in_training
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.megatron_loop.adapter.imports import import_training
+from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.children import Child, die_alike, end_orphans
 from everstep.trainer.megatron_loop.rank import run_rank
-from everstep.trainer.megatron_loop.seat import Seat
 from everstep.trainer.megatron_loop.stand_in import StandIn
 from everstep.trainer.step.accelerators import accelerator_of
 from everstep.trainer.step.worker_entry import recording_errors
@@ -197,9 +197,9 @@ class Supervisor:
         self._stand_in = StandIn(self._spec.health.heartbeat_seconds)
         self._show(Activity.REBUILD, start.plan.generation)
         kept = tuple(self._faults), self._save_request, self._lasting_faults
-        seat = Seat(self._spec, self._config, start.plan, start.place, self._gpu, *kept)
+        assignment = Assignment(self._spec, self._config, start.plan, start.place, self._gpu, *kept)
         with suppress(OSError):
-            rank.connection.send(seat)
+            rank.connection.send(assignment)
 
     def _fork_standby(self) -> Child:
         """The standby process; a new one, if there is none."""
@@ -209,9 +209,9 @@ class Supervisor:
             with recording_errors(spec):
                 setproctitle(f"everstep {self._config.job} {spec.member} standby")
                 # A large plan does not fit into the socket, and the worker must not wait for it.
-                seat = ThreadPoolExecutor(1).submit(connection.recv)
+                assignment = ThreadPoolExecutor(1).submit(connection.recv)
                 import_training()
-                run_rank(connection, seat.result())
+                run_rank(connection, assignment.result())
 
         if self._standby is None:
             others = [self._rank.connection] if self._rank is not None else []

@@ -28,9 +28,9 @@ from everstep.health.heartbeat import Activity, ActivityLog, Heartbeat
 from everstep.trainer.megatron_loop.adapter import data_waits
 from everstep.trainer.megatron_loop.adapter.attention import around_core_attention
 from everstep.trainer.megatron_loop.adapter.fault_points import FaultPoints
+from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.host_copies import current_stream
 from everstep.trainer.megatron_loop.own_time import OwnTime
-from everstep.trainer.megatron_loop.seat import Seat
 from everstep.trainer.megatron_loop.strikes import Strikes
 from everstep.trainer.megatron_loop.whereabouts import Locator
 
@@ -48,10 +48,10 @@ ENVIRONMENT: Final = {
 class RankLog(ActivityLog):
     """A log in which all time is a wait, but that for the data loader."""
 
-    def __init__(self, seat: Seat) -> None:
-        member, now = seat.spec.member, time.monotonic()
+    def __init__(self, assignment: Assignment) -> None:
+        member, now = assignment.spec.member, time.monotonic()
         super().__init__(member.device, member.incarnation, now)
-        self._named = Whereabouts(member.device, rank=seat.rank, is_waiting=True)
+        self._named = Whereabouts(member.device, rank=assignment.rank, is_waiting=True)
         self.reads_since: float | None = None
         self._training_thread = threading.get_ident()
         self.waits_since = now
@@ -94,12 +94,12 @@ class RankLog(ActivityLog):
 class Watch:
     """The heartbeats of a rank. Making it starts them."""
 
-    def __init__(self, seat: Seat, link: AgentLink) -> None:
+    def __init__(self, assignment: Assignment, link: AgentLink) -> None:
         os.environ.update(ENVIRONMENT)
-        self._seat, spec = seat, seat.spec
-        self._strikes, self._own_time = Strikes(seat, link), OwnTime()
-        self._log, self._locator = RankLog(seat), Locator(seat)
-        self.step = seat.plan.resume_step
+        self._assignment, spec = assignment, assignment.spec
+        self._strikes, self._own_time = Strikes(assignment, link), OwnTime()
+        self._log, self._locator = RankLog(assignment), Locator(assignment)
+        self.step = assignment.plan.resume_step
         self._steps_begun = 0
         self._activity = Activity.REBUILD
         self.show(Activity.REBUILD)
@@ -132,7 +132,7 @@ class Watch:
             self.step, self._steps_begun = step, self._steps_begun + 1
             self._locator.stream = current_stream()
             self._own_time.step_begins()
-        self._activity, generation = activity, self._seat.plan.generation
+        self._activity, generation = activity, self._assignment.plan.generation
         self._log.begin(
             activity, self.step, time.monotonic(), generation=generation, cold=self._is_cold
         )
@@ -158,7 +158,7 @@ class Watch:
 
     def _locate(self) -> Whereabouts:
         """In the heartbeat thread. No save predicts the next: a file system has its bad minutes."""
-        health, is_saving = self._seat.spec.health, self._activity is Activity.SAVING
+        health, is_saving = self._assignment.spec.health, self._activity is Activity.SAVING
         is_unlearned = is_saving or self._is_cold
         least = health.progress_initial_seconds if is_unlearned else health.progress_floor_seconds
         has_lasted = time.monotonic() - self._log.waits_since > least / 2

@@ -20,7 +20,7 @@ from torch.distributed import distributed_c10d
 from everstep.elastic.worker.whereabouts import FRAMES, training_frames
 from everstep.health.hangs import Whereabouts
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
-from everstep.trainer.megatron_loop.seat import Seat
+from everstep.trainer.megatron_loop.assignment import Assignment
 
 _PYTHON: Final = re.compile(rf"<|{re.escape(sysconfig.get_path('stdlib'))}/(?!\w+-packages/)")
 _PLUMBING: Final = re.compile(
@@ -43,11 +43,11 @@ _RARE: Final = re.compile(
 class Locator:
     """Looks at the training thread of this rank. Only the heartbeat thread calls `whereabouts`."""
 
-    def __init__(self, seat: Seat) -> None:
-        self._seat = seat
+    def __init__(self, assignment: Assignment) -> None:
+        self._assignment = assignment
         self.stream: torch.cuda.Stream | None = None
         """The stream on which the rank computes; the training thread sets it."""
-        self._thread = ThreadPoolExecutor(1, "gpu-idle", torch.cuda.set_device, (seat.gpu,))
+        self._thread = ThreadPoolExecutor(1, "gpu-idle", torch.cuda.set_device, (assignment.gpu,))
         self._drained: Future[None] | None = None
         self._asking, self._is_capturing = threading.Lock(), False
         around(torch.cuda.CUDAGraph, "capture_begin", self._begin_capture)
@@ -69,11 +69,11 @@ class Locator:
             or not self._is_gpu_idle()
         )
         return Whereabouts(
-            self._seat.spec.member.device,
+            self._assignment.spec.member.device,
             stack=tuple("/".join(each.split("/")[-2:]) for each in shown[:FRAMES]),
             begun=_collectives_begun() if has_lasted else {},
             is_rare=is_rare or self._is_capturing or any(map(_RARE.search, frames)),
-            rank=self._seat.rank,
+            rank=self._assignment.rank,
             is_waiting=is_waiting,
             step=step,
         )
@@ -82,7 +82,7 @@ class Locator:
         if self.stream is None:
             return True
         drained = self._drained = self._drained or self._thread.submit(self._drain, self.stream)
-        if wait([drained], self._seat.spec.health.heartbeat_seconds / 4).not_done:
+        if wait([drained], self._assignment.spec.health.heartbeat_seconds / 4).not_done:
             return False
         self._drained = None
         return True

@@ -16,7 +16,7 @@ from everstep.trainer.config.run import RunConfig
 
 
 @dataclass(frozen=True)
-class Seat:
+class Assignment:
     """A worker's `place` in a `plan`. `gpu` is the index of its GPU on the host, and `faults` are
     the injected ones that may still strike it. The worker may have got a `save_request` already."""
 
