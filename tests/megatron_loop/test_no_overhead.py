@@ -1,4 +1,4 @@
-"""While nothing fails, the GPU does what it does under stock Megatron, and some copies beside it."""
+"""While nothing fails, the GPU does what it does under stock Megatron, and copies beside that."""
 
 import pytest
 
