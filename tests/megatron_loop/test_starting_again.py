@@ -20,3 +20,8 @@ def test_a_job_with_dropout_gets_megatrons_loop_and_continues_from_its_save(tmp_
     longer = run_job(tmp_path, *FLAGS, LONGER, options="").run
     assert longer.exit_code == 0 and "resumes after iteration 3" in longer.output, longer.output
     assert [line["step"] for line in longer.steps] == [0, 1, 2, 3, 4]
+
+    third = run_job(tmp_path, *FLAGS, LONGER, "--train-iters 6", options="")
+    assert third.run.exit_code == 0, third.run.output
+    assert [plan["resume_step"] for plan in third.entries("plan")] == [0, 3, 5]
+    assert [line["step"] for line in third.run.steps] == [0, 1, 2, 3, 4, 5]
