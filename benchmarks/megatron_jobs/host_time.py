@@ -16,7 +16,7 @@ import json
 import sys
 import threading
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from importlib.util import find_spec
 from multiprocessing.connection import Connection
@@ -69,6 +69,9 @@ class Probe:
         """The functions at which the clock starts (True) or stops."""
         self._is_running, self._cpu, self._wall, self._spans = False, 0.0, 0.0, 0
         self._steps: list[tuple[float, float, int]] = []
+        self._began, self._after = 0.0, ""
+        self._parts: defaultdict[str, float] = defaultdict(float)
+        """CPU time in all steps, by the wrapped function that it was spent before or after."""
         self._threads_before: Counter[str] = Counter()
         monitoring.use_tool_id(self._tool, __name__)
         self._events = events.PY_START | events.PY_RESUME | events.PY_RETURN | events.PY_YIELD
@@ -102,7 +105,7 @@ class Probe:
             self._threads_before = _background_seconds()
         elif self._step == LEARNING_STEPS + 2 * STEPS + 1:
             threads = _background_seconds() - self._threads_before
-            self._done({"steps": self._steps, "threads": threads})
+            self._done({"steps": self._steps, "parts": self._parts, "threads": threads})
 
     def _learn(self, code: CodeType, _: int) -> None:
         is_ours = code.co_filename.startswith(EVERSTEP)
@@ -118,21 +121,23 @@ class Probe:
     def _enter(self, code: CodeType, _: int) -> None:
         if threading.get_ident() == self._thread:
             self._stack.append(code)
-            self._run(self._borders[code])
+            self._run(self._borders[code], code)
 
     def _leave(self, code: CodeType, *_: object) -> None:
         if threading.get_ident() == self._thread and self._stack and self._stack[-1] is code:
             self._stack.pop()
-            self._run(bool(self._stack) and self._borders[self._stack[-1]])
+            self._run(bool(self._stack) and self._borders[self._stack[-1]], code)
 
-    def _run(self, is_running: bool) -> None:
+    def _run(self, is_running: bool, border: CodeType) -> None:
         if is_running and not self._is_running:
-            self._spans += 1
+            self._spans, self._after = self._spans + 1, border.co_qualname
             self._wall -= time.perf_counter()
-            self._cpu -= time.thread_time()
+            self._began = time.thread_time()
         elif self._is_running and not is_running:
-            self._cpu += time.thread_time()
+            seconds = time.thread_time() - self._began
             self._wall += time.perf_counter()
+            self._cpu += seconds
+            self._parts[self._after if self._after in WRAPPED else border.co_qualname] += seconds
         self._is_running = is_running
 
 
@@ -209,9 +214,14 @@ def report() -> None:
             f"target {TARGET_MILLISECONDS:g})"
         )
     print(f"The probe's own cost is in these figures, for {median(spans):.0f} spans a step.")
-    threads = {name: 1e3 * each / STEPS for name, each in Counter(found["threads"]).most_common()}
-    each_one = ", ".join(f"{name} {each:.2f}" for name, each in threads.items())
-    print(f"background threads, CPU time: {sum(threads.values()):.2f} ms ({each_one})")
+    _print_means("training thread, around Megatron's functions", found["parts"])
+    _print_means("background threads", found["threads"])
+
+
+def _print_means(title: str, seconds: dict[str, float]) -> None:
+    print(f"{title}: {1e3 * sum(seconds.values()) / STEPS:.2f} ms of CPU time in the mean")
+    for name in sorted(seconds, key=seconds.__getitem__, reverse=True):
+        print(f"{1e3 * seconds[name] / STEPS:8.2f}  {name}")
 
 
 def main() -> None:
