@@ -6,7 +6,6 @@ Views and allocations launch nothing, and are left out.
 """
 
 from contextlib import contextmanager
-from itertools import groupby
 from typing import NamedTuple
 
 
@@ -47,15 +46,15 @@ def traced():
 
 
 def _parse(text):
-    """native/trace.h writes a line for each tensor. A stream and a tick name one launch."""
-    streams = {"0": 0}
-    rows = (line.split("\t") for line in text.splitlines())
-    for launch, tensors in groupby(rows, key=lambda row: row[:3]):
-        if launch == [SYNCHRONIZE.name]:
-            yield from (SYNCHRONIZE for _ in tensors)
+    """native/trace.h writes a line for each tensor. A stream and a tick name one launch, whose
+    lines may be mixed with those of other threads."""
+    streams, operators = {"0": 0}, {}
+    for number, line in enumerate(text.splitlines()):
+        if line == SYNCHRONIZE.name:
+            operators[number] = SYNCHRONIZE
             continue
-        stream, _, name = launch
-        used = {"reads": (), "writes": ()}
-        for *_, use, tensor in tensors:
-            used[use] += (tensor,)
-        yield Operator(name, streams.setdefault(stream, len(streams)), **used)
+        stream, tick, name, use, tensor = line.split("\t")
+        new = Operator(name, streams.setdefault(stream, len(streams)))
+        known = operators.get((stream, tick, name), new)
+        operators[stream, tick, name] = known._replace(**{use: (*getattr(known, use), tensor)})
+    return operators.values()
