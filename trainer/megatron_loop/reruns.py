@@ -88,11 +88,8 @@ class Reruns:
     def step_checked(self, checked: Checked) -> None:
         """Report what was wrong. If Megatron would exit, this does not return."""
         assignment, (step, finding, _) = self._assignment, checked
-        doubt = (
-            assignment.plan.doubt
-            if assignment.plan.doubt and assignment.plan.doubt.step == step
-            else None
-        )
+        plan = assignment.plan
+        doubt = plan.doubt if plan.doubt and plan.doubt.step == step else None
         if finding is Finding.PASSED and doubt is None:
             return
         ends = finding in (Finding.TRANSIENT, Finding.REPEATED)

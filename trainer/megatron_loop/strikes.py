@@ -49,6 +49,11 @@ class Strikes:
             self._hook.forget([message.fault])
             self._hook.follow_node(message.fault, self._step)
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether no fault waits, and none lasts."""
+        return self._hook.is_empty and not self._lasting
+
     def is_due(self, phase: FaultPhase, step: int, run: int = 1) -> bool:
         """Whether a fault names this phase of the step."""
         if self._hook.is_empty:

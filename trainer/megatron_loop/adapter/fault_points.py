@@ -29,6 +29,10 @@ PRIVATE = (
 class Striker(Protocol):
     """What carries out the faults. `run` counts the runs of a step in this process, from 1."""
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether no fault waits, and none lasts."""
+
     def is_due(self, phase: FaultPhase, step: int, run: int = 1) -> bool:
         """Whether `strike` would do something."""
 
@@ -72,6 +76,8 @@ class FaultPoints:
     def _train_step(self, call: Call) -> Any:
         given = call.arguments
         self._step, self._run = given["iteration"], 0
+        if self._striker.is_idle:
+            return call()
         self._striker.flip_bit(self._step, partial(_master_weights, given["optimizer"]))
         given["forward_step_func"] = self._with_faults(given["forward_step_func"])
         given["forward_backward_func"] = partial(self._passes, given["forward_backward_func"])
