@@ -1,5 +1,6 @@
 """The emulator refuses what CUDA refuses, and reports what goes wrong in silence on a GPU."""
 
+import copy
 import os
 import threading
 
@@ -147,3 +148,14 @@ def test_it_reports_a_mistake_and_not_its_remedy(mistake):
     call(act, mistake, True, gpus=2)
     with pytest.raises(EmulatorReported, match=MISTAKES[mistake]):
         call(act, mistake, False, gpus=2)
+
+
+def copy_deeply():
+    view = torch.arange(6.0, device="cuda")[2:]
+    copied = copy.deepcopy(view)
+    view.zero_()
+    return copied.device.type, copied.tolist()
+
+
+def test_a_deep_copy_has_memory_of_its_own_on_the_gpu():
+    assert call(copy_deeply) == ("cuda", [2.0, 3.0, 4.0, 5.0])

@@ -9,6 +9,7 @@ ALIGNMENT = 16
 
 def install():
     _resize_storages()
+    _copy_storages()
     _align_grouped_mm()
     # It would ask NVML.
     torch.cuda.device_memory_used = lambda device=None: library.reserved_bytes()
@@ -34,6 +35,27 @@ def _resize_storages():
         return storage
 
     torch.UntypedStorage.resize_ = resize_
+
+
+def _copy_storages():
+    """`copy.deepcopy` and `torch.load` do that, and a CPU build cannot make a storage on a GPU."""
+    plain_clone, plain_to = torch.UntypedStorage.clone, torch.UntypedStorage.to
+
+    def to(storage, *, device, non_blocking=False):
+        if torch.device(device).type != "cuda" or storage.device == torch.device(device):
+            return plain_to(storage, device=device, non_blocking=non_blocking)
+        return _bytes_of(storage).to(device, non_blocking=non_blocking).untyped_storage()
+
+    def clone(storage):
+        if storage.device.type != "cuda":
+            return plain_clone(storage)
+        return _bytes_of(storage).clone().untyped_storage()
+
+    torch.UntypedStorage.clone, torch.UntypedStorage.to = clone, to
+
+
+def _bytes_of(storage):
+    return torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage)
 
 
 def _align_grouped_mm():
