@@ -194,13 +194,15 @@ s3-test: $(S3)/.installed ## Save a job to SeaweedFS, kill it and go on (needs m
 # These files of tests/chaos run a second time, on emulated GPUs.
 ON_GPUS := anomalies corruption kills recoveries restores saves sequences spares team_jobs
 
-chaos: $(STAMP) planted s3-test conda-test ## Kill workers in every phase, cut nodes off, mix twenty faults in a job (over an hour)
+chaos: $(STAMP) planted s3-test conda-test nvrx-install ## Kill workers in every phase, cut nodes off, mix twenty faults in a job (over an hour)
 	EVERSTEP_SIM_SEEDS=2000 $(BIN)/python -m pytest -q -n auto tests/sim
 	$(BIN)/python -m pytest -q -m chaos tests/shells
 	$(BIN)/python -m pytest -q -n 2 --dist loadfile -m chaos \
 		tests/unit/burn_in tests/store tests/gloo tests/scripts tests/weights tests/observe tests/released \
 		tests/allocation tests/slurm tests/cuda tests/chaos
-	$(CONDA_PYTEST) -m chaos tests/engine tests/stock tests/megatron_loop/test_benchmarks_of_the_loop.py
+	$(CONDA_PYTEST) -m chaos tests/engine tests/stock tests/megatron_loop
+	PYTHONPATH=$(CURDIR)/$(NVRX):$(CURDIR)/src $(CONDA)/bin/python -m pytest -q -m chaos \
+		tests/megatron_loop/test_asynchronous_saves.py
 	$(BIN)/python -m tests.emulator --gpus 16 -- \
 		$(BIN)/python -m pytest -q -n 2 --dist loadfile -m 'chaos or not chaos' \
 		$(addprefix tests/chaos/test_,$(addsuffix .py,$(ON_GPUS))) tests/gloo/test_sharded_optimizer.py
