@@ -338,7 +338,8 @@ class Steps:
         self._reports.report(self._done)
         if self._unsealed:
             self._seal()
-        self._sealing.shutdown()
+        # The first report ends all ranks, and rank 0 may still be removing older snapshots.
+        self.leave()
         if assignment.speaks_for_all:
             is_early = self._loop.has_exited
             self._link.send(
