@@ -39,8 +39,9 @@ def preload(checkout: Path) -> None:
     os.environ.update(OMP_NUM_THREADS="1", HF_HUB_OFFLINE="1")
     # Leave the checkout clean.
     sys.dont_write_bytecode = True
-    from everstep.trainer.examination.model import import_megatron, reply  # type: ignore[attr-defined]
+    from everstep.trainer.examination.model import reply
     from everstep.trainer.model import apart
+    from everstep.trainer.model.megatron_import import import_megatron
 
     import_megatron()
     for name in ("cli.main", "cli.script", "examination.script", "examination.megatron_script"):

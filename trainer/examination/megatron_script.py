@@ -17,7 +17,7 @@ from everstep.trainer.examination.copies import in_copies
 from everstep.trainer.launch.loop_choice import Readings
 from everstep.trainer.launch.megatron_job import Flags
 from everstep.trainer.megatron_loop.adapter import names, reading
-from everstep.trainer.megatron_loop.adapter.fewer_replicas import why_not
+from everstep.trainer.megatron_loop.adapter.fewer_replicas_limits import why_not
 
 
 def read(question: bytes) -> Flags:

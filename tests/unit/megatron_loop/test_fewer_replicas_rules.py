@@ -5,8 +5,8 @@ from itertools import count, product
 
 import pytest
 
-from everstep.trainer.megatron_loop.adapter.fewer_replicas import why_not
 from everstep.trainer.megatron_loop.adapter.fewer_replicas_batch import Replicas
+from everstep.trainer.megatron_loop.adapter.fewer_replicas_limits import why_not
 
 
 def dealt(replicas, full_counts):

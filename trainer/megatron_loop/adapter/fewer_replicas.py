@@ -17,8 +17,6 @@ from everstep.trainer.megatron_loop.adapter.fewer_replicas_batch import Replicas
 from everstep.trainer.megatron_loop.adapter.fewer_replicas_limits import why_not
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 
-__all__ = ["PRIVATE", "install", "why_not"]
-
 PRIVATE = (
     "megatron.training.arguments:validate_args",
     "megatron.training.config.container:PretrainConfigContainer",
