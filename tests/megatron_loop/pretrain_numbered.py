@@ -109,6 +109,7 @@ if __name__ == "__main__":
     if package_info.MINOR == 20 and hasattr(global_vars, "initialize_runtime_services"):
         # Before 0.20.1 the parser starts them, and afterwards `pretrain` does.
         global_vars.initialize_runtime_services(args, training=True)
+        config.model.vocab_size = args.padded_vocab_size
     pretrain(
         config,
         datasets_provider,
