@@ -455,7 +455,7 @@ class MegatronJob(Job):
     # The end.
 
     def halt(self, reason: str, now: float) -> list[Effect]:
-        """End the job, because it cannot go on. What it has committed is saved first."""
+        """End the job, because it cannot continue. What it has committed is saved first."""
         if self.ending is not None:
             self._cannot_save = reason
         else:

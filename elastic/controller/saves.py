@@ -176,7 +176,7 @@ class Saves:
         return is_new
 
     def is_excluded(self, checkpoint: CheckpointId) -> bool:
-        """Whether a worker could not go on from this one."""
+        """Whether a worker could not resume from this one."""
         return checkpoint in self._excluded
 
     def take_back(self, generation: int, step: int) -> None:

@@ -1,4 +1,4 @@
-"""A job that loses a GPU for good goes on with fewer replicas, and the same samples."""
+"""A job that loses a GPU for good continues with fewer replicas, and the same samples."""
 
 from functools import partial
 

@@ -103,7 +103,7 @@ class Supervisor:
                         self._send(WorkerHeartbeat(heartbeat))
 
     def _serve(self, timeout: float) -> bool:
-        """Handle what happens next; returns whether to go on."""
+        """Handle what happens next; returns whether to continue."""
         rank, ready = self._rank, select.poll()
         ready.register(self._agent, select.POLLIN)
         if rank is not None:
