@@ -46,6 +46,8 @@ class Activity(StrEnum):
     DATA = "waiting_for_data"
     CALLBACK = "running_callback"
     SAVING = "saving"
+    AWAITING_STEP = "awaiting_step"
+    """A guest waits for the whole replicas, which may be evaluating or saving."""
 
 
 USER_CODE = (Activity.DATA, Activity.CALLBACK)

@@ -434,7 +434,20 @@ class SnapshotInterval(msgspec.Struct, frozen=True, tag=True, array_like=True):
     steps: float
 
 
-ScriptReport = ScriptEnded | ScriptRaised | SnapshotInterval
+class GuestsRefused(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """Worker of Megatron's loop: this job's model cannot run as a guest, for this `reason`.
+
+    A rank of a whole replica says so when it has built the model, and continues. A guest says so
+    if it raises before its first gradient, or runs out of memory; its worker is then ready for
+    another plan, as after ScriptRaised.
+    """
+
+    generation: int
+    member: Member
+    reason: str
+
+
+ScriptReport = ScriptEnded | ScriptRaised | SnapshotInterval | GuestsRefused
 """What only workers of Megatron's loop report."""
 
 

@@ -27,7 +27,7 @@ from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.checkpoint.parts import Source
 from everstep.elastic.protocol.anomalies import AnomalyKind
 from everstep.elastic.protocol.salvage import Salvage, StepShare
-from everstep.elastic.protocol.snapshots import SnapshotPlan
+from everstep.elastic.protocol.snapshots import Guest, SnapshotPlan
 from everstep.elastic.protocol.topology import Assignment, Member
 from everstep.ntp.layout.geometry import AxisShards, ParallelLayout, ReplicaLayout, SlotRef
 from everstep.ntp.layout.groups import Coordinate, GroupSpec, groups_of
@@ -318,15 +318,50 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
     def reports_at_once(self, member: Member) -> bool:
         """Whether this worker reports its steps at once. Two ranks do, which are on two nodes if
         there are several; their reports suffice for the line of a step."""
-        return member in (self.placement[0].member, self.placement[-1].member)
+        return member in (self.whole_placement[0].member, self.whole_placement[-1].member)
+
+    @property
+    def guests(self) -> tuple[Guest, ...]:
+        """The damaged replicas that run beside Megatron's own loop."""
+        return self.snapshots.guests if self.snapshots else ()
+
+    def guest_of(self, replica: int) -> Guest | None:
+        """The guest that a replica belongs to, if it is not in Megatron's world."""
+        return next((guest for guest in self.guests if replica in guest.replicas), None)
+
+    @cached_property
+    def whole_replicas(self) -> tuple[int, ...]:
+        """The replicas that are no guests."""
+        guests = {replica for guest in self.guests for replica in guest.replicas}
+        return tuple(replica for replica in self.rows if replica not in guests)
+
+    @cached_property
+    def whole_placement(self) -> tuple[Assignment, ...]:
+        """Their workers, which are Megatron's world. The first and the last have these ranks."""
+        if not self.guests:
+            return self.placement
+        return tuple(chain.from_iterable(self.rows[each] for each in self.whole_replicas))
 
     def megatron_rank(self, place: Coordinate) -> int:
-        """The rank of a place under Megatron's own loop, which numbers ranks in another order."""
+        """The rank of a place under Megatron's own loop, which numbers ranks in another order.
+        The ranks of guests follow those of Megatron's world."""
+        guest = self.guest_of(place.replica)
+        if guest is None:
+            return self.rank_in_world(place)
+        before = self.guests[: self.guests.index(guest)]
+        others = sum(len(self.rows[replica]) for each in before for replica in each.replicas)
+        return len(self.whole_placement) + others + self.rank_in_world(place)
+
+    def rank_in_world(self, place: Coordinate) -> int:
+        """The rank of a place for torch.distributed: in Megatron's world, or in its guest's."""
         assert self.snapshots is not None
-        adjacent = self.snapshots.adjacent_replicas or len(self.rows)
-        block, within = divmod(list(self.rows).index(place.replica), adjacent)
+        guest = self.guest_of(place.replica)
+        replicas = guest.replicas if guest else self.whole_replicas
+        adjacent = self.snapshots.adjacent_replicas or len(replicas)
+        block, within = divmod(replicas.index(place.replica), adjacent)
         row = (block * self.stages + place.stage) * adjacent + within
-        return row * self.layout.tp_base + place.slot
+        active = self.layout.replica(place.replica).active
+        return row * len(active) + active.index(place.slot)
 
     def groups_of(self, rank: int) -> tuple[GroupSpec, ...]:
         """The communicators of rank `rank` of the meeting, in the order of their creation."""

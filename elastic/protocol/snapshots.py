@@ -36,6 +36,17 @@ class HeldSnapshot(msgspec.Struct, frozen=True, array_like=True):
     ranks: tuple[int, ...]
 
 
+class Guest(msgspec.Struct, frozen=True, array_like=True):
+    """What is left of replicas that belong together, such as an expert-parallel group.
+
+    Its `replicas` all have the same tensor-parallel degree. They are a Megatron world of their own,
+    without an optimizer, and each runs so many `microbatches` of the job's largest global batch.
+    """
+
+    replicas: tuple[int, ...]
+    microbatches: int
+
+
 class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """What a plan says beyond placement, where the workers run Megatron's own loop."""
 
@@ -55,3 +66,5 @@ class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Megatron numbers a pipeline stage of so many replicas before their next stage; 0: of all."""
     fallback: SnapshotId | None = None
     """An older snapshot that the agents keep too, as `restore` lacks some of its second copies."""
+    guests: tuple[Guest, ...] = ()
+    """The replicas outside Megatron's world. They hold no state, and take no snapshots."""

@@ -10,7 +10,7 @@ from everstep.elastic.agent.processes import WorkerSpec
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.protocol.messages import SaveRequested
 from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.protocol.snapshots import SnapshotPlan
+from everstep.elastic.protocol.snapshots import Guest, SnapshotPlan
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.config.run import RunConfig
 
@@ -32,13 +32,18 @@ class Assignment:
 
     @cached_property
     def rank(self) -> int:
-        """Its global rank."""
+        """Its global rank. Those of guests follow those of Megatron's world."""
         return self.plan.megatron_rank(self.place)
 
     @property
     def world_size(self) -> int:
-        """The number of ranks."""
-        return len(self.plan.placement)
+        """The number of ranks in Megatron's world, which has the whole replicas."""
+        return len(self.plan.whole_placement)
+
+    @property
+    def guest(self) -> Guest | None:
+        """The guest that it belongs to, if its replica is damaged."""
+        return self.plan.guest_of(self.place.replica)
 
     @property
     def node(self) -> int:
