@@ -678,6 +678,7 @@ class WorkerStatus(msgspec.Struct, frozen=True, array_like=True):
     anomaly: Anomaly | None = None
     script: ScriptEnded | ScriptRaised | None = None
     sealed: Sealed | None = None
+    guests_refused: GuestsRefused | None = None
 
 
 class NodeProgress(msgspec.Struct, frozen=True, tag=True, array_like=True):

@@ -330,6 +330,12 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         return next((guest for guest in self.guests if replica in guest.replicas), None)
 
     @cached_property
+    def guest_members(self) -> frozenset[Member]:
+        """The workers of all guests."""
+        rows = (self.rows[replica] for guest in self.guests for replica in guest.replicas)
+        return frozenset(member for row in rows for _, member in row)
+
+    @cached_property
     def whole_replicas(self) -> tuple[int, ...]:
         """The replicas that are no guests."""
         guests = {replica for guest in self.guests for replica in guest.replicas}

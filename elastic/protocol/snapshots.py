@@ -68,3 +68,5 @@ class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """An older snapshot that the agents keep too, as `restore` lacks some of its second copies."""
     guests: tuple[Guest, ...] = ()
     """The replicas outside Megatron's world. They hold no state, and take no snapshots."""
+    why_no_guests: str = ""
+    """Why damaged replicas are dropped and do not run as guests, as a clause; empty: they may."""
