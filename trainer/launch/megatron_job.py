@@ -45,12 +45,14 @@ CHECKPOINT: Final = {
 
 class Flags(msgspec.Struct, frozen=True, tag=True):
     """The sections of a job file that follow from a script's flags, and notes on these. `files` are
-    those of the modules that the script imported, and `search_path` is `sys.path` as it left it."""
+    those of the modules that the script imported, and `search_path` is `sys.path` as it left it.
+    `missing` is what Megatron would lack on this machine for these flags, if anything."""
 
     settings: dict[str, dict[str, Any]]
     notes: list[str]
     files: tuple[str, ...]
     search_path: tuple[str, ...]
+    missing: str = ""
 
 
 def read_flags(script: Script) -> Flags:
