@@ -12,7 +12,8 @@ the cause:
 - All have come, and it does not end: the network has lost a message, or a device stands still.
 
 Ranks of Megatron's loop do not know in which operation they wait, but only whether they do. Named
-are those that do not (`_among_ranks`).
+are those that do not (`_among_ranks`). The ranks of a guest are among them, though they have
+process groups of their own, and between two steps wait for rank 0 to order the next.
 """
 
 from __future__ import annotations
@@ -50,7 +51,8 @@ class Whereabouts:
     what NCCL's flight recorder says. `is_rare`: it does what few steps do, such as compiling.
 
     A `rank` of Megatron's loop has no `wait`. It `is_waiting` if its GPU has unfinished work, or it
-    is in a call that needs other ranks. Its channels are process groups.
+    is in a call that needs other ranks. Its channels are process groups. The ranks of a `guest`,
+    which is known by its first replica, are numbered after those of Megatron's world.
     """
 
     device: DeviceId
@@ -64,11 +66,17 @@ class Whereabouts:
     is_waiting: bool = False
     step: int | None = None
     """That of a rank, which is ahead of the steps that the controller knows as committed."""
+    guest: int | None = None
+    next_step: int = 0
+    """The first step that a rank has not begun."""
+    awaits_step: bool = False
+    """Whether the rank of a guest waits for the order to begin `next_step`."""
 
     @property
     def name(self) -> str:
         """Its device, and its rank in Megatron."""
-        return str(self.device) if self.rank is None else f"rank {self.rank} ({self.device})"
+        kind = "rank" if self.guest is None else "guest rank"
+        return str(self.device) if self.rank is None else f"{kind} {self.rank} ({self.device})"
 
     def __str__(self) -> str:
         waits = f"waits in {self.wait}," if self.wait else "waits" if self.is_waiting else "stands"
@@ -152,8 +160,10 @@ def _among_ranks(ranks: Sequence[Whereabouts]) -> Hang:
     """Whoever is named is fenced, so in doubt nobody is. `others` then show where to look."""
     ahead, behind = _compare_groups(ranks)
     ranks = [replace(each, recorded=behind.get(each.device, "")) for each in ranks]
+    ordered = next((each.next_step for each in ranks if each.rank == 0), 0)
+    ranks = [_unless_ordered(each, ordered) if each.awaits_step else each for each in ranks]
     # First come those for which others wait in a collective, and which wait for nobody in one.
-    ranks.sort(key=lambda each: (each.device in ahead, each.device not in behind))
+    ranks.sort(key=lambda each: (each.awaits_step, each.device in ahead, each.device not in behind))
     standing = [each for each in ranks if not each.is_waiting]
     waiting = [each for each in ranks if each.is_waiting]
     if not standing:
@@ -167,17 +177,26 @@ def _among_ranks(ranks: Sequence[Whereabouts]) -> Hang:
     return _hang(Cause.STUCK, (), [*stuck, *waiting])
 
 
+def _unless_ordered(guest: Whereabouts, ordered: int) -> Whereabouts:
+    """A guest that awaits a step waits for others, unless that is among the `ordered` steps."""
+    if guest.next_step >= ordered:
+        return replace(guest, is_waiting=True)
+    remark = f"and has not taken up step {guest.next_step}, which rank 0 has begun"
+    return replace(guest, is_waiting=False, recorded=remark, step=guest.next_step)
+
+
 def _compare_groups(ranks: Sequence[Whereabouts]) -> tuple[set[DeviceId], dict[DeviceId, str]]:
     """The ranks that have begun more collectives than another member of one of their groups, and
     those that have begun fewer, each with a remark that says so."""
-    groups: defaultdict[str, list[Whereabouts]] = defaultdict(list)
+    groups: defaultdict[tuple[int | None, str], list[Whereabouts]] = defaultdict(list)
     for each in ranks:
         for group in each.begun:
-            groups[group].append(each)
+            # Every world of torch.distributed gives its groups the same names.
+            groups[each.guest, group].append(each)
     ahead: set[DeviceId] = set()
     behind: dict[DeviceId, str] = {}
     # The smallest group says most.
-    for group, members in sorted(groups.items(), key=lambda each: len(each[1])):
+    for (_, group), members in sorted(groups.items(), key=lambda each: len(each[1])):
         counts = [each.begun[group] for each in members]
         fewest, most = min(counts), max(counts)
         first = members[counts.index(most)]

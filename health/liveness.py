@@ -14,7 +14,8 @@ Limits on progress are learned from the spans that the worker finished, see `hea
 span discards them, as the batch split or the layout may have changed. Waiting for data and running
 a callback have fixed limits instead. A worker that waits for others is never the culprit: another
 one holds it up, perhaps on another node. A node whose workers all wait for too long cannot know
-which one; it reports `stalled`, and the controller judges once all nodes do.
+which one; it reports `stalled`, and the controller judges once all nodes do. A guest that awaits
+its next step learns no limit: those of the ranks that it waits for decide.
 
 A signal is given once, after which the process is about to be killed. Until it has ended, its node
 is not stalled: the failure will release the workers that wait for it.
@@ -50,7 +51,7 @@ class Stalled:
     """All workers of a node wait for others, each longer than it ever should; no failure in itself.
 
     The fields are those of the worker that has waited longest in the oldest generation, but for
-    the whereabouts of all `workers`.
+    the whereabouts of all `workers`. It is a guest that awaits a step only if all of them are.
     """
 
     device: DeviceId
@@ -61,6 +62,11 @@ class Stalled:
     waiting_seconds: float
     deadline: Deadline
     workers: tuple[Whereabouts, ...] = ()
+
+    @property
+    def awaits_step(self) -> bool:
+        """Whether it is the wait of a guest, which lasts as long as any evaluation or save."""
+        return self.activity is Activity.AWAITING_STEP
 
 
 @dataclass(slots=True)
@@ -94,6 +100,9 @@ class _Worker:
         if taken_seconds <= settings.progress_floor_seconds:
             # No deadline is below it, and to learn one takes a look at all spans.
             return None
+        if current.activity is Activity.AWAITING_STEP:
+            # A limit learned from evaluations and saves would delay the report of every hang.
+            return Deadline(settings.progress_floor_seconds, "health.progress_floor_seconds")
         if current.activity in USER_CODE:
             # The worker enforces this deadline itself, and is only killed if it fails to.
             deadline = user_code_deadline(settings, current.activity)
@@ -151,9 +160,11 @@ class Liveness:
         own = tuple(each for each in known if each.device == signal.device and is_stuck)
         waiting = (each for each in known if each.wait or each.is_waiting)
         others = tuple(each for each in waiting if each.device != signal.device)
-        rank = next((each.rank for each in known if each.device == signal.device), None)
+        last = next((e for e in known if e.device == signal.device), Whereabouts(signal.device))
         cause = Cause.STUCK if is_stuck else Cause.SILENT
-        return Hang(cause, own or (Whereabouts(signal.device, rank=rank),), others)
+        return Hang(
+            cause, own or (Whereabouts(last.device, rank=last.rank, guest=last.guest),), others
+        )
 
     def _whereabouts(self) -> tuple[Whereabouts, ...]:
         newest = (worker.newest for worker in self._workers.values())
@@ -185,7 +196,9 @@ class Liveness:
         stalls = [verdict for verdict in verdicts if verdict is not None]
         if len(stalls) < len(verdicts) or any(worker.is_signaled for worker in workers):
             return None
-        longest = min(stalls, key=lambda s: (s.generation, -s.waiting_seconds), default=None)
+        longest = min(
+            stalls, key=lambda s: (s.generation, s.awaits_step, -s.waiting_seconds), default=None
+        )
         return longest and replace(longest, workers=self._whereabouts())
 
     def _attend(self, now: float) -> None:
@@ -225,7 +238,7 @@ class Liveness:
         if newest is None or newest.waiting_seconds is not None:
             return None
         current = newest.current
-        if current.activity is Activity.AWAITING_PLAN:
+        if current.activity in (Activity.AWAITING_PLAN, Activity.AWAITING_STEP):
             return None
         # Nothing is added for the time since the heartbeat: the activity may have ended by now.
         own = current.own_seconds

@@ -56,7 +56,9 @@ class SlowDevices:
     def add(self, report: StepDone, plan: Plan, now: float) -> list[Effect]:
         """Add the report of a rank; `plan` is the newest one."""
         is_warm = report.generation == plan.generation and report.step > plan.resume_step
-        if not is_warm or not report.own_seconds or report.step % self._every:
+        # A guest may have no microbatch of a small batch, and the others are judged without it.
+        is_timed = report.own_seconds or plan.guests
+        if not is_warm or not is_timed or report.step % self._every:
             return []
         entries: list[Effect] = []
         if self._generation != plan.generation:
@@ -73,6 +75,8 @@ class SlowDevices:
         if len(seconds) < len(self._works):
             return entries
         self._steps = {step: each for step, each in self._steps.items() if step > report.step}
+        if not any(seconds.values()) and plan.guests:
+            return entries
         changed = self._found.observe({d: own for d, own in seconds.items() if own}, self._works)
         entries += [self._change(device, report.step, now) for device in changed]
         if changed or (now >= self._ranking_at and report.step > plan.resume_step + WINDOW):

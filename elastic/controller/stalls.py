@@ -87,5 +87,6 @@ class Stalls:
             stall = self._stalled.get(member.device.node)
             if stall is None or stall.generation != self._watched:
                 return None
-            stalls.append(stall)
+            # A guest that awaits a step is in no deadlock unless other ranks are.
+            stalls += [] if stall.awaits_step else [stall]
         return max(stalls, key=lambda stall: stall.waiting_seconds, default=None)

@@ -36,6 +36,11 @@ def kinds_of_work(shape: JobShape, plan: Plan) -> dict[DeviceId, Hashable]:
     stages = shape.stage_works
     has_experts = any(each.of(EXPERT) or each.of(EXPERT_BLOCK) for each in stages)
     for layout, samples in zip(plan.layout.replicas, _roles(shape, plan), strict=True):
+        if plan.guest_of(layout.replica) is not None:
+            # A call of attention is timed, which padding makes the same on all ranks of a degree.
+            row = plan.rows[layout.replica]
+            kinds |= {member.device: ("guest", at.stage, layout.degree) for at, member in row}
+            continue
         shards = None if layout.degree == shape.tensor else layout.replica
         for (_, stage, slot), member in plan.rows[layout.replica]:
             if (works := known.get((shards, stage))) is None:

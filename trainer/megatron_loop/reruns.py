@@ -129,7 +129,8 @@ class Reruns:
     def _agree(self, checked: Checked) -> tuple[AnomalyKind, dict[int, Member]]:
         """The gravest kind that any rank rejected, and the ranks that rejected a result."""
         assignment, plan = self._assignment, self._assignment.plan
-        members = dict(sorted((plan.megatron_rank(at), member) for at, member in plan.placement))
+        # Guests do not run Megatron's checks, and cast no votes.
+        members = dict(sorted((plan.megatron_rank(at), each) for at, each in plan.whole_placement))
         own = [checked.rejected.value, str(assignment.rank)] if checked.rejected else []
         choices = [*(kind.value for kind in _KINDS), *map(str, members)]
         words = self._steps.votes.cast(f"rerun {checked.step}", choices, own).result().words

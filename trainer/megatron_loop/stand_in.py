@@ -39,9 +39,11 @@ class StandIn:
         last, heard_at = self._heard
         if now - heard_at < 1.5 * self._interval or last.whereabouts is None:
             return None
+        # A guest may have taken up a step since.
+        where = replace(last.whereabouts, stack=(PLACE,), begun={}, awaits_step=False)
         return replace(
             last,
             waiting_seconds=(last.waiting_seconds or 0.0) + now - heard_at,
             finished=(),
-            whereabouts=replace(last.whereabouts, stack=(PLACE,), begun={}, is_waiting=True),
+            whereabouts=replace(where, is_waiting=True),
         )

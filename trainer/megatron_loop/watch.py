@@ -4,6 +4,8 @@ everstep does not see when Megatron waits for other ranks. So a rank reports all
 and no agent kills it for taking too long. If all ranks wait for longer than they have learned to,
 the controller names the culprit from their `whereabouts`. Each microbatch that is read counts as
 progress. Only the wait for the data loader is a rank's own, with health.data_timeout_seconds.
+
+The ranks of a guest are watched in the same way. They have no deadline while they await a step.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.host_copies import current_stream
 from everstep.trainer.megatron_loop.own_time import OwnTime
 from everstep.trainer.megatron_loop.strikes import Strikes
-from everstep.trainer.megatron_loop.whereabouts import Locator
+from everstep.trainer.megatron_loop.whereabouts import Locator, identity_of
 
 COLD_STEPS: Final = 2
 """The first steps of a process compile kernels and make connections, and predict nothing."""
@@ -51,7 +53,7 @@ class RankLog(ActivityLog):
     def __init__(self, assignment: Assignment) -> None:
         member, now = assignment.spec.member, time.monotonic()
         super().__init__(member.device, member.incarnation, now)
-        self._named = Whereabouts(member.device, rank=assignment.rank, is_waiting=True)
+        self._named = identity_of(assignment)
         self.reads_since: float | None = None
         self._training_thread = threading.get_ident()
         self.waits_since = now
@@ -99,7 +101,8 @@ class Watch:
         self._assignment, spec = assignment, assignment.spec
         self._strikes, self._own_time = Strikes(assignment, link), OwnTime()
         self._log, self._locator = RankLog(assignment), Locator(assignment)
-        self.step = assignment.plan.resume_step
+        self.step = self._next_step = assignment.plan.resume_step
+        self._fault_points: FaultPoints
         self._steps_begun = 0
         self._activity = Activity.REBUILD
         self.show(Activity.REBUILD)
@@ -116,7 +119,12 @@ class Watch:
         """Wrap Megatron's functions, after everstep's other wrappers."""
         self._locator.stream = torch.cuda.current_stream()
         data_waits.install(self._log.reading)
-        FaultPoints(self._strikes, self.step)
+        self._fault_points = FaultPoints(self._strikes, self.step)
+
+    def with_faults(self, schedule: Callable[..., Any]) -> Callable[..., Any]:
+        """Megatron's `schedule` for the present step of a guest, which has no `train_step` in which
+        faults would strike. Give it its arguments by keyword."""
+        return self._fault_points.in_schedule(schedule, self.step)
 
     def time_model(self, chunks: Sequence[nn.Module]) -> None:
         """Measure the speed of the GPU in this model."""
@@ -128,8 +136,12 @@ class Watch:
 
     def show(self, activity: Activity, step: int | None = None) -> None:
         """The training thread begins an activity; with a `step`, that step too."""
+        # A guest neither updates nor votes. Faults of these phases strike while the others do.
+        ends_guests_step = activity is Activity.AWAITING_STEP and self._steps_begun > 0
+        if ends_guests_step:
+            self._strikes.strike(FaultPhase.OPTIMIZER, self.step)
         if step is not None:
-            self.step, self._steps_begun = step, self._steps_begun + 1
+            self.step, self._next_step, self._steps_begun = step, step + 1, self._steps_begun + 1
             self._locator.stream = current_stream()
             self._own_time.step_begins()
         self._activity, generation = activity, self._assignment.plan.generation
@@ -138,6 +150,8 @@ class Watch:
         )
         if activity is Activity.RESHARD:
             self._strikes.strike(FaultPhase.RESHARD, self.step)
+        elif ends_guests_step:
+            self._strikes.strike(FaultPhase.VOTE, self.step)
 
     @contextmanager
     def during(self, activity: Activity) -> Iterator[None]:
@@ -161,10 +175,12 @@ class Watch:
         health, is_saving = self._assignment.spec.health, self._activity is Activity.SAVING
         is_unlearned = is_saving or self._is_cold
         least = health.progress_initial_seconds if is_unlearned else health.progress_floor_seconds
-        has_lasted = time.monotonic() - self._log.waits_since > least / 2
-        return self._locator.whereabouts(
+        awaits_step = self._activity is Activity.AWAITING_STEP
+        has_lasted = not awaits_step and time.monotonic() - self._log.waits_since > least / 2
+        found = self._locator.whereabouts(
             self.step,
             is_rare=is_saving,
             is_reading=self._log.reads_since is not None,
             has_lasted=has_lasted,
         )
+        return replace(found, next_step=self._next_step, awaits_step=awaits_step)

@@ -12,6 +12,7 @@ import sysconfig
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, Final
 
 import torch
@@ -29,6 +30,8 @@ _PLUMBING: Final = re.compile(
 )
 _IN_COLLECTIVE: Final = re.compile(
     r"/torch/(distributed/(distributed_c10d|rendezvous)\.py|cuda/\w+\.py:\d+ synchronize$)"
+    # The link to guests is no group of torch.distributed. The host waits there while it connects.
+    r"|/ntp/guests/link\.py"
 )
 _IN_EVERSTEP: Final = re.compile(r"/trainer/megatron_loop/\w+\.py|/elastic/(rendezvous|snapshots)/")
 """Where a rank waits for votes and snapshots."""
@@ -40,11 +43,18 @@ _RARE: Final = re.compile(
 """What few steps do, and may take minutes."""
 
 
+def identity_of(assignment: Assignment) -> Whereabouts:
+    """Whereabouts that say only which rank this is."""
+    guest = assignment.guest.replicas[0] if assignment.guest else None
+    device = assignment.spec.member.device
+    return Whereabouts(device, rank=assignment.rank, is_waiting=True, guest=guest)
+
+
 class Locator:
     """Looks at the training thread of this rank. Only the heartbeat thread calls `whereabouts`."""
 
     def __init__(self, assignment: Assignment) -> None:
-        self._assignment = assignment
+        self._assignment, self._identity = assignment, identity_of(assignment)
         self.stream: torch.cuda.Stream | None = None
         """The stream on which the rank computes; the training thread sets it."""
         self._thread = ThreadPoolExecutor(1, "gpu-idle", torch.cuda.set_device, (assignment.gpu,))
@@ -68,12 +78,11 @@ class Locator:
             or any(map(_IN_EVERSTEP.search, frames[:1]))
             or not self._is_gpu_idle()
         )
-        return Whereabouts(
-            self._assignment.spec.member.device,
+        return replace(
+            self._identity,
             stack=tuple("/".join(each.split("/")[-2:]) for each in shown[:FRAMES]),
             begun=_collectives_begun() if has_lasted else {},
             is_rare=is_rare or self._is_capturing or any(map(_RARE.search, frames)),
-            rank=self._assignment.rank,
             is_waiting=is_waiting,
             step=step,
         )

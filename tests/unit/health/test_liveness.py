@@ -27,7 +27,7 @@ SETTINGS = HealthConfig(
     progress_initial_seconds=60.0,
     callback_timeout_seconds=900.0,
 )
-LEARNED = [each for each in Activity if each not in USER_CODE]
+LEARNED = [each for each in Activity if each not in (*USER_CODE, Activity.AWAITING_STEP)]
 DEVICES = (DeviceId(0, 0), DeviceId(0, 1), DeviceId(0, 2))
 FIRST = DEVICES[0]
 TICK = 1 / 16

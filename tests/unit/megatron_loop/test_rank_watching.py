@@ -49,7 +49,7 @@ def test_a_spike_that_cannot_be_seen_again_fences_nobody():
 
 @pytest.fixture
 def log():
-    log = RankLog(SimpleNamespace(spec=SimpleNamespace(member=OLD[0]), rank=5))
+    log = RankLog(SimpleNamespace(spec=SimpleNamespace(member=OLD[0]), rank=5, guest=None))
     log.begin(Activity.COMPUTING, 7, log.waits_since, generation=1, cold=False)
     return log
 

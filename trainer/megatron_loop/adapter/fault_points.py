@@ -66,6 +66,11 @@ class FaultPoints:
         around(checkpointing, "maybe_save_dataloader_state", self._before_tracker)
         around(training, "checkpoint_and_decide_exit", self._end_step)
 
+    def in_schedule(self, schedule: Callable[..., Any], step: int) -> Callable[..., Any]:
+        """The forward and backward passes of `step`, with the faults that strike in them."""
+        self._step, self._run = step, 0
+        return schedule if self._striker.is_idle else partial(self._passes, schedule)
+
     def _strike(self, phase: FaultPhase) -> None:
         self._striker.strike(phase, self._step, max(1, self._run))
 
@@ -75,12 +80,11 @@ class FaultPoints:
 
     def _train_step(self, call: Call) -> Any:
         given = call.arguments
-        self._step, self._run = given["iteration"], 0
+        passes = self.in_schedule(given["forward_backward_func"], given["iteration"])
         if self._striker.is_idle:
             return call()
         self._striker.flip_bit(self._step, partial(_master_weights, given["optimizer"]))
-        given["forward_step_func"] = self._with_faults(given["forward_step_func"])
-        given["forward_backward_func"] = partial(self._passes, given["forward_backward_func"])
+        given["forward_backward_func"] = passes
         result = call()
         self._run = 0
         self._strike(FaultPhase.OPTIMIZER)
@@ -88,6 +92,7 @@ class FaultPoints:
 
     def _passes(self, schedule: Callable[..., Any], *given: Any, **named: Any) -> Any:
         self._run += 1
+        named["forward_step_func"] = self._with_faults(named["forward_step_func"])
         if self._striker.is_due(FaultPhase.BACKWARD, self._step, self._run):
             self._hook_backward(named["model"][0], named["num_microbatches"])
         losses = schedule(*given, **named)
