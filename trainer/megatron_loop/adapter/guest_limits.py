@@ -1,4 +1,8 @@
-"""Which jobs can run a damaged replica as a guest, and at which degrees. This reads only flags."""
+"""Which jobs can run a damaged replica as a guest, and at which degrees. This reads only flags.
+
+A guest has padded sizes, has no optimizer, and takes part in no collective of the whole job. The
+flags with which it would then compute something else must be listed here, as nothing else notices.
+"""
 
 from __future__ import annotations
 
@@ -12,14 +16,34 @@ from everstep.trainer.megatron_loop.adapter.fewer_replicas_limits import why_not
 PRIVATE: tuple[str, ...] = ()
 
 _QUANTIZED = "keeps weights in a form that cannot be cut anew"
+_INTERLEAVED = "interleaves the columns of an MLP, which a guest would divide wrongly"
 
 # An argument that stands in the way whenever it is set, and why. Not every version has them all.
 _FLAGS = {
     "hybrid_layer_pattern": "makes a model that is no GPTModel",
     "fp8_param_gather": _QUANTIZED,
     "fp4_param_gather": _QUANTIZED,
-    "moe_expert_capacity_factor": "drops tokens by how many each rank has",
     "qk_clip": "would miss the attention logits of a guest's samples",
+    "export_kd_teacher_load": "loads a teacher, which a guest would lack",
+    "export_quant_cfg": "has quantizers whose state a guest would lack",
+    "moe_pad_expert_input_to_capacity": "sizes its buffers by the experts of a whole group",
+    "moe_virtual_expert_load_balance": "moves experts between the ranks of a whole group",
+    "moe_megakernel_backend": "runs the experts of a whole group in one kernel",
+}
+# The same for arguments that only forbid a lower tensor-parallel degree.
+_FLAGS_OF_DEGREE = {
+    "moe_expert_capacity_factor": "drops tokens by how many each rank has",
+    "moe_mlp_glu_interleave_size": _INTERLEAVED,
+    "moe_shared_expert_glu_interleave_size": _INTERLEAVED,
+}
+_UNPADDED = "has layers that cannot be padded"
+# The same for those that only forbid a degree which does not divide the job's.
+_FLAGS_OF_PADDING = {
+    "experimental_attention_variant": _UNPADDED,
+    "heterogeneous_layers_config_path": _UNPADDED,
+    "heterogeneous_layers_config_encoded_json": _UNPADDED,
+    "mla_down_proj_fusion": _UNPADDED,
+    "distribute_saved_activations": "divides activations evenly among the ranks",
 }
 
 
@@ -44,8 +68,11 @@ def sizes_of(args: Namespace) -> Sizes:
 def why_no_guests(args: Namespace) -> str:
     """Why a damaged replica of this job must be dropped, as a clause; empty if it need not be."""
     flags = vars(args)
-    found = (f"--{name.replace('_', '-')} {why}" for name, why in _FLAGS.items() if flags.get(name))
-    return why_not(args) or next(found, "")
+    found = why_not(args) or next(_given(flags, _FLAGS), "")
+    if not found and flags.get("fp8") and flags.get("fp8_recipe") == "delayed":
+        # It would begin with scales of 1, at which small gradients become zero.
+        return "--fp8-recipe delayed scales by a history of all replicas, which a guest would lack"
+    return found
 
 
 def degrees_of(args: Namespace) -> tuple[list[int], str]:
@@ -59,26 +86,46 @@ def degrees_of(args: Namespace) -> tuple[list[int], str]:
     return degrees, next(filter(None, reversed(obstacles.values())), "")
 
 
-def _obstacles(args: dict[str, Any], whole: Sizes, degree: int) -> Iterator[str]:
-    from megatron.core import package_info
+def _given(args: dict[str, Any], reasons: dict[str, str]) -> Iterator[str]:
+    return (f"--{name.replace('_', '-')} {why}" for name, why in reasons.items() if args.get(name))
 
+
+def _obstacles(args: dict[str, Any], whole: Sizes, degree: int) -> Iterator[str]:
+    """Why a guest cannot have this tensor-parallel degree."""
     if degree == whole.tensor:
         return
+    yield from _given(args, _FLAGS_OF_DEGREE)
     if whole.experts and "sinkhorn" in args["moe_router_load_balancing_type"]:
         yield "sinkhorn routing depends on the tokens that each rank has"
     if whole.tensor % degree == 0:
         return
-    for name in "experimental_attention_variant", "heterogeneous_layers_config_path":
-        if args.get(name):
-            yield f"the layers of --{name.replace('_', '-')} cannot be padded"
+    yield from _given(args, _FLAGS_OF_PADDING)
     if args["context_parallel_size"] > 1:
         yield "with context parallelism, heads and sequences cannot be padded"
     if args.get("mtp_num_layers") and args["hidden_size"] % degree:
         yield "multi-token prediction divides the hidden size among the ranks"
     if args["multi_latent_attention"] and args["transformer_impl"] == "local":
-        yield "without Transformer Engine, the projections down of MLA are divided evenly"
+        yield "without Transformer Engine, the down projections of MLA are divided evenly"
     if whole.experts and padded(whole, degree).sequence != whole.sequence:
-        if (package_info.MAJOR, package_info.MINOR) < (0, 20):
-            yield "before megatron-core 0.20, routers count the tokens that pad a sequence"
-        if args.get("dataloader_inter_document_masking"):
-            yield "routers would take the padding of packed sequences for a sample"
+        yield from _router_obstacles(args)
+
+
+def _router_obstacles(args: dict[str, Any]) -> Iterator[str]:
+    """Why routers would compute something else if the sequence were padded. The last rank then has
+    fewer real tokens than the others."""
+    from megatron.core import package_info
+
+    version = package_info.MAJOR, package_info.MINOR
+    is_per_token = args["calculate_per_token_loss"]
+    if version < (0, 20):
+        yield "before megatron-core 0.20, routers count the tokens that pad a sequence"
+    if args.get("dataloader_inter_document_masking"):
+        yield "routers would take the padding of packed sequences for a sample"
+    if args.get("mtp_num_layers"):
+        yield "the routers of multi-token prediction would take a sequence's last token for padding"
+    if args["moe_z_loss_coeff"] and not is_per_token:
+        yield "--moe-z-loss-coeff takes a mean over the tokens of each rank"
+    coefficients = args["moe_aux_loss_coeff"]
+    has_aux_loss = any(coefficients) if isinstance(coefficients, list) else coefficients
+    if has_aux_loss and is_per_token and version < (0, 21):
+        yield "before megatron-core 0.21, a per-token auxiliary loss needs equal shares of tokens"
