@@ -31,7 +31,7 @@ _PLUMBING: Final = re.compile(
 _IN_COLLECTIVE: Final = re.compile(
     r"/torch/(distributed/(distributed_c10d|rendezvous)\.py|cuda/\w+\.py:\d+ synchronize$)"
     # The link to guests is no group of torch.distributed. The host waits there while it connects.
-    r"|/ntp/guests/link\.py"
+    r"|/ntp/sync/guest_link\.py"
 )
 _IN_EVERSTEP: Final = re.compile(r"/trainer/megatron_loop/\w+\.py|/elastic/(rendezvous|snapshots)/")
 """Where a rank waits for votes and snapshots."""
