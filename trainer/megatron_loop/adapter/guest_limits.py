@@ -116,16 +116,11 @@ def _router_obstacles(args: dict[str, Any]) -> Iterator[str]:
     from megatron.core import package_info
 
     version = package_info.MAJOR, package_info.MINOR
-    is_per_token = args["calculate_per_token_loss"]
     if version < (0, 20):
         yield "before megatron-core 0.20, routers count the tokens that pad a sequence"
     if args.get("dataloader_inter_document_masking"):
         yield "routers would take the padding of packed sequences for a sample"
-    if args.get("mtp_num_layers"):
-        yield "the routers of multi-token prediction would take a sequence's last token for padding"
-    if args["moe_z_loss_coeff"] and not is_per_token:
-        yield "--moe-z-loss-coeff takes a mean over the tokens of each rank"
     coefficients = args["moe_aux_loss_coeff"]
     has_aux_loss = any(coefficients) if isinstance(coefficients, list) else coefficients
-    if has_aux_loss and is_per_token and version < (0, 21):
+    if has_aux_loss and args["calculate_per_token_loss"] and version < (0, 21):
         yield "before megatron-core 0.21, a per-token auxiliary loss needs equal shares of tokens"
