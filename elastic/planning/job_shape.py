@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Unsettled
+from everstep.elastic.planning.megatron_model import MegatronModel
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import AtomCounts, AtomSizes
@@ -48,6 +49,17 @@ class PlacementRules:
 
 
 @dataclass(frozen=True, slots=True)
+class GuestRules:
+    """How the damaged replicas of a job on Megatron's own loop may run as guests."""
+
+    degrees: tuple[int, ...]
+    """The tensor-parallel degrees that a guest may have."""
+    why_no_other_degrees: str = ""
+    always: bool = False
+    """Every guest that can run does, even if the job is estimated to be faster without it."""
+
+
+@dataclass(frozen=True, slots=True)
 class MegatronRules:
     """What the planner must know of a job that runs Megatron's own loop."""
 
@@ -68,6 +80,18 @@ class MegatronRules:
     """What it loads instead, if agents wrote a snapshot that is newer than every checkpoint."""
     context: int = 1
     """The context-parallel size: so many replicas compute the same samples."""
+    microbatch_group: int = 0
+    """The microbatches that a virtual pipeline stage runs in a row; 0 without virtual stages."""
+    guests: GuestRules | None = None
+    """None: damaged replicas are dropped, for the reason `why_no_guests`."""
+    why_no_guests: str = ""
+    model: MegatronModel | None = None
+    """What pace and memory are estimated from, if it is known."""
+
+    @property
+    def keeps_every_guest(self) -> bool:
+        """Whether `GuestRules.always` holds."""
+        return self.guests is not None and self.guests.always
 
 
 @dataclass(frozen=True, slots=True)

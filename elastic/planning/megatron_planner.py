@@ -4,34 +4,30 @@ Pure. All ranks of a generation are new processes, so nothing moves between work
 
 1. what they load (`newest_state`): a snapshot from the agents' memory, or from disk one of
    Megatron's checkpoints or a snapshot that the agents wrote, or what the script's flags say;
-2. who runs which rank (`elastic.planning.whole_replicas`);
+2. which replicas are whole, guests or dropped, and who runs which rank
+   (`elastic.planning.megatron_choice`);
 3. which node gets the second copy of each node's snapshots (`buddy_ring`).
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain, zip_longest
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
-from everstep.elastic.planning.explain import explain_change, explain_first_plan
+from everstep.elastic.planning.explain import explain_change, explain_first_plan, few
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.planner import plan_with_best
+from everstep.elastic.planning.megatron_choice import MegatronChoice, choose_replicas
+from everstep.elastic.planning.megatron_step import split_samples, whole_microbatches
+from everstep.elastic.planning.planner import layout_of, plan_with_best
 from everstep.elastic.planning.situation import Situation
-from everstep.elastic.planning.whole_replicas import (
-    choose_whole_replicas,
-    microbatches,
-    rules_of,
-    split_microbatches,
-    throughput,
-)
+from everstep.elastic.planning.whole_replicas import rules_of
 from everstep.elastic.protocol.messages import AgentRecord
 from everstep.elastic.protocol.plan import Action, NoPlan, Plan, StateSource
-from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId, SnapshotPlan
-from everstep.ntp.layout.geometry import ParallelLayout, full_layout
+from everstep.elastic.protocol.snapshots import Guest, HeldSnapshot, SnapshotId, SnapshotPlan
 from everstep.ntp.reshard.plan import ReshardPlan
 
 Holders = tuple[tuple[int, ...], ...]
@@ -156,16 +152,25 @@ def plan_restart(shape: JobShape, situation: Situation, restart: Restart) -> Pla
     return plan_with_best(shape, situation, partial(_plan, restart=restart))
 
 
+def is_better(plan: Plan, other: Plan) -> bool:
+    """Whether `plan` is faster than `other`, has more whole replicas, or has more GPUs at work."""
+    return (
+        plan.throughput > other.throughput
+        or len(plan.whole_replicas) > len(other.whole_replicas)
+        or len(plan.placement) > len(other.placement)
+    )
+
+
 def _plan(shape: JobShape, situation: Situation, restart: Restart) -> Plan | NoPlan:
     workers, previous, state = situation.admitted, situation.previous, restart.state
     before = previous.rows if previous else {}
-    choice = choose_whole_replicas(shape, before, workers, situation.homes)
+    refused = rules_of(shape).why_no_guests or situation.guests_refused
+    paused = "the ranks only save" if restart.saves_first else situation.guests_paused
+    choice = choose_replicas(shape, before, workers, situation.homes, refused or paused)
     if isinstance(choice, NoPlan):
         return choice
-    rows = dict(sorted(choice.placement.rows.items()))
+    rows, layout = choice.placement.rows, layout_of(shape, None, choice.placement)
     placement = tuple(chain.from_iterable(rows.values()))
-    full = full_layout(shape.counts, shape.tensor, shape.replicas).replicas
-    layout = ParallelLayout(shape.tensor, tuple(full[replica] for replica in rows))
     if previous is None:
         action, words = Action.CONTINUE, explain_first_plan(layout, len(workers), shape.workers)
     else:
@@ -173,6 +178,8 @@ def _plan(shape: JobShape, situation: Situation, restart: Restart) -> Plan | NoP
         action, words = explain_change(before, rows, (), situation.homes, shape.stages, idle)
     if state.is_on_disk or state.step < restart.committed:
         action = Action.RESTORE
+    resumption = _resumption(restart, situation.rollback)
+    nodes = {member.device.node for _, member in placement}
     return Plan(
         generation=situation.generation,
         action=action,
@@ -187,21 +194,27 @@ def _plan(shape: JobShape, situation: Situation, restart: Restart) -> Plan | NoP
         kept_replicas=(),
         moves=(ReshardPlan(()),),
         moves_of_stages=(0,) * shape.stages,
-        batch_split=split_microbatches(shape, len(rows)),
+        batch_split=split_samples(shape, rows, choice.guests),
         resume_step=state.step + 1,
         apply_vote=None,
         redone=restart.redone and not restart.saves_first,
         state_source=state.source,
         rendezvous=situation.rendezvous,
-        throughput=throughput(shape, len(rows)),
+        throughput=choice.throughput,
         alternatives=choice.alternatives,
-        reason=f"{words}; {_resumption(restart, situation.rollback)}; {_batch(shape, len(rows))}",
+        reason="; ".join((words, *_guests(shape, choice), resumption, _batch(shape, choice))),
         checkpoint=state.checkpoint,
-        snapshots=_snapshot_plan(shape, restart, {member.device.node for _, member in placement}),
+        snapshots=_snapshot_plan(shape, restart, nodes, choice.guests, refused),
     )
 
 
-def _snapshot_plan(shape: JobShape, restart: Restart, nodes: Collection[int]) -> SnapshotPlan:
+def _snapshot_plan(
+    shape: JobShape,
+    restart: Restart,
+    nodes: Collection[int],
+    guests: tuple[Guest, ...],
+    refused: str,
+) -> SnapshotPlan:
     state, agents = restart.state, restart.agents
     return SnapshotPlan(
         servers={node: agents[node].snapshots for node in sorted(set(nodes).union(*state.holders))},
@@ -212,6 +225,8 @@ def _snapshot_plan(shape: JobShape, restart: Restart, nodes: Collection[int]) ->
         saves_first=restart.saves_first,
         adjacent_replicas=rules_of(shape).adjacent_replicas,
         fallback=restart.fallback,
+        guests=guests,
+        why_no_guests=refused,
     )
 
 
@@ -227,9 +242,33 @@ def _resumption(restart: Restart, rollback: str | None) -> str:
     return text
 
 
-def _batch(shape: JobShape, replicas: int) -> str:
-    count = microbatches(shape, replicas)
-    text = f"{count} microbatch{'es' * (count != 1)} a replica"
-    slots = count * replicas // rules_of(shape).context
-    padding = slots - shape.global_batch_size // shape.micro_batch_size
-    return f"{text}, with {padding} of all {slots} as padding" if padding else text
+def _guests(shape: JobShape, choice: MegatronChoice) -> Iterator[str]:
+    """What each guest does, or why there is none."""
+
+    def words(guest: Guest) -> str:
+        first, count = guest.replicas[0], len(guest.replicas)
+        together = rules_of(shape).replicas_together
+        who = f"replica {first} runs"
+        if count > 1:
+            start = first - first % together
+            who = f"{count} of the replicas {start} to {start + together - 1} run"
+        degree = len(choice.placement.active[first])
+        each = " each" * (count > 1)
+        return f"{who} as a guest at TP{degree} with {_microbatches(guest.microbatches)}{each}"
+
+    if choice.guests:
+        yield ", ".join(few(map(words, choice.guests)))
+    elif choice.remark:
+        yield f"there is no guest: {choice.remark}"
+
+
+def _batch(shape: JobShape, choice: MegatronChoice) -> str:
+    whole = len(choice.placement.rows) - sum(len(guest.replicas) for guest in choice.guests)
+    real, count = whole_microbatches(shape, whole, choice.guests)
+    text = f"{_microbatches(count)} a {'whole ' * bool(choice.guests)}replica"
+    slots = count * whole // rules_of(shape).context
+    return f"{text}, with {slots - real} of all {slots} as padding" if slots > real else text
+
+
+def _microbatches(count: int) -> str:
+    return f"{count} microbatch{'es' * (count != 1)}"

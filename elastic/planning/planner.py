@@ -39,6 +39,11 @@ from everstep.elastic.planning.batch_split import split_batch, split_reason
 from everstep.elastic.planning.explain import explain_change, explain_first_plan, few
 from everstep.elastic.planning.gathering import gather
 from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.megatron_choice import (
+    MegatronChoice,
+    choose_replicas,
+    is_worth_a_restart,
+)
 from everstep.elastic.planning.memory import most_parts
 from everstep.elastic.planning.optimizer_parts import Holders, assign_parts, spots_of
 from everstep.elastic.planning.placement import Placement, Row, survivors_in_place, workers_at_home
@@ -60,7 +65,6 @@ from everstep.elastic.planning.reshard_moves import (
 from everstep.elastic.planning.salvage import plan_salvage
 from everstep.elastic.planning.situation import Answers, Situation
 from everstep.elastic.planning.throughput import relative_slowness, throughput_model
-from everstep.elastic.planning.whole_replicas import choose_whole_replicas, microbatches
 from everstep.elastic.protocol.expert_moves import lost_experts
 from everstep.elastic.protocol.plan import Action, NoPlan, PartMoves, Plan, StateSource
 from everstep.elastic.protocol.topology import Assignment, Member
@@ -182,8 +186,7 @@ def _placed_newcomers(
     if isinstance(choice, NoPlan):
         return 0, ()
     rows = choice.placement.rows
-    if shape.megatron and microbatches(shape, len(rows)) >= microbatches(shape, len(present.rows)):
-        # All ranks would restart, and a step would take as long as before.
+    if isinstance(choice, MegatronChoice) and not is_worth_a_restart(shape, choice, present):
         return 0, ()
     placed = {member for row in rows.values() for _, member in row}
     return shape.copies_in(rows), tuple(sorted(placed.intersection(idle)))
@@ -222,12 +225,15 @@ def layout_now(
     choice = _choose_now(shape, situation, present, _idle(situation, present), leaving)
     if isinstance(choice, NoPlan):
         return None
-    return _layout(shape, present.layout, choice.placement), choice.placement.rows
+    return layout_of(shape, present.layout, choice.placement), choice.placement.rows
 
 
 def gain_of_gathering(shape: JobShape, situation: Situation, present: Plan) -> float:
     """By which share the job would be faster with the damage of `present` gathered; 0 if a plan
     made now would not do that. Uses the same of `situation` as `newcomers`."""
+    if shape.megatron is not None:
+        # Every plan of that loop has its damage gathered.
+        return 0.0
     if situation.leaving and any(m.device in situation.leaving for _, m in present.placement):
         return 0.0
     idle, shape = _idle(situation, present), shape.from_step(present.resume_step)
@@ -252,7 +258,8 @@ def _choose_now(
     if shape.megatron is not None:
         staying = present.members.difference(map(itemgetter(1), leaving))
         workers = {member.device: member for member in chain(staying, idle)}
-        return choose_whole_replicas(shape, present.rows, workers, situation.homes)
+        refused = situation.guests_refused or situation.guests_paused
+        return choose_replicas(shape, present.rows, workers, situation.homes, refused)
     available = survivors_in_place(shape, present.rows, leaving, idle, situation.homes)
     shape = shape.from_step(present.resume_step)
     return choose(shape, available, relative_slowness(shape, situation.replica_speeds))
@@ -268,7 +275,7 @@ def _plan(shape: JobShape, situation: Situation, state: RecoverableState) -> Pla
     choice = _choice(shape, situation, state, slowness)
     if isinstance(choice, NoPlan):
         return choice
-    layout = _layout(shape, source.layout if source else None, choice.placement)
+    layout = layout_of(shape, source.layout if source else None, choice.placement)
     rows = {replica.replica: choice.placement.rows[replica.replica] for replica in layout.replicas}
     placement = tuple(chain.from_iterable(rows.values()))
     new, donors, movers = _movements(choice.placement)
@@ -391,7 +398,9 @@ def _first_sample(
     return shape.first_sample(step) if first is None and batch < shape.global_batch_size else first
 
 
-def _layout(shape: JobShape, source: ParallelLayout | None, placement: Placement) -> ParallelLayout:
+def layout_of(
+    shape: JobShape, source: ParallelLayout | None, placement: Placement
+) -> ParallelLayout:
     """The layout of the workers that are placed, which moves as little as possible of `source`."""
     known = {replica.replica: replica for replica in source.replicas} if source else {}
     template: Mapping[int, ReplicaLayout] = {}

@@ -11,13 +11,13 @@ from dataclasses import replace
 
 from everstep.elastic.planning.batch_split import split_batch, step_of
 from everstep.elastic.planning.job_shape import JobShape, SplitBatchBy
+from everstep.elastic.planning.megatron_step import slowed_time
 from everstep.elastic.planning.pace import Pipeline, paces, slot_work
 from everstep.elastic.planning.placement import Row
 from everstep.elastic.planning.planner import layout_now
 from everstep.elastic.planning.replica_speed import ReplicaSpeed
 from everstep.elastic.planning.situation import Situation
 from everstep.elastic.planning.team_pace import by_group, group_costs
-from everstep.elastic.planning.whole_replicas import throughput
 from everstep.elastic.protocol.plan import Plan
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import EXPERT, EXPERT_BLOCK
@@ -128,8 +128,7 @@ def _step(
 ) -> float:
     """The job's time for a sample, with these shares or the best ones."""
     if shape.megatron is not None:
-        placed = (member.device for row in rows.values() for _, member in row)
-        return max(slowness.get(device, 1.0) for device in placed) / throughput(shape, len(rows))
+        return slowed_time(shape, rows, slowness)
     speeds = speeds_by_devices(shape, layout, rows, slowness)
     costs = [each.seconds_per_sample for each in speeds.values()]
     shares = shares or split_batch(shape, layout, speeds)

@@ -1,23 +1,18 @@
-"""Placement and batch split for Megatron's own loop, where a replica runs whole or not at all.
+"""Which replicas are whole under Megatron's own loop, and which worker gets which of their ranks.
 
 Pure. Ranks stay on their devices, and free workers take the places that were lost
-(`elastic.planning.placement`). If there are too few, the job drops whole groups of
-`MegatronRules.replicas_together` replicas, whose surviving workers become spares.
-
-Megatron's replicas all run the same number of microbatches. Where the global batch does not divide
-evenly, the replicas with fewer are padded, so the largest share decides the time of a step.
+(`elastic.planning.placement`). If there are too few, fewer groups of
+`MegatronRules.replicas_together` replicas stay whole, and the survivors of the others are spares.
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 
-from everstep.elastic.planning.job_shape import JobShape, MegatronRules, home_devices
+from everstep.elastic.planning.job_shape import JobShape, MegatronRules
 from everstep.elastic.planning.memory import MemoryFit
-from everstep.elastic.planning.placement import Placement, Row, available_workers, place_workers
-from everstep.elastic.planning.plan_choice import Choice
-from everstep.elastic.protocol.plan import Action, Alternative, NoPlan
+from everstep.elastic.planning.placement import Row, available_workers, place_workers
 from everstep.elastic.protocol.topology import Assignment, Member
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.groups import Coordinate
@@ -32,33 +27,6 @@ def rules_of(shape: JobShape) -> MegatronRules:
     return shape.megatron
 
 
-def microbatches(shape: JobShape, replicas: int) -> int:
-    """How many microbatches each of so many replicas runs in a step, padding included."""
-    data_parallel = replicas // rules_of(shape).context
-    return -(-shape.global_batch_size // (shape.micro_batch_size * data_parallel))
-
-
-def throughput(shape: JobShape, replicas: int) -> float:
-    """The speed of so many replicas, relative to that of all."""
-    bubble = (shape.stages - 1) / shape.chunks
-    return (microbatches(shape, shape.replicas) + bubble) / (microbatches(shape, replicas) + bubble)
-
-
-def split_microbatches(shape: JobShape, replicas: int) -> tuple[int, ...]:
-    """The samples of each replica without padding. The samples of a context-parallel group are
-    divided among its replicas, so that all shares add up to the global batch."""
-    context = rules_of(shape).context
-    counts = _even_parts(shape.global_batch_size // shape.micro_batch_size, replicas // context)
-    return tuple(
-        share for count in counts for share in _even_parts(count * shape.micro_batch_size, context)
-    )
-
-
-def _even_parts(total: int, parts: int) -> list[int]:
-    share, larger = divmod(total, parts)
-    return [share + (part < larger) for part in range(parts)]
-
-
 def fewest_replicas(shape: JobShape) -> int:
     """The smallest number of replicas that the job can run with."""
     rules = rules_of(shape)
@@ -66,87 +34,125 @@ def fewest_replicas(shape: JobShape) -> int:
     return min(shape.replicas, groups * rules.replicas_together)
 
 
-def choose_whole_replicas(
+class Regrouping:
+    """The whole groups that `workers` can make. `before` are the rows of the newest plan.
+
+    Groups that run are kept first, and of those the ones that lost the fewest workers. With
+    `intact_first`, a group that lacks nobody counts as running. `intact` is the number of these.
+    """
+
+    def __init__(
+        self,
+        shape: JobShape,
+        before: Mapping[int, Row],
+        workers: Workers,
+        homes: Devices,
+        intact_first: bool,
+    ) -> None:
+        self._shape, self._workers, self._homes = shape, workers, homes
+        self._together = together = rules_of(shape).replicas_together
+        self._rows = dict(_survivors(shape, before, workers, homes))
+        self._spares = set(workers.values()).difference(
+            member for row in self._rows.values() for _, member in row
+        )
+        present, ran = Counter[int](), Counter[int]()
+        for replica, row in self._rows.items():
+            present[replica // together] += len(row)
+            ran[replica // together] += len(before.get(replica, ()))
+        size = together * shape.tensor * shape.stages
+        self.intact = sum(count == size for count in present.values())
+
+        def order(group: int) -> tuple[bool, int, int]:
+            runs = ran[group] > 0 or (intact_first and present[group] == size)
+            return not runs, -present[group], -ran[group]
+
+        self._groups = sorted(range(shape.replicas // together), key=order)
+
+    def place_most(self) -> Mapping[int, Row] | None:
+        """The rows of as many whole groups as possible; None if these are too few for the job."""
+        most = self._most_tensor_groups() // (self._together * self._shape.stages)
+        fewest = fewest_replicas(self._shape) // self._together
+        counts = range(min(most, len(self._groups)), fewest - 1, -1)
+        return next(filter(None, map(self.place, counts)), None)
+
+    def place(self, count: int) -> Mapping[int, Row] | None:
+        """The rows of so many whole groups; None if the rules leave a place without a worker."""
+        shape, together, homes = self._shape, self._together, self._homes
+        kept = {g * together + each for g in self._groups[:count] for each in range(together)}
+        size = shape.tensor * shape.stages
+        # Nearly all replicas of a large job are complete, and their workers need not be looked at.
+        rows = {
+            replica: self._rows[replica] for replica in kept if len(self._rows[replica]) == size
+        }
+        others = [
+            each for replica, row in self._rows.items() if replica not in rows for each in row
+        ]
+        loose = self._spares.union(member for _, member in others)
+        staying = {place: member for place, member in others if place.replica in kept}
+        if not shape.rules.tensor_across_nodes:
+            # A group that has to leave its node must not be drawn back to its home there.
+            staying, homes = _without_stranded_groups(shape, staying, loose), {}
+        for replica in kept - rows.keys():
+            rows[replica] = tuple(each for each in self._rows[replica] if each[0] in staying)
+        free = sorted(loose.difference(staying.values()))
+        available = available_workers(shape, rows, {}, free, homes)
+        degrees = {replica: shape.tensor * (replica in kept) for replica in available.incomplete}
+        unlimited = MemoryFit((), 0)
+        placement = place_workers(shape, unlimited, available, degrees)
+        return placement.rows if placement else None
+
+    def left_by(self, whole: Mapping[int, Row]) -> tuple[set[Member], list[Assignment]]:
+        """The workers without a place in `whole`, and those of them that had one elsewhere."""
+        changed = [replica for replica, row in self._rows.items() if whole.get(replica) != row]
+        free = self._spares.union(m for replica in changed for _, m in self._rows[replica])
+        free.difference_update(m for replica in changed for _, m in whole.get(replica, ()))
+        others = (each for r in changed if r not in whole for each in self._rows[r])
+        return free, [each for each in others if each.member in free]
+
+    def _most_tensor_groups(self) -> int:
+        """An upper bound. A close one spares a large job many placements that fail."""
+        shape = self._shape
+        if not shape.rules.tensor_across_nodes:
+            spots = {(p[:2], m.device.node) for row in self._rows.values() for p, m in row}
+            # A tensor-parallel group that began on several nodes may stay on them.
+            if len(spots) == len(dict(spots)):
+                nodes = Counter(device.node for device in self._workers)
+                return sum(count // shape.tensor for count in nodes.values())
+        return len(self._workers) // shape.tensor
+
+
+def _survivors(
     shape: JobShape, before: Mapping[int, Row], workers: Workers, homes: Devices
-) -> Choice | NoPlan:
-    """The placement of as many replicas as `workers` can fill. `before` are the rows of the newest
-    plan, if there is one."""
-    together = rules_of(shape).replicas_together
-    placed = _placed(before, workers, homes)
-    # Replicas that run are kept first, and of those the ones that lost the fewest workers.
-    present = Counter(place.replica // together for place in placed)
-    groups = sorted(
-        range(shape.replicas // together),
-        key=lambda group: (group * together not in before, -present[group], group),
-    )
-    most = min(shape.replicas, len(workers) // (shape.tensor * shape.stages)) // together
-    for count in range(most, fewest_replicas(shape) // together - 1, -1):
-        kept = {group * together + each for group in groups[:count] for each in range(together)}
-        if (placement := _place(shape, kept, placed, workers, homes)) is not None:
-            if len(kept) == shape.replicas:
-                return Choice(placement, (), "")
-            why_not = _shortage(shape, shape.replicas, len(workers))
-            return Choice(placement, (Alternative(Action.SWAP_SPARE, 1.0, why_not),), "")
-    why = rules_of(shape).why_not_fewer
-    shortage = _shortage(shape, fewest_replicas(shape), len(workers))
-    return NoPlan(shortage + (f"; it cannot run with fewer replicas: {why}" if why else ""))
+) -> Iterator[tuple[int, Row]]:
+    """For each replica, the worker on the device that each place had, or else on its home."""
+    taken = {member.device for row in before.values() for _, member in row}
+    for replica in range(shape.replicas):
+        devices = {place: member.device for place, member in before.get(replica, ())}
+        if len(devices) < shape.tensor * shape.stages:
+            vacant = _vacant_homes(shape, replica, devices, homes)
+            devices |= {place: device for place, device in vacant if device not in taken}
+            devices = dict(sorted(devices.items()))
+        yield replica, tuple(Assignment(p, workers[d]) for p, d in devices.items() if d in workers)
 
 
-def replicas_after_loss(
-    shape: JobShape, devices: Sequence[DeviceId], lost: Collection[DeviceId]
-) -> int | NoPlan:
-    """How many replicas run after a job at full strength has lost these devices."""
-    homes, workers = home_devices(shape, devices), {each: Member(each, 1) for each in devices}
-    first = choose_whole_replicas(shape, {}, workers, homes)
-    if isinstance(first, NoPlan):
-        return first
-    left = {device: workers[device] for device in workers.keys() - lost}
-    after = choose_whole_replicas(shape, first.placement.rows, left, homes)
-    return after if isinstance(after, NoPlan) else len(after.placement.rows)
-
-
-def _placed(
-    before: Mapping[int, Row], workers: Workers, homes: Devices
-) -> dict[Coordinate, Member]:
-    """The worker on the device that each place had, or on its home if its replica did not run."""
-    devices = {place: member.device for row in before.values() for place, member in row}
-    taken = set(devices.values())
-    devices |= {
-        place: device
-        for place, device in homes.items()
-        if place.replica not in before and device not in taken
-    }
-    return {place: workers[device] for place, device in devices.items() if device in workers}
-
-
-def _place(
-    shape: JobShape,
-    kept: Collection[int],
-    placed: Mapping[Coordinate, Member],
-    workers: Workers,
-    homes: Devices,
-) -> Placement | None:
-    """Fill the `kept` replicas; None if the rules leave a place without a worker."""
-    staying = {place: member for place, member in placed.items() if place.replica in kept}
-    if not shape.rules.tensor_across_nodes:
-        # A group that has to leave its node must not be drawn back to its home there.
-        staying, homes = _without_stranded_groups(shape, staying, workers), {}
-    rows: defaultdict[int, list[Assignment]] = defaultdict(list)
-    for place, member in sorted(staying.items()):
-        rows[place.replica].append(Assignment(place, member))
-    free = set(workers.values()).difference(staying.values())
-    as_rows = {replica: tuple(row) for replica, row in rows.items()}
-    available = available_workers(shape, as_rows, {}, sorted(free), homes)
-    degrees = {replica: shape.tensor * (replica in kept) for replica in available.incomplete}
-    unlimited = MemoryFit((), 0)
-    return place_workers(shape, unlimited, available, degrees)
+def _vacant_homes(
+    shape: JobShape, replica: int, devices: Devices, homes: Devices
+) -> Iterator[tuple[Coordinate, DeviceId]]:
+    """The homes of the places of a replica that had no device, unless their tensor-parallel group
+    has moved to another node and must stay on one."""
+    for stage in range(shape.stages):
+        places = [Coordinate(replica, stage, slot) for slot in range(shape.tensor)]
+        own = {place: homes[place] for place in places if place in homes}
+        nodes = {devices[place].node for place in places if place in devices}
+        if shape.rules.tensor_across_nodes or nodes <= {home.node for home in own.values()}:
+            yield from ((place, home) for place, home in own.items() if place not in devices)
 
 
 def _without_stranded_groups(
-    shape: JobShape, staying: Mapping[Coordinate, Member], workers: Workers
+    shape: JobShape, staying: Mapping[Coordinate, Member], workers: Iterable[Member]
 ) -> dict[Coordinate, Member]:
     """Free the tensor-parallel groups that their own node cannot complete: they move as a whole."""
-    free = Counter(device.node for device in workers)
+    free = Counter(member.device.node for member in workers)
     groups: defaultdict[tuple[int, int], dict[Coordinate, Member]] = defaultdict(dict)
     for place, member in staying.items():
         groups[place.replica, place.stage][place] = member
@@ -162,7 +168,8 @@ def _without_stranded_groups(
     return result
 
 
-def _shortage(shape: JobShape, replicas: int, usable: int) -> str:
+def shortage(shape: JobShape, replicas: int, usable: int) -> str:
+    """Why so many `usable` GPUs do not make so many whole `replicas`."""
     needed = replicas * shape.tensor * shape.stages
     text = f"the job needs {needed} GPU{'s' * (needed != 1)} and has {usable}"
     if usable < needed:

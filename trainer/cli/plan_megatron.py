@@ -9,7 +9,7 @@ from rich.console import Group
 from rich.text import Text
 
 from everstep.elastic.planning.job_shape import JobShape, home_devices
-from everstep.elastic.planning.whole_replicas import replicas_after_loss
+from everstep.elastic.planning.megatron_forecast import Outcome, outcome_of_loss
 from everstep.elastic.protocol.plan import NoPlan
 from everstep.health.events import DeviceId
 from everstep.health.words import counted, duration
@@ -68,8 +68,8 @@ def forecast_losses(
 
 def _results(
     shape: JobShape, devices: Sequence[DeviceId], draws: Sequence[Collection[DeviceId]]
-) -> Counter[int | NoPlan]:
-    return Counter(replicas_after_loss(shape, devices, lost) for lost in draws)
+) -> Counter[Outcome | NoPlan]:
+    return Counter(outcome_of_loss(shape, devices, lost) for lost in draws)
 
 
 def _state(config: RunConfig, shape: JobShape, waits: bool) -> Iterator[Figure]:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 
 from everstep.elastic.planning.explain import slot_name
 from everstep.elastic.planning.forecast import Forecast, ReplicasAlike
+from everstep.elastic.planning.guest_costs import GuestSize
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.whole_replicas import replicas_after_loss, throughput
+from everstep.elastic.planning.megatron_forecast import Outcome, outcome_of_loss
 from everstep.elastic.protocol.plan import NoPlan
 from everstep.health.events import DeviceId
 from everstep.health.words import counted
@@ -74,21 +76,29 @@ def _failures(forecast: Forecast) -> Iterator[str]:
 
 def after_a_loss(shape: JobShape, devices: Sequence[DeviceId], saves: bool = True) -> str:
     """What a lost GPU leads to on Megatron's own loop. `saves`: the script has a --save."""
-    result = replicas_after_loss(shape, devices, devices[:1])
+    result = outcome_of_loss(shape, devices, devices[:1])
     return f"if a GPU is lost, {loss_outcome(shape, result, saves)}"
 
 
-def loss_outcome(shape: JobShape, replicas: int | NoPlan, saves: bool) -> str:
-    """What a job on Megatron's own loop does if so many `replicas` can run."""
-    if isinstance(replicas, NoPlan):
+def loss_outcome(shape: JobShape, outcome: Outcome | NoPlan, saves: bool) -> str:
+    """What a job on Megatron's own loop does after a loss."""
+    if isinstance(outcome, NoPlan):
         waits = "saves and waits" if saves else "waits, and cannot save without --save"
-        return f"the job {waits}: {replicas.reason}"
-    if replicas == shape.replicas:
+        return f"the job {waits}: {outcome.reason}"
+    if outcome.whole == shape.replicas:
         return "spares take the lost ranks, and the job continues at full speed"
-    return (
-        f"the job continues with {replicas} of {shape.replicas} replicas and the same global "
-        f"batch, at {throughput(shape, replicas):.0%} of its throughput"
-    )
+    replicas = f"the job continues with {outcome.whole} of {shape.replicas} replicas"
+    speed = f"and the same global batch, at {outcome.throughput:.0%} of its throughput"
+    if not outcome.guests:
+        why = outcome.why_no_guest and f"; there is no guest: {outcome.why_no_guest}"
+        return f"{replicas} {speed}{why}"
+    guests = ", ".join(_guests(*each) for each in Counter(outcome.guests).items())
+    return f"{replicas} whole, {guests} {speed} ({outcome.dropping:.0%} without guests)"
+
+
+def _guests(size: GuestSize, count: int) -> str:
+    replicas = f" of {size.replicas} replicas" if size.replicas > 1 else ""
+    return f"{counted(count, 'guest')}{replicas} at TP{size.degree}"
 
 
 def alike_title(alike: ReplicasAlike, batch: int) -> str:

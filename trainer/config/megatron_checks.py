@@ -59,7 +59,8 @@ _INSTEAD: Final = {
     "rerun.*": "give --rerun-mode to the script",
     "spike.*": "give --check-for-spiky-loss to the script",
     "sdc.*": "give --check-weight-hash-across-dp-replicas-interval to the script",
-    "cluster.device_memory_bytes": "megatron.min_replicas limits how far the job shrinks",
+    "cluster.share_gpus": "each of Megatron's ranks needs a GPU of its own",
+    "health.callback_timeout_seconds": "only everstep.train has a callback",
     "cluster.placement": "ranks are placed in Megatron's order",
 }
 """The settings of everstep's loop, unless they are `_USED`. The first pattern that fits counts."""
@@ -69,8 +70,7 @@ def megatron_problems(config: RunConfig) -> Iterator[str]:
     """What does not fit together in a job on Megatron's loop."""
     sections = (each for each in config if isinstance(each[1], Settings))
     for name in (name for section in sections for name in _changed(*section)):
-        instead = next((_INSTEAD[each] for each in _INSTEAD if fnmatchcase(name, each)), None)
-        if instead and not any(fnmatchcase(name, each) for each in _USED):
+        if instead := _instead(name):
             yield f"{name}: has no meaning on Megatron's loop; leave it out: {instead}"
     script, parallel, checkpoint = config.script, config.parallel, config.checkpoint
     if not script.path:
@@ -89,6 +89,18 @@ def megatron_problems(config: RunConfig) -> Iterator[str]:
     is_save = "://" in checkpoint.location or Path(checkpoint.location).is_absolute()
     if checkpoint.is_on and not is_save:
         yield "checkpoint: Megatron saves no checkpoints without --save; give that to the script"
+
+
+def is_of_own_loop(name: str) -> bool:
+    """Whether only everstep's loop lets a user set the setting with this dotted name."""
+    return name in FROM_FLAGS or bool(_instead(name))
+
+
+def _instead(name: str) -> str:
+    """What replaces a setting that has no meaning on Megatron's loop; empty if it has one."""
+    if any(fnmatchcase(name, each) for each in _USED):
+        return ""
+    return next((_INSTEAD[each] for each in _INSTEAD if fnmatchcase(name, each)), "")
 
 
 def unused_section(config: RunConfig) -> Iterator[str]:

@@ -4,19 +4,16 @@ from __future__ import annotations
 
 import sys
 from argparse import Namespace
-from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from everstep.ntp.layout.description import ModelRefused
 from everstep.trainer.config.run import MOST_STEPS
 from everstep.trainer.config.script import Script
-from everstep.trainer.examination.copies import in_copies
-from everstep.trainer.launch.loop_choice import Readings
+from everstep.trainer.examination.megatron_sizes import expert_layers, model_sizes
 from everstep.trainer.launch.megatron_job import Flags
-from everstep.trainer.megatron_loop.adapter import names, reading
+from everstep.trainer.megatron_loop.adapter import guest_limits, installation, names, reading
 from everstep.trainer.megatron_loop.adapter.fewer_replicas_limits import why_not
 
 
@@ -44,24 +41,7 @@ def read(question: bytes) -> Flags:
         getattr(each, "__dict__", {}) for name, each in [*sys.modules.items()] if name not in before
     )
     files = tuple(path for each in modules if isinstance(path := each.get("__file__"), str))
-    return Flags(settings, notes, files, tuple(map(str, sys.path)))
-
-
-def read_for_either(question: bytes) -> Readings:
-    """Read a script for everstep's loop and, if that refuses, for Megatron's. Each reading changes
-    Megatron, so each gets a copy of this process, in which Megatron is imported once."""
-    from everstep.trainer.examination import script
-
-    import_module("everstep.trainer.step.script_preload")
-    for_everstep, for_megatron = msgspec.json.decode(question, type=tuple[msgspec.Raw, msgspec.Raw])
-    try:
-        return Readings(in_copies(1, lambda _: script.read(bytes(for_everstep)))[0])
-    except ModelRefused as error:
-        refusal = str(error)
-    try:
-        return Readings(refusal, in_copies(1, lambda _: read(bytes(for_megatron)))[0])
-    except ModelRefused as error:
-        return Readings(refusal, str(error))
+    return Flags(settings, notes, files, tuple(map(str, sys.path)), installation.missing_here(args))
 
 
 def _train(args: Namespace, notes: list[str]) -> dict[str, Any]:
@@ -95,16 +75,29 @@ def _checkpoint(args: Namespace, steps: int, notes: list[str]) -> dict[str, Any]
 
 
 def _megatron(args: Namespace) -> dict[str, Any]:
-    context = args.context_parallel_size
+    context, stages = args.context_parallel_size, args.pipeline_model_parallel_size
+    chunks = args.virtual_pipeline_model_parallel_size if stages > 1 else None
+    group = getattr(args, "microbatch_group_size_per_vp_stage", None) or stages
     found = {
         "context": context,
         "replicas_together": reading.ranks_together(args) // args.tensor_model_parallel_size,
         "adjacent_replicas": context if args.use_tp_pp_dp_mapping else None,
+        "virtual_stages": chunks,
+        "microbatch_group": group if chunks else None,
         "why_not_fewer": why_not(args) or None,
         "state_bytes": _state_bytes(args) or None,
+        "guests": _guests(args),
         "load": _load(args) or None,
     }
     return {name: value for name, value in found.items() if value is not None}
+
+
+def _guests(args: Namespace) -> dict[str, Any]:
+    found: dict[str, Any] = {"why_not": guest_limits.why_no_guests(args)}
+    if not found["why_not"]:
+        found["degrees"], found["why_no_other_degrees"] = guest_limits.degrees_of(args)
+    found["model"] = model_sizes(args)
+    return {name: value for name, value in found.items() if value}
 
 
 def _state_bytes(args: Namespace) -> int:
@@ -115,8 +108,7 @@ def _state_bytes(args: Namespace) -> int:
     hidden, layers = args.hidden_size, args.num_layers
     parameters = hidden * (flags.get("padded_vocab_size") or args.vocab_size or 0)
     if not (args.hybrid_layer_pattern or args.heterogeneous_layers_config_path):
-        frequency = args.moe_layer_freq if args.num_experts else [0]
-        sparse = sum(frequency) if isinstance(frequency, list) else layers // frequency
+        sparse = expert_layers(args)
         matrices, width = 3 if args.swiglu else 2, flags.get("moe_latent_size") or hidden
         experts = (args.num_experts or 0) * (args.moe_ffn_hidden_size or 0)
         dense = (layers - sparse) * hidden * args.ffn_hidden_size

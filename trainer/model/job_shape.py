@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import fields, replace
 
 from everstep.elastic.planning.forecast import ElementBytes
 from everstep.elastic.planning.job_shape import (
+    GuestRules,
     JobShape,
     MegatronRules,
     PlacementRules,
@@ -13,11 +14,13 @@ from everstep.elastic.planning.job_shape import (
     megatron_shape,
 )
 from everstep.elastic.planning.job_shape import cluster_devices as devices_of
+from everstep.elastic.planning.megatron_model import MegatronModel
 from everstep.elastic.planning.mirror_ring import with_mirrors_apart
 from everstep.elastic.planning.pace import paces
 from everstep.elastic.protocol.data_order import merged
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import EXPERT, EXPERT_BLOCK, AtomCounts, atom_elements_by_axis
+from everstep.ntp.layout.padding import Sizes
 from everstep.ntp.layout.ranges import Range
 from everstep.ntp.layout.stages import stage_chunks, stage_specs, stage_work
 from everstep.ntp.layout.teams import Teams
@@ -25,6 +28,11 @@ from everstep.trainer.config.ramp import samples_before
 from everstep.trainer.config.run import MOST_STEPS, RunConfig
 from everstep.trainer.model.described import described, sharded
 from everstep.trainer.model.fit import fitting
+
+USUAL_PEAK_FLOPS = 989e12
+"""That of an H100 in bfloat16, for the estimates of a job that has no model.peak_flops."""
+USUAL_UTILIZATION = 0.4
+"""The share of its peak that a GPU is taken to sustain in training."""
 
 
 def job_shape(config: RunConfig) -> JobShape:
@@ -90,6 +98,7 @@ def _megatron_shape(config: RunConfig) -> JobShape:
         why = f"megatron.min_replicas is {megatron.min_replicas}"
     elif together > 1:
         why = f"its context-parallel, expert-parallel and optimizer groups span {together} replicas"
+    why_no_guests = _why_no_guests(config)
     shape = megatron_shape(
         tensor=parallel.tensor,
         stages=parallel.pipeline,
@@ -98,7 +107,9 @@ def _megatron_shape(config: RunConfig) -> JobShape:
         micro_batch_size=train.micro_batch_size,
         steps=train.steps,
         rules=PlacementRules(
-            tensor_across_nodes=cluster.tensor_across_nodes, least_gain=cluster.least_gain
+            tensor_across_nodes=cluster.tensor_across_nodes,
+            least_gain=cluster.least_gain,
+            device_memory_bytes=cluster.device_memory_bytes,
         ),
         megatron=MegatronRules(
             replicas_together=together,
@@ -106,6 +117,10 @@ def _megatron_shape(config: RunConfig) -> JobShape:
             why_not_fewer=why,
             adjacent_replicas=megatron.adjacent_replicas,
             context=megatron.context,
+            microbatch_group=megatron.microbatch_group,
+            guests=None if why_no_guests else _guest_rules(config),
+            why_no_guests=why_no_guests,
+            model=_megatron_model(config),
         ),
         start_seconds=cluster.start_timeout_seconds,
         return_seconds=cluster.return_timeout_seconds,
@@ -113,7 +128,44 @@ def _megatron_shape(config: RunConfig) -> JobShape:
     ramp_steps = sum(part.steps for part in train.batch_ramp)
     ramp = (ramp_steps, samples_before(train, ramp_steps))
     # Megatron decides what skipped updates mean: with float16, a run begins with many.
-    return replace(shape, ramp=ramp, max_skipped_updates=MOST_STEPS)
+    return replace(shape, ramp=ramp, chunks=megatron.virtual_stages, max_skipped_updates=MOST_STEPS)
+
+
+def _why_no_guests(config: RunConfig) -> str:
+    megatron = config.megatron
+    if megatron.damaged_replicas == "drop":
+        return "megatron.damaged_replicas is drop"
+    if why := megatron.guests.why_not or megatron.why_not_fewer:
+        return why
+    return "" if megatron.guests.degrees else "the job file has no megatron.guests.degrees"
+
+
+def _guest_rules(config: RunConfig) -> GuestRules:
+    guests = config.megatron.guests
+    return GuestRules(
+        degrees=tuple(degree for degree in guests.degrees if degree <= config.parallel.tensor),
+        why_no_other_degrees=guests.why_no_other_degrees or "",
+        always=config.megatron.damaged_replicas == "guest",
+    )
+
+
+def _megatron_model(config: RunConfig) -> MegatronModel | None:
+    if (model := config.megatron.guests.model) is None:
+        return None
+    train, given = config.train, model.model_dump()
+    sizes = Sizes(
+        tensor=config.parallel.tensor,
+        sequence=train.seq_length if given.pop("sequence_parallel") else 0,
+        **{each.name: given.pop(each.name) for each in fields(Sizes) if each.name in given},
+    )
+    return MegatronModel(
+        sizes=sizes,
+        sequence=train.seq_length,
+        weight_bytes=4 if train.dtype == "float32" else 2,
+        flops=USUAL_UTILIZATION * (config.model.peak_flops or USUAL_PEAK_FLOPS),
+        network_bytes=config.megatron.network_gbps * 1e9 / 8,
+        **given,
+    )
 
 
 def _with_teams(shape: JobShape, config: RunConfig) -> JobShape:

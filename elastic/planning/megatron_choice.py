@@ -1,0 +1,218 @@
+"""Spare, guest or dropped replica: what a job on Megatron's own loop does about missing GPUs.
+
+Pure. Spares and the survivors of damaged groups make as many whole groups as they can
+(`elastic.planning.whole_replicas`). The workers that are left become guests
+(`elastic.planning.guest_places`), if these fit into memory and each gains `cluster.least_gain` of
+a replica (`elastic.planning.megatron_step`). Slightly fewer whole groups are tried too, since two
+large guests may be of use where a small one is not.
+
+A job that keeps every guest puts as many GPUs to work as it can, whatever the estimate says, and
+takes a worker from a guest only for that.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from everstep.elastic.planning.guest_costs import (
+    GuestSize,
+    guest_memory_problem,
+    pace,
+    transfer_time,
+    whole_memory_problem,
+)
+from everstep.elastic.planning.guest_places import Allotment, Leftovers, Sharing
+from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.megatron_step import Step, plan_step
+from everstep.elastic.planning.placement import Placement, Row
+from everstep.elastic.planning.plan_choice import Choice
+from everstep.elastic.planning.whole_replicas import (
+    Devices,
+    Regrouping,
+    Workers,
+    fewest_replicas,
+    rules_of,
+    shortage,
+)
+from everstep.elastic.protocol.plan import Action, Alternative, NoPlan, Plan
+from everstep.elastic.protocol.snapshots import Guest
+
+COUNTS_TRIED = 3
+"""So many numbers of whole groups are tried, from the largest down. A job that keeps every guest
+also tries as many from the smallest up."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MegatronChoice(Choice):
+    """Its `remark` says why replicas are dropped whose workers could have been guests."""
+
+    guests: tuple[Guest, ...]
+    throughput: float
+
+
+@dataclass(frozen=True, slots=True)
+class _Option:
+    """The rows of the `whole` replicas, and `guests` made of the `leftovers`."""
+
+    whole: Mapping[int, Row]
+    leftovers: Leftovers
+    guests: Sequence[Allotment]
+    step: Step
+
+
+def choose_replicas(
+    shape: JobShape, before: Mapping[int, Row], workers: Workers, homes: Devices, refused: str = ""
+) -> MegatronChoice | NoPlan:
+    """The whole replicas and the guests that `workers` make. `before` are the rows of the newest
+    plan, if there is one. `refused` says why there must be no guests now, if so."""
+    rules = rules_of(shape)
+    why_no_guests = rules.why_no_guests or refused
+    has_guests = rules.guests is not None and not why_no_guests
+    regrouping = Regrouping(shape, before, workers, homes, intact_first=has_guests)
+    whole = regrouping.place_most()
+    if whole is None:
+        return _no_plan(shape, len(workers))
+    if len(whole) == shape.replicas:
+        return MegatronChoice(_placement(shape, whole), (), guests=(), throughput=1.0)
+    lack = shortage(shape, shape.replicas, len(workers))
+    if problem := whole_memory_problem(shape, len(whole)):
+        return NoPlan(f"{lack}; it cannot run with {len(whole)} replicas: {problem}")
+
+    leftovers = Leftovers(shape, *regrouping.left_by(whole))
+    dropping = _Option(whole, leftovers, (), plan_step(shape, len(whole)))
+    options = list(_options(shape, regrouping, dropping)) if has_guests else []
+    best = max([dropping, *options], key=lambda option: _worth(shape, option))
+    alternatives, remark = [Alternative(Action.SWAP_SPARE, 1.0, lack)], ""
+    if best.guests:
+        why = "megatron.damaged_replicas is guest" if rules.keeps_every_guest else "that is slower"
+        alternatives.append(Alternative(Action.DROP_REPLICA, dropping.step.throughput, why))
+    elif (has_guests or why_no_guests) and leftovers.can_make(GuestSize(rules.context, 1)):
+        remark = why_no_guests or _why_no_guest(shape, dropping)
+        fastest = max((option.step.throughput for option in options), default=0.0)
+        alternatives.append(Alternative(Action.REDUCE_TP, fastest, remark))
+    counts = zip(best.guests, best.step.microbatches, strict=True)
+    guests = (Guest(guest.replicas, count) for guest, count in counts)
+    return MegatronChoice(
+        _placement(shape, {**best.whole, **best.leftovers.seat(best.guests, before)}),
+        tuple(alternatives),
+        remark,
+        guests=tuple(sorted(guests, key=lambda guest: guest.replicas)),
+        throughput=best.step.throughput,
+    )
+
+
+def is_worth_a_restart(shape: JobShape, choice: MegatronChoice, present: Plan) -> bool:
+    """Whether all ranks of the `present` plan should restart for `choice`."""
+    if rules_of(shape).keeps_every_guest and (choice.guests or present.guests):
+        return sum(map(len, choice.placement.rows.values())) > len(present.placement)
+    gain = choice.throughput - present.throughput
+    if choice.guests:
+        return gain > shape.rules.least_gain / shape.replicas
+    # The throughput of a job without guests depends on no estimate.
+    return gain > 0 or (gain == 0 and bool(present.guests))
+
+
+def _options(shape: JobShape, regrouping: Regrouping, dropping: _Option) -> Iterator[_Option]:
+    """The options with guests. Of two that are worth the same, the earlier one is preferred."""
+    rules = rules_of(shape)
+    together = rules.replicas_together
+    most, fewest = len(dropping.whole) // together, fewest_replicas(shape) // together
+    counts: Sequence[int] = range(most, fewest - 1, -1)[:COUNTS_TRIED]
+    if rules.keeps_every_guest:
+        ascending = range(min(most, max(fewest, regrouping.intact)), most + 1)
+        counts = sorted({*ascending[:COUNTS_TRIED], *ascending[-COUNTS_TRIED:]})
+    fitting = [size for size in _allowed_sizes(shape) if not guest_memory_problem(shape, size)]
+    for count in counts if fitting else ():
+        whole = dropping.whole if count == most else regrouping.place(count)
+        if whole is None:
+            continue
+        leftovers = Leftovers(shape, *regrouping.left_by(whole))
+        groups = [g for g in range(shape.replicas // together) if g * together not in whole]
+        sizes, seen = _best_first(shape, len(whole), fitting), set[tuple[GuestSize, ...]]()
+        for sharing in Sharing:
+            guests = leftovers.allot(groups, sizes, sharing)
+            for some in _affordable(shape, len(whole), guests):
+                if (own := tuple(guest.size for guest in some)) not in seen:
+                    seen.add(own)
+                    step = plan_step(shape, len(whole), own)
+                    if all(step.microbatches):
+                        yield _Option(whole, leftovers, some, step)
+
+
+def _affordable(
+    shape: JobShape, whole: int, guests: Sequence[Allotment]
+) -> Iterator[Sequence[Allotment]]:
+    """The first guest, the first two, and so on while the whole replicas have memory for them. A
+    job that keeps every guest has only the last of these."""
+    numbers = [n for n in range(1, len(guests) + 1) if not whole_memory_problem(shape, whole, n)]
+    for number in numbers[-1:] if rules_of(shape).keeps_every_guest else numbers:
+        yield guests[:number]
+
+
+def _worth(shape: JobShape, option: _Option) -> float:
+    if rules_of(shape).keeps_every_guest:
+        return len(option.whole) * shape.tensor + sum(each.size.ranks for each in option.guests)
+    price = shape.rules.least_gain / shape.replicas
+    return round(option.step.throughput - price * len(option.guests), 12)
+
+
+def _sizes(shape: JobShape, degrees: Collection[int]) -> list[GuestSize]:
+    """The sizes of guests at these degrees, the largest first."""
+    rules = rules_of(shape)
+    replicas = range(rules.context, rules.replicas_together + 1, rules.context)
+    sizes = {GuestSize(count, degree) for count in replicas for degree in degrees}
+    sizes.discard(GuestSize(rules.replicas_together, shape.tensor))
+    return sorted(sizes, key=lambda size: (size.ranks, size.degree), reverse=True)
+
+
+def _allowed_sizes(shape: JobShape) -> list[GuestSize]:
+    guests = rules_of(shape).guests
+    return _sizes(shape, guests.degrees if guests else ())
+
+
+def _best_first(shape: JobShape, whole: int, sizes: Collection[GuestSize]) -> list[GuestSize]:
+    """These sizes in the order of preference, beside so many `whole` replicas."""
+    rules, bubble = rules_of(shape), (shape.stages - 1) / shape.chunks
+    if rules.keeps_every_guest:
+        return sorted(sizes, key=lambda s: (s.ranks, s.replicas / pace(shape, s)), reverse=True)
+    total = shape.global_batch_size // shape.micro_batch_size * rules.context
+
+    def microbatches(size: GuestSize) -> float:
+        """About as many as it runs in a step."""
+        step = total / (whole + size.replicas / pace(shape, size)) + bubble
+        computing = step - transfer_time(shape, size, whole, 1)
+        return size.replicas * (computing / pace(shape, size) - bubble)
+
+    return sorted(sizes, key=microbatches, reverse=True)
+
+
+def _why_no_guest(shape: JobShape, dropping: _Option) -> str:
+    """Why the workers that are left make no guest, in a job that may have guests."""
+    guests, whole = rules_of(shape).guests, len(dropping.whole)
+    assert guests is not None
+    sizes = list(filter(dropping.leftovers.can_make, _sizes(shape, range(1, shape.tensor + 1))))
+    allowed = [size for size in sizes if size.degree in guests.degrees]
+    reasons = []
+    if sizes[0].degree not in guests.degrees:
+        why = guests.why_no_other_degrees or "megatron.guests.degrees does not have it"
+        reasons.append(f"TP{sizes[0].degree} is not possible, as {why}")
+    if allowed:
+        problem = guest_memory_problem(shape, allowed[0]) or whole_memory_problem(shape, whole, 1)
+        reasons.append(problem or "a guest would not shorten the step by cluster.least_gain")
+    return ", and ".join(reasons)
+
+
+def _placement(shape: JobShape, rows: Mapping[int, Row]) -> Placement:
+    # All stages have the same slots, and the first one comes first.
+    active = {
+        replica: tuple(place.slot for place, _ in row[: len(row) // shape.stages])
+        for replica, row in rows.items()
+    }
+    return Placement(dict(sorted(rows.items())), active, (), ())
+
+
+def _no_plan(shape: JobShape, workers: int) -> NoPlan:
+    why = rules_of(shape).why_not_fewer
+    lack = shortage(shape, fewest_replicas(shape), workers)
+    return NoPlan(lack + (f"; it cannot run with fewer replicas: {why}" if why else ""))

@@ -1,0 +1,80 @@
+"""The work and the parameters of one rank of a model that Megatron divides evenly.
+
+Pure. These are estimates from the script's flags, for a GPT with dense or MoE layers. They count
+the large matrices, and take the pipeline stages to be balanced. The `Sizes` that the methods take
+are the model's own, or the padded ones of a guest (`ntp.layout.padding`).
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from everstep.ntp.layout.padding import Sizes
+
+
+class Parameters(NamedTuple):
+    """Those of one rank. Experts have data-parallel groups of their own."""
+
+    dense: float
+    experts: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MegatronModel:
+    """`trainer.config.megatron.ModelSizesConfig` describes the fields that have no comment."""
+
+    sizes: Sizes
+    layers: int
+    expert_layers: int
+    hidden: int
+    vocabulary: int
+    sequence: int
+    head_channels: int
+    head_parameters: int
+    group_parameters: int
+    latent_parameters: int
+    mlp_matrices: int
+    expert_hidden: int
+    experts_per_token: int
+    weight_bytes: int
+    gradient_bytes: int
+    optimizer_bytes: int
+    optimizer_instances: int
+    flops: float
+    """The floating-point operations that a GPU sustains in a second of training."""
+    network_bytes: float
+    """The bytes that a GPU sends to one of another node in a second."""
+
+    def work(self, sizes: Sizes) -> float:
+        """The multiplications of one slot, in all stages, for each token of its replica."""
+        # Causal attention multiplies a query with half of the keys and half of the values.
+        scores = self.layers * self.sequence * sizes.heads * self.head_channels
+        work: float = self._divided(sizes) + scores + self.hidden * self.vocabulary
+        work += self.layers * self.latent_parameters
+        if sizes.experts:
+            # The experts that pad get no tokens, so the ranks without any get more than the mean.
+            routed = self.experts_per_token * sizes.experts / self.sizes.experts
+            work += self.expert_layers * routed * self._expert(sizes)
+        tokens = sizes.sequence / self.sizes.sequence if sizes.sequence else 1
+        return work * tokens / sizes.tensor
+
+    def parameters(self, sizes: Sizes, stages: int) -> Parameters:
+        """Those of a rank of the fullest stage."""
+        share = -(-self.layers // stages) / self.layers
+        embeddings = self.hidden * self.vocabulary
+        dense = (share * self._divided(sizes) + embeddings) / sizes.tensor
+        dense += share * self.layers * self.latent_parameters
+        experts = share * self.expert_layers * sizes.experts * self._expert(sizes)
+        return Parameters(dense, experts / (sizes.expert_parallel * sizes.expert_tensor))
+
+    def _divided(self, sizes: Sizes) -> int:
+        """The parameters of all layers that tensor parallelism divides, without routed experts."""
+        attention = sizes.heads * self.head_parameters + sizes.query_groups * self.group_parameters
+        columns = (self.layers - self.expert_layers) * sizes.ffn
+        columns += self.expert_layers * sizes.shared_ffn
+        return self.layers * attention + columns * self.mlp_matrices * self.hidden
+
+    def _expert(self, sizes: Sizes) -> int:
+        """The parameters of one expert."""
+        return sizes.expert_ffn * self.mlp_matrices * self.expert_hidden

@@ -1,0 +1,184 @@
+"""How the microbatches of a step are divided under Megatron's own loop, and how long it takes.
+
+Pure. The whole replicas all run the same number of microbatches: those with fewer of their own are
+padded. So guests shorten a step only if they take enough for every whole replica to run one less.
+A pipeline with `m` microbatches takes `m + (stages - 1) / chunks`. A guest takes that times its
+pace, and the time of its transfers (`elastic.planning.guest_costs`). The slowest decides.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from everstep.elastic.planning.guest_costs import GuestSize, pace, transfer_time
+from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.placement import Row
+from everstep.elastic.planning.whole_replicas import rules_of
+from everstep.elastic.protocol.snapshots import Guest
+from everstep.health.events import DeviceId
+
+BISECTIONS = 40
+"""Enough to tell the times of any two numbers of microbatches apart."""
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """The `microbatches` of each replica of each guest, and the times of the whole replicas and of
+    each guest, relative to a step at full strength."""
+
+    microbatches: tuple[int, ...]
+    whole_time: float
+    guest_times: tuple[float, ...]
+    throughput: float
+
+
+class _Runner(NamedTuple):
+    """A guest, or the whole replicas: so many `streams` of samples, which is replicas over the
+    context-parallel size. They need `fixed + pace * microbatches`, and run at least `fewest`."""
+
+    streams: int
+    pace: float
+    fixed: float
+    fewest: int = 0
+
+    def time(self, microbatches: int) -> float:
+        return self.fixed + self.pace * microbatches if microbatches else 0.0
+
+
+def plan_step(shape: JobShape, whole: int, guests: Sequence[GuestSize] = ()) -> Step:
+    """The shortest step of so many `whole` replicas and these `guests`.
+
+    Guests take no more than that needs, as their pace is only an estimate. One that is not needed
+    gets no microbatch, unless the job keeps every guest.
+    """
+    rules, total = rules_of(shape), _total(shape)
+    bubble = (shape.stages - 1) / shape.chunks
+    world = _Runner(whole // rules.context, 1.0, bubble)
+    fewest = (rules.microbatch_group or 1) if rules.keeps_every_guest else 0
+    by_size = {
+        size: _Runner(
+            streams=size.replicas // rules.context,
+            pace=pace(shape, size),
+            fixed=pace(shape, size) * bubble + transfer_time(shape, size, whole, len(guests)),
+            fewest=fewest,
+        )
+        for size in set(guests)
+    }
+    runners = [by_size[size] for size in guests]
+    counts = _guest_counts(shape, world, runners) if guests else []
+    left = total - sum(each.streams * count for each, count in zip(runners, counts, strict=True))
+    whole_time = world.time(_padded(shape, left, world.streams))
+    times = [each.time(count) for each, count in zip(runners, counts, strict=True)]
+    full = world.time(_padded(shape, total, shape.replicas // rules.context))
+    relative = tuple(time / full for time in times)
+    return Step(tuple(counts), whole_time / full, relative, full / max([whole_time, *times]))
+
+
+def slowed_time(
+    shape: JobShape, rows: Mapping[int, Row], slowness: Mapping[DeviceId, float]
+) -> float:
+    """The time of a step on these `rows`, relative to full strength, if some GPUs take so many
+    times as long. A slow GPU holds up all whole replicas, or else its guest."""
+    together = rules_of(shape).replicas_together
+    groups: defaultdict[int, list[Row]] = defaultdict(list)
+    for replica, row in rows.items():
+        groups[replica // together].append(row)
+    whole, guests = list[float](), list[tuple[GuestSize, float]]()
+    for group in groups.values():
+        size = GuestSize(len(group), len(group[0]) // shape.stages)
+        slowest = max(slowness.get(member.device, 1.0) for row in group for _, member in row)
+        if size == (together, shape.tensor):
+            whole.append(slowest)
+        else:
+            guests.append((size, slowest))
+    step = plan_step(shape, len(whole) * together, [size for size, _ in guests])
+    slowed = (time * slow for time, (_, slow) in zip(step.guest_times, guests, strict=True))
+    return max([step.whole_time * max(whole), *slowed])
+
+
+def _guest_counts(shape: JobShape, world: _Runner, guests: Sequence[_Runner]) -> list[int]:
+    total, kinds = _total(shape), Counter(guests)
+
+    def most(runner: _Runner, time: float) -> int:
+        return max(runner.fewest, _runnable(shape, int((time - runner.fixed) / runner.pace)))
+
+    def of_guests(time: float) -> int:
+        return sum(number * kind.streams * most(kind, time) for kind, number in kinds.items())
+
+    def of_all(time: float) -> int:
+        return world.streams * most(world, time) + of_guests(time)
+
+    alone = world.time(_padded(shape, total, world.streams) + 1)
+    step_time = _earliest(lambda time: of_all(time) >= total, alone)
+    needed = total - world.streams * most(world, step_time)
+    guest_time = _earliest(lambda time: of_guests(time) >= needed, step_time)
+    counts, surplus = [most(each, guest_time) for each in guests], of_guests(guest_time) - needed
+    # Guests of one size reach each count at the same time, and not all of them need to.
+    for index, guest in reversed(list(enumerate(guests))):
+        fewer = max(guest.fewest, _runnable(shape, counts[index] - 1))
+        if (spared := guest.streams * (counts[index] - fewer)) <= surplus:
+            counts[index], surplus = fewer, surplus - spared
+    return counts
+
+
+def _earliest(suffices: Callable[[float], bool], latest: float) -> float:
+    """The earliest time that `suffices`; `latest` does."""
+    too_early = 0.0
+    for _ in range(BISECTIONS):
+        middle = (too_early + latest) / 2
+        too_early, latest = (too_early, middle) if suffices(middle) else (middle, latest)
+    return latest
+
+
+def _total(shape: JobShape) -> int:
+    return shape.global_batch_size // shape.micro_batch_size
+
+
+def _runnable(shape: JobShape, most: int) -> int:
+    """The largest number of microbatches up to `most` that Megatron's schedule accepts, or 0. The
+    interleaved one needs a full group, and refuses a last one that is shorter than the pipeline."""
+    group = rules_of(shape).microbatch_group
+    if most < max(1, group):
+        return 0
+    return most - most % group if group and most % group < shape.stages else most
+
+
+def _padded(shape: JobShape, microbatches: int, streams: int) -> int:
+    """What each of so many streams runs if they share `microbatches`, padding included."""
+    count, group = -(-microbatches // streams), rules_of(shape).microbatch_group
+    if group and 0 < count % group < shape.stages:
+        count += shape.stages - count % group
+    return max(count, group)
+
+
+def whole_microbatches(shape: JobShape, whole: int, guests: Sequence[Guest]) -> tuple[int, int]:
+    """The microbatches that `guests` leave to so many `whole` replicas, and how many each of these
+    runs, padding included."""
+    context = rules_of(shape).context
+    taken = sum(len(each.replicas) // context * each.microbatches for each in guests)
+    return _total(shape) - taken, _padded(shape, _total(shape) - taken, whole // context)
+
+
+def split_samples(
+    shape: JobShape, rows: Mapping[int, Row], guests: Sequence[Guest]
+) -> tuple[int, ...]:
+    """The samples of each replica without padding. The samples of a context-parallel group are
+    divided among its replicas, so that all shares add up to the global batch."""
+    context = rules_of(shape).context
+    counts = {replica: guest.microbatches for guest in guests for replica in guest.replicas}
+    whole = sorted(rows.keys() - counts.keys())
+    left = whole_microbatches(shape, len(whole), guests)[0]
+    counts.update(zip(whole[::context], _even_parts(left, len(whole) // context), strict=True))
+    return tuple(
+        share
+        for first in sorted(rows)[::context]
+        for share in _even_parts(counts[first] * shape.micro_batch_size, context)
+    )
+
+
+def _even_parts(total: int, parts: int) -> list[int]:
+    share, larger = divmod(total, parts)
+    return [share + (part < larger) for part in range(parts)]

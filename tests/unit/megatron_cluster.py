@@ -1,0 +1,39 @@
+"""A job on Megatron's own loop as its planner sees it, without a controller."""
+
+from builders import devices_of
+
+from everstep.elastic.planning.job_shape import home_devices
+from everstep.elastic.planning.megatron_planner import Restart, State, plan_restart
+from everstep.elastic.planning.situation import Answers, Situation
+from everstep.elastic.protocol.messages import AgentRecord
+from everstep.elastic.protocol.plan import NoPlan
+from everstep.elastic.protocol.topology import Member
+
+
+class Cluster:
+    """A job with its first plan, on nodes of `per_node` devices."""
+
+    def __init__(self, shape, per_node=0, spares=0):
+        self.shape, self.devices = shape, devices_of(shape, per_node, spares)
+        self.plans = {}
+        self.plan()
+
+    def situation(self, *without, **changes):
+        workers = {d: Member(d, 1) for n, d in enumerate(self.devices) if n not in without}
+        homes = home_devices(self.shape, self.devices)
+        return Situation(len(self.plans) + 1, workers, Answers(), self.plans, "", homes, **changes)
+
+    def plan(self, *without, saves_first=False, **changes):
+        """The next plan, without the devices that have these numbers."""
+        agents = {d.node: AgentRecord(d.node, 1, (), (), "") for d in self.devices}
+        restart = Restart(State(-1), -1, agents, saves_first=saves_first)
+        plan = plan_restart(self.shape, self.situation(*without, **changes), restart)
+        if not isinstance(plan, NoPlan):
+            self.plans[plan.generation] = plan
+        return plan
+
+    def ranks(self):
+        """The number of the device of each rank of the newest plan."""
+        plan = self.plans[len(self.plans)]
+        by_rank = sorted(plan.placement, key=lambda each: plan.megatron_rank(each.coordinate))
+        return [self.devices.index(member.device) for _, member in by_rank]

@@ -1,0 +1,72 @@
+"""The setting megatron.guests.model, from Megatron's validated flags."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from dataclasses import asdict
+from typing import Any
+
+from everstep.trainer.config.megatron import ModelSizesConfig
+from everstep.trainer.megatron_loop.adapter.guest_limits import sizes_of
+
+
+def model_sizes(args: Namespace) -> dict[str, Any] | None:
+    """The sizes that differ from their defaults; None if the flags do not describe the layers."""
+    flags = vars(args)
+    if args.hybrid_layer_pattern or args.heterogeneous_layers_config_path:
+        return None
+    sizes, predictions = asdict(sizes_of(args)), flags.get("mtp_num_layers") or 0
+    del sizes["tensor"], sizes["sequence"]
+    sizes |= {
+        "layers": args.num_layers + predictions,
+        "hidden": args.hidden_size,
+        "vocabulary": flags.get("padded_vocab_size") or args.vocab_size or 0,
+        "mlp_matrices": 3 if args.swiglu or flags.get("quick_geglu") else 2,
+        "sequence_parallel": bool(args.sequence_parallel),
+    }
+    if args.num_experts:
+        sizes |= {
+            "expert_layers": expert_layers(args) + predictions,
+            "experts_per_token": args.moe_router_topk,
+            "expert_hidden": flags.get("moe_latent_size") or args.hidden_size,
+        }
+    sizes |= _attention(args) | _state(args)
+    defaults = ModelSizesConfig().model_dump()
+    return {name: value for name, value in sizes.items() if value != defaults[name]}
+
+
+def expert_layers(args: Namespace) -> int:
+    """How many of --num-layers are MoE layers."""
+    frequency = args.moe_layer_freq if args.num_experts else [0]
+    return int(sum(frequency) if isinstance(frequency, list) else args.num_layers // frequency)
+
+
+def _attention(args: Namespace) -> dict[str, int]:
+    hidden = args.hidden_size
+    if not args.multi_latent_attention:
+        channels, both = args.kv_channels, 2 * hidden * args.kv_channels
+        return {"head_channels": channels, "head_parameters": both, "group_parameters": both}
+    positions, values = args.qk_pos_emb_head_dim, args.v_head_dim
+    keys = args.qk_head_dim + positions
+    return {
+        "head_channels": (keys + values) // 2,
+        "head_parameters": (args.q_lora_rank or hidden) * keys + values * hidden,
+        "group_parameters": args.kv_lora_rank * (args.qk_head_dim + values),
+        "latent_parameters": hidden * ((args.q_lora_rank or 0) + args.kv_lora_rank + positions),
+    }
+
+
+def _state(args: Namespace) -> dict[str, int]:
+    is_half = args.bf16 or args.fp16
+    state = 4 * is_half + (8 if args.optimizer == "adam" else 4)
+    if args.use_precision_aware_optimizer:
+        types = args.main_params_dtype, args.exp_avg_dtype, args.exp_avg_sq_dtype
+        state = sum(4 if "32" in str(each) else 2 for each in types)
+    if args.optimizer_cpu_offload:
+        state = round(state * (1 - args.optimizer_offload_fraction))
+    is_distributed = args.use_distributed_optimizer
+    return {
+        "gradient_bytes": 2 if is_half and not args.accumulate_allreduce_grads_in_fp32 else 4,
+        "optimizer_bytes": state,
+        "optimizer_instances": args.num_distributed_optimizer_instances if is_distributed else 0,
+    }
