@@ -58,6 +58,7 @@ from everstep.elastic.protocol.messages import (
     Fence,
     ForkServerLost,
     ForkServerReady,
+    GuestsRefused,
     Hung,
     Leave,
     NewFault,
@@ -584,7 +585,7 @@ class AgentMachine:
                 return [*effects, *self._inject(member.device, fault, message)]
             case PhaseDone() | ConnectionLost() | StepDone() | Anomaly() | UserCodeSlow():
                 return self._add_report(member, message)
-            case ScriptEnded() | ScriptRaised() | SnapshotInterval():
+            case ScriptEnded() | ScriptRaised() | SnapshotInterval() | GuestsRefused():
                 return self._add_report(member, message)
             case Sealed(tier=Tier.LOCAL):
                 return [events.LookAtDisk()]

@@ -17,6 +17,7 @@ from everstep.elastic.protocol.messages import (
     CheckpointRefused,
     ConnectionLost,
     FaultFired,
+    GuestsRefused,
     NodeNotice,
     NodeProgress,
     PhaseDone,
@@ -126,6 +127,8 @@ def updated_status(status: WorkerStatus, report: WorkerReport) -> WorkerStatus:
             return replace(status, refused=report)
         case ScriptEnded() | ScriptRaised():
             return replace(status, script=report)
+        case GuestsRefused():
+            return replace(status, guests_refused=report)
         case Sealed():
             return replace(status, sealed=report)
         case Anomaly(needs_controller=True):

@@ -56,6 +56,7 @@ from everstep.elastic.protocol.messages import (
     Fence,
     ForkServerLost,
     ForkServerReady,
+    GuestsRefused,
     Hung,
     NodeAlive,
     NodeProgress,
@@ -212,11 +213,8 @@ class Controller:
         step = job.step_in_flight()
         is_real = involved and job.plans and event.fault is None
         if is_real and job.same_error.is_hopeless(event.failure, step, max(job.plans)):
-            return result + job.halt(
-                f"{ATTEMPTS} attempts of step {step} crashed with the same error, so replacing "
-                "workers does not help",
-                now,
-            )
+            reason = f"{ATTEMPTS} attempts of step {step} crashed with the same error"
+            return result + job.halt_for_crashes(reason, now)
         if is_new:
             result += job.quarantine.record_failure(event.failure, now)
         if involved and job.plans:
@@ -272,6 +270,8 @@ class Controller:
                     job.commits.record_commit(note.member, note.step)
                     job.speeds.add_measurement(note)
                     result += job.slow.add(note, plan, now) if plan else ()
+                    if note.is_of_guest(job.plans.get(note.generation)):
+                        continue
                     job.skipped.record(note)
                     result += job.anomalies.record_difference(note)
                     for saves in job.tiers.values():
@@ -294,6 +294,7 @@ class Controller:
                 case (
                     ScriptEnded()
                     | ScriptRaised()
+                    | GuestsRefused()
                     | SnapshotInterval()
                     | SnapshotDamaged()
                     | SnapshotWritten()

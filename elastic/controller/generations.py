@@ -145,7 +145,7 @@ class Job:
         self._short_since: float | None = None
         # The newest generation that ran.
         self.ran = 0
-        self.running_since = self._planned_at = now
+        self.running_since = self.planned_at = now
         # From the newest plan that took the state from peers until all workers ran it.
         self.change_seconds = 0.0
         self._gathers = False
@@ -176,6 +176,11 @@ class Job:
     def plan(self) -> Plan | None:
         """The newest plan."""
         return self.plans[max(self.plans)] if self.plans else None
+
+    @property
+    def is_announced(self) -> bool:
+        """Whether a generation is announced that has no plan yet."""
+        return self._announced is not None
 
     def involved(self) -> frozenset[Member]:
         """The workers that the newest plan needs: until it runs, its donors too."""
@@ -278,6 +283,10 @@ class Job:
                 "without a committed step; the journal and the workers' logs say what fails again"
             )
         return None
+
+    def _forget_fruitless(self) -> None:
+        """What is tried next has not failed before."""
+        self._fruitless, self._newest_at_announcement = 0, NEVER
 
     def quiesce(self, quiesce: Quiesce, now: float) -> JournalEntry:
         """Await the answers of all involved workers that are alive."""
@@ -397,7 +406,7 @@ class Job:
     def _publish(self, plan: Plan, now: float) -> list[Effect]:
         """Make `plan` the newest one, which the workers are to adopt."""
         answers = self.quiescence.answers
-        self._short_since, self._planned_at = None, now
+        self._short_since, self.planned_at = None, now
         plan = self.doubts.hand_to(plan, self.members.workers())
         published, before = publication(self.plans, plan), self.plan
         lost_steps = max(0, self._reported(plan) + 1 - plan.resume_step)
@@ -493,8 +502,7 @@ class Job:
         if refused.generation != self.generation or self._announced is not None:
             # Another worker said so before, or another generation is announced already.
             return result
-        # What is tried next has not failed before.
-        self._fruitless, self._newest_at_announcement = 0, NEVER
+        self._forget_fruitless()
         cause = f"step {refused.checkpoint.step} cannot be restored"
         return result + self.announce(cause, True, now)
 
@@ -509,8 +517,10 @@ class Job:
 
     def record_phase(self, done: PhaseDone) -> list[Effect]:
         """A worker finished a part of adopting the newest plan."""
-        if done.phase is RecoveryPhase.RESUME and self.plan and done.member in self.placed:
-            self.commits.record_commit(done.member, self.plan.resume_step - 1)
+        plan = self.plan
+        # A guest may be ready before the whole replicas have committed the state that they loaded.
+        if done.phase is RecoveryPhase.RESUME and plan and done.member not in plan.guest_members:
+            self.commits.record_commit(done.member, plan.resume_step - 1)
         result: list[Effect] = []
         for part, done_at in self.adoption.record_phase(done):
             fields = {"generation": done.generation, "phase": part, "done_at": done_at}
@@ -521,7 +531,7 @@ class Job:
             if part is RecoveryPhase.RESUME:
                 self.ran, self.running_since = done.generation, done_at
                 if self.plan and self.plan.source_generation:
-                    self.change_seconds = max(0.0, done_at - self._planned_at)
+                    self.change_seconds = max(0.0, done_at - self.planned_at)
                 self._first_failure = None
                 # The answers are not needed any more, and to free so many takes its time.
                 self.quiescence = Quiescence((), 0.0, 0.0)
@@ -557,7 +567,7 @@ class Job:
         # The run's files may lack steps until the first and the last rank report a later one
         # (`elastic.run_files.steps`). Who takes over before that needs the plans of those steps.
         steps = self.commits.steps
-        ends = (plan.placement[0].member, plan.placement[-1].member)
+        ends = (plan.whole_placement[0].member, plan.whole_placement[-1].member)
         if min(steps.get(member, -1) for member in ends) <= plan.resume_step:
             return []
         old, (oldest, *_) = list(self.plans)[:-KEPT_PLANS], list(self.plans)[-KEPT_PLANS:]
@@ -695,10 +705,15 @@ class Job:
         """End the job, because it cannot go on; the reason ends with what failed first."""
         if self.ending is not None:
             return self.ending.end(self.saves, reason)
-        reason = self._with_first_failure(reason)
+        reason = self.with_first_failure(reason)
         return [JournalEntry("halt", {"reason": reason}), *end(self.phases, "halted", reason)]
 
-    def _with_first_failure(self, reason: str) -> str:
+    def halt_for_crashes(self, reason: str, now: float) -> list[Effect]:
+        """End the job, because a step crashes whichever workers take it."""
+        return self.halt(f"{reason}, so replacing workers does not help", now)
+
+    def with_first_failure(self, reason: str) -> str:
+        """The reason of a halt, followed by what failed first since the job ran."""
         first = self._first_failure
         return reason if first is None else f"{reason}; {describe_first(first)}"
 

@@ -57,6 +57,7 @@ _IDENTIFYING_FIELDS: Mapping[str, tuple[str, ...]] = {
     "anomaly": ("id",),
     "runs_compared": ("step",),
     "script_error": ("generation", "step", "error"),
+    "guests_refused": ("generation", "reason"),
     "snapshot_written": ("generation", "step"),
     "steps_corrupt": ("generation", "step", "last_step"),
     "drained": ("node", "life"),
@@ -297,7 +298,22 @@ def _snapshots(plan: Plan) -> dict[str, object]:
         "snapshot_folder": snapshots.folder or None,
         "snapshot_copies": 2 if snapshots.buddies else 1,
         "saves_first": snapshots.saves_first,
+        "guests": guests_of(plan),
+        "why_no_guests": snapshots.why_no_guests or None,
     }
+
+
+def guests_of(plan: Plan) -> list[dict[str, Any]]:
+    """The replicas of each guest, their tensor-parallel degree, and their samples of a step."""
+    samples = dict(zip(plan.rows, plan.batch_split, strict=True)) if plan.guests else {}
+    return [
+        {
+            "replicas": list(guest.replicas),
+            "degree": plan.layout.replica(guest.replicas[0]).degree,
+            "samples": sum(samples[replica] for replica in guest.replicas),
+        }
+        for guest in plan.guests
+    ]
 
 
 def _teams(plan: Plan) -> dict[str, object]:

@@ -390,6 +390,15 @@ class StepDone(msgspec.Struct, frozen=True, tag=True, array_like=True):
     printed: str = ""
     save_seconds: float = 0.0
 
+    def is_of_guest(self, plan: Plan | None) -> bool:
+        """Whether a guest of `plan` sent it. Its times are then not those of the step.
+
+        A step that came with a snapshot is reported by a new member under the old replica.
+        """
+        if plan is None or self.awaited or self.member not in plan.guest_members:
+            return False
+        return plan.guest_of(self.replica) is not None
+
 
 class UserCodeSlow(msgspec.Struct, frozen=True, tag=True, array_like=True):
     """Worker: at `at`, it has been waiting for data or running a callback for `seconds`. It repeats

@@ -33,7 +33,7 @@ _NAMES = """
     wall_clock_set workers_ready device_speeds hang straggler calibrated
     callback_output user_code_returned user_code_slow
     replacement_awaited script_error snapshot_damaged snapshot_interval snapshot_not_written
-    snapshot_written steps_corrupt waiting_for_devices
+    snapshot_written steps_corrupt waiting_for_devices guests_refused
 """
 EVENTS = frozenset(_NAMES.split())
 """What a journal of this version may tell of."""

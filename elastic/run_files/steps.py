@@ -134,7 +134,7 @@ class StepAssembler:
         self._computed[report.replica] = max(computed, self._computed.get(report.replica, computed))
         if report.step <= self._after or (plan := self._plan_of(report)) is None:
             return []
-        if is_void(report.generation, report.step, self.taken_back):
+        if report.is_of_guest(plan) or is_void(report.generation, report.step, self.taken_back):
             return []
         self._reports.setdefault(report.step, {})[report.member] = report
         plans = self._step_plans.setdefault(report.step, {})
@@ -175,10 +175,10 @@ class StepAssembler:
             if sum(each.generation == newest.generation for each in at_once) > 1:
                 return True
         # Looked at closely only where their number says that it may be worth it.
-        if len(reports) < len(plans[newest.generation].placement):
+        if len(reports) < len(plans[newest.generation].whole_placement):
             return False
         generation = max(map(attrgetter("generation"), reports.values()))
-        return all(member in reports for _, member in plans[generation].placement)
+        return all(member in reports for _, member in plans[generation].whole_placement)
 
     def _assemble(self, up_to: int) -> list[CommittedStep]:
         due = sorted(step for step in self._reports if step <= up_to)

@@ -9,7 +9,7 @@ from megatron_world import MegatronWorld
 from violations import first_violation
 
 from everstep.elastic.controller import megatron_job
-from everstep.elastic.controller.megatron_job import MegatronJob
+from everstep.elastic.controller.megatron_states import MegatronStates
 from everstep.elastic.snapshots.commits import Commits
 
 
@@ -41,5 +41,5 @@ def test_a_plan_that_keeps_only_an_uncommitted_snapshot_is_found(monkeypatch) ->
 
 
 def test_a_halt_that_does_not_save_first_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(MegatronJob, "_is_unsaved", lambda job, state: False)
+    monkeypatch.setattr(MegatronStates, "is_unsaved", lambda states, state: False)
     assert "is not saved" in first_violation(80, world=MegatronWorld)[0]

@@ -203,7 +203,7 @@ class MegatronStage:
             self.handle(NodeReport(generation, node, workers, held))
 
     def _world_size(self, snapshot: SnapshotId) -> int:
-        return len(self.controller.plans[snapshot.generation].placement)
+        return len(self.controller.plans[snapshot.generation].whole_placement)
 
     # Ranks.
 
@@ -226,7 +226,7 @@ class MegatronStage:
 
     def snapshot(self, step: int, *, copied: bool = True) -> None:
         buddies, snapshot = self.plan.snapshots.buddies, SnapshotId(self.plan.generation, step)
-        for rank, member in enumerate(self.ranks):
+        for rank, member in enumerate(self.ranks[: len(self.plan.whole_placement)]):
             node = member.device.node
             for holder in (node, buddies.get(node, node) if copied else node):
                 self.memory[holder].setdefault(snapshot, set()).add(rank)
@@ -234,8 +234,10 @@ class MegatronStage:
     def commit(self, step: int) -> None:
         self.memory.clear()
         self.snapshot(step)
-        for member in self.ranks:
-            self.report(member.device.node, step_done(self.plan.generation, member, step, self.now))
+        plan = self.plan
+        for place, member in sorted(plan.placement, key=lambda a: plan.megatron_rank(a[0])):
+            done = step_done(plan.generation, member, step, self.now, replica=place.replica)
+            self.report(member.device.node, done)
 
     def seal(self, step: int) -> None:
         first = self.ranks[0]

@@ -1,0 +1,88 @@
+"""The training states that new ranks of Megatron's own loop could load.
+
+Pure. They are snapshots in the agents' memory, snapshots that the agents wrote to disk, and
+Megatron's checkpoints.
+"""
+
+from __future__ import annotations
+
+import sys
+
+from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
+from everstep.elastic.config.checkpoint import CheckpointConfig
+from everstep.elastic.controller.generations import Job
+from everstep.elastic.controller.megatron_saves import MegatronSaves
+from everstep.elastic.controller.snapshot_writes import SnapshotWrites
+from everstep.elastic.planning.megatron_planner import State, newest_state, states_in_memory
+from everstep.elastic.planning.whole_replicas import rules_of
+from everstep.elastic.protocol.plan import NoPlan
+from everstep.elastic.protocol.snapshots import SnapshotId
+
+
+class MegatronStates:
+    """The states of `job`, whose checkpoints are `saves`."""
+
+    def __init__(self, job: Job, saves: MegatronSaves, checkpoints: CheckpointConfig) -> None:
+        self._job, self._saves, self._location = job, saves, checkpoints.location
+        self._rules = rules = rules_of(job.shape)
+        self.writes = SnapshotWrites(checkpoints.location, checkpoints.timeout_seconds)
+        if rules.snapshot_on_disk is not None:
+            self.writes.written.add(rules.snapshot_on_disk)
+        self.committed_before = rules.first_step - 1
+        """The last committed step that is known from earlier generations or leaders."""
+        self.rollback: tuple[int, str] | None = None
+        """The first step whose state is not sound, and why."""
+
+    @property
+    def committed(self) -> int:
+        """The last step of the present history that a rank reported."""
+        commits = self._job.commits
+        return max(self.committed_before, commits.newest if commits.steps else -1)
+
+    def loadable(self) -> list[State]:
+        """All that new ranks could load."""
+        job = self._job
+        agents, reported = job.members.agents, job.quiescence.snapshots
+        in_memory = states_in_memory({n: held for n, held in reported.items() if n in agents})
+        snapshots = [
+            each
+            for each in (*in_memory, *self.writes.states())
+            if each.snapshot is not None
+            and (each.folder or each.snapshot.generation in job.plans)
+            and not self._saves.is_taken_back(*each.snapshot)
+            and not self._is_refused(each.snapshot)
+        ]
+        sound_before = self.rollback[0] if self.rollback else sys.maxsize
+        states = [each for each in snapshots if each.step < sound_before]
+        if (checkpoint := self._saves.newest_before(sound_before)) is not None:
+            states.append(State(checkpoint.step, checkpoint=checkpoint))
+        return states
+
+    def to_load(self) -> State | NoPlan:
+        """The state from which the next generation starts."""
+        rules, plan = self._rules, self._job.plan
+        if (state := newest_state(self.loadable())) is not None:
+            return state
+        newest = max(self.committed, plan.resume_step - 1 if plan else -1)
+        lost = self.rollback[1] if self.rollback else f"no snapshot of step {newest} is left"
+        if rules.saved is not None or rules.snapshot_on_disk is not None:
+            location, written = self._location, rules.snapshot_on_disk
+            reason = f"{lost}, and no checkpoint that is known in {location} can be loaded"
+            if written and self._is_refused(written):
+                reason += f"; remove {written.folder_in(location)} to start without that snapshot"
+            return NoPlan(reason)
+        if newest >= rules.first_step and not self._saves.is_on:
+            return NoPlan(f"{lost}, and there are no checkpoints, as the script has no --save")
+        return State(rules.first_step - 1)
+
+    def is_saved(self, state: State | None) -> bool:
+        """Whether --save has the step of `state`; None: the last step that was committed."""
+        step = self.committed if state is None else state.step
+        return any(each.is_on_disk and each.step >= step for each in self.loadable())
+
+    def is_unsaved(self, state: State) -> bool:
+        """Whether `state` is only in memory, in a job that has a place to save it."""
+        return bool(state.holders) and self._saves.is_on and not self.is_saved(state)
+
+    def _is_refused(self, snapshot: SnapshotId) -> bool:
+        return self._job.tiers[Tier.LOCAL].is_excluded(CheckpointId(*reversed(snapshot)))

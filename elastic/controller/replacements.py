@@ -1,0 +1,70 @@
+"""Whether a job on Megatron's own loop waits for the workers that are being started.
+
+Pure. A generation restarts all ranks. So it is cheaper to wait for a replacement than to shrink now
+and grow again a moment later.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+
+from everstep.elastic.controller.events import Effect, JournalEntry
+from everstep.elastic.controller.generations import Job
+from everstep.elastic.planning.explain import few
+from everstep.elastic.planning.megatron_planner import Restart, is_better, plan_restart
+from everstep.elastic.planning.situation import Situation
+from everstep.elastic.protocol.plan import NoPlan, Plan
+from everstep.elastic.protocol.topology import Member
+from everstep.ntp.layout.groups import Coordinate
+
+
+class Replacements:
+    """The wait of `job` before one plan."""
+
+    def __init__(self, job: Job) -> None:
+        self._job = job
+        self._since: float | None = None
+        self._is_noted = False
+
+    def wait(
+        self, situation: Situation, restart: Restart, plan: Plan | NoPlan, now: float
+    ) -> list[Effect] | None:
+        """Wait if the workers that are being started make for a better plan; None: do not wait."""
+        job = self._job
+        starting = job.members.starting() if job.plans else ()
+        seconds = 0.0
+        if starting:
+            workers = {**situation.workers, **{device: Member(device, 0) for device in starting}}
+            with_them = dataclasses.replace(situation, workers=workers)
+            seconds = self._worth_waiting(plan, plan_restart(job.shape, with_them, restart))
+        if not seconds:
+            self._since = None
+            return None
+        if self._since is None:
+            self._since = now
+        waited = now - self._since
+        if waited >= seconds:
+            return None
+        if waited < job.limits.corroboration_seconds or self._is_noted:
+            return []
+        self._is_noted = True
+        fields = {"devices": list(few(map(str, sorted(starting)))), "seconds": seconds}
+        return [JournalEntry("replacement_awaited", fields)]
+
+    def _worth_waiting(self, plan: Plan | NoPlan, hoped: Plan | NoPlan) -> float:
+        """For how many seconds `hoped` is worth waiting for, if `plan` could be had at once."""
+        if isinstance(hoped, NoPlan):
+            return 0.0
+        job = self._job
+        briefly = job.limits.rebuild_timeout_seconds
+        if isinstance(plan, NoPlan) or is_better(hoped, plan):
+            return briefly if job.ending else job.limits.spawn_timeout_seconds
+        # A rank that stays on its node finds its share there, and keeps its fast links.
+        nodes = {place: member.device.node for place, member in job.plans[max(job.plans)].placement}
+        return briefly if _moved(nodes, hoped) < _moved(nodes, plan) else 0.0
+
+
+def _moved(nodes: Mapping[Coordinate, int], plan: Plan) -> int:
+    """How many places of `plan` are on another node than before."""
+    return sum(nodes.get(place, m.device.node) != m.device.node for place, m in plan.placement)
