@@ -32,9 +32,22 @@ def stored_job(line):
     return job
 
 
+def dry_run(line, *options):
+    """The job file that the line amounts to today."""
+    output = everstep(line.parent, "megatron", "--dry-run", *options, *line.read_text().split())
+    return output[output.index("\njob: ") :]
+
+
 def test_a_launch_line_becomes_the_job_that_it_became_then(line):
-    output = everstep(line.parent, "megatron", "--dry-run", *line.read_text().split())
-    assert_contains(yaml.safe_load(output[output.index("\njob: ") :]), stored_job(line))
+    assert_contains(yaml.safe_load(dry_run(line, "--loop", "everstep")), stored_job(line))
+
+
+def test_the_job_file_of_a_launch_line_still_trains_on_cpus_as_it_did_then(line):
+    (line.parent / "now.yaml").write_text(dry_run(line))
+    output = everstep(line.parent, "run", "now.yaml", "--run-dir", "new")
+    assert "runs on everstep's loop, as this machine has no GPUs" in output
+    then = steps_of(line.parent / "runs" / line.stem / "steps.jsonl")
+    assert_same_steps(steps_of(line.parent / "new/steps.jsonl"), then, line.stem)
 
 
 def test_a_stored_job_file_trains_as_its_launch_line_did_then(line):

@@ -46,7 +46,7 @@ def test_flags_that_need_gpus_and_kernels_become_a_job(tmp_path):
         f"--save {tmp_path}/new --save-interval 3 --load {tmp_path}/old --ckpt-step 5",
         f"--tensorboard-dir {tmp_path}/curves",
     )
-    assert "# on GPUs, the job runs on Megatron's loop, as everstep's loop refuses" in output
+    assert "# the job runs on Megatron's loop, as that is the default on GPUs" in output
     assert "# if a GPU is lost, spares take the lost ranks" in output
     assert "# --enable-ft-package: switched off" in output
     assert job["script"]["loop"] == "megatron" and job["script"]["world_size"] == 32
@@ -66,20 +66,19 @@ def test_without_a_number_of_gpus_it_is_the_smallest_job(tmp_path):
     assert job["checkpoint"]["every_seconds"] is None and "there is no --save" in output
 
 
-def test_a_new_run_gets_eversteps_loop_if_that_accepts_it(tmp_path):
-    job, output = dry_run(tmp_path, "", STEPS)
-    assert "loop" not in job["script"] and "runs on everstep's loop, as it accepts" in output
+def test_a_dry_run_says_what_a_lost_gpu_costs_and_what_forbids_a_guest(tmp_path):
+    options = "--nproc-per-node 8 --set megatron.damaged_replicas=guest"
+    flags = STEPS, "--tensor-model-parallel-size 4"
+    job, output = dry_run(tmp_path, options, *flags)
+    assert job["script"]["fallback"] and "1 guest at TP3" in output
+    assert "# on this machine, --transformer-impl transformer_engine needs" in output
+    _, output = dry_run(tmp_path, options, *flags, "--bf16 --fp8-format hybrid")
+    assert "there is no guest: --fp8-recipe delayed" in output
 
 
-def test_a_job_that_eversteps_loop_would_refuse_only_at_its_start_gets_megatrons(tmp_path):
-    job, output = dry_run(tmp_path, "", STEPS, "--expert-tensor-parallel-size 2")
-    assert job["script"]["loop"] == "megatron" and "parallel.expert" in output
-
-
-def test_a_checkpoint_of_megatron_in_load_needs_its_loop(tmp_path):
-    (tmp_path / "latest_checkpointed_iteration.txt").write_text("4")
-    job, output = dry_run(tmp_path, "", STEPS, f"--load {tmp_path}")
-    assert job["script"]["loop"] == "megatron" and "gives only weights" in output
+def test_a_setting_of_eversteps_loop_gets_that_loop(tmp_path):
+    job, output = dry_run(tmp_path, "--set train.dtype=float64", STEPS)
+    assert "loop" not in job["script"] and "does not take --set train.dtype" in output
 
 
 def test_a_run_that_has_begun_stays_on_its_loop(tmp_path):
@@ -93,7 +92,7 @@ def test_a_run_that_has_begun_stays_on_its_loop(tmp_path):
 @pytest.mark.parametrize(
     ("options", "flags", "words"),
     [
-        ("", DROPOUT, "set it to 0\non GPUs, Megatron's own loop takes any flags"),
+        ("", DROPOUT, "has no GPUs; on GPUs, Megatron's own loop takes any flags"),
         ("--loop megatron", DROPOUT, "Megatron's loop runs on GPUs"),
         ("--dry-run", "--flag-of-a-fork", "unrecognized arguments: --flag-of-a-fork"),
         ("--loop megatron --nproc-per-node 3", "--tensor-model-parallel-size 2", "multiple of 2"),
@@ -114,7 +113,7 @@ def test_a_job_that_cannot_run_is_refused_once(tmp_path, options, flags, words):
 def test_other_kinds_of_scripts_are_for_eversteps_loop(tmp_path, text, words):
     (tmp_path / "mine.py").write_text(text)
     run = run_script(tmp_path, "--loop megatron", tmp_path / "mine.py")
-    assert run.exit_code == 2 and words in run.output and "leave --loop megatron out" in run.output
+    assert run.exit_code == 2 and words in run.output and "needs --loop everstep" in run.output
 
 
 ON_THE_OLDEST = """

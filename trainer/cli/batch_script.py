@@ -11,8 +11,8 @@ from pathlib import Path
 from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.allocation.slurm import SRUN_OPTIONS, SRUN_VARIABLES
 from everstep.trainer.cli.exit_codes import ExitCode
-from everstep.trainer.config.file import load
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.launch.written_job import Use, load_for
 
 RETRIES = 3
 """Requeues after srun has died, as long as the job saves no new checkpoint."""
@@ -70,9 +70,9 @@ def planned(path: Path, overrides: Sequence[str], options: Sequence[str]) -> Run
     nodes = re.findall(r" (?:-N|--nodes)[= ]?(?:\d+-)?(\d+) ", words)
     gpus = re.findall(r" (?:--gpus-per-node[= ]|--gres[= ]gpu:)(?:\S+:)?(\d+) ", words)
     devices = int(gpus[-1]) if gpus else None
-    count = max(1, int(nodes[-1])) if nodes else load(path, overrides).cluster.nodes
+    count = max(1, int(nodes[-1])) if nodes else load_for(Use(), path, overrides).cluster.nodes
     asked = Allocation("the allocation (-N)", count, 0, "", devices or None, "", is_slurm=True)
-    return load(path, overrides, asked)
+    return load_for(Use(), path, overrides, allocation=asked)
 
 
 def batch_script(

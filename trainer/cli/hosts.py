@@ -125,13 +125,15 @@ def agent(
         refuse("--node: the nodes of an allocation have their numbers; leave it out")
     if node is None:
         from everstep.trainer.cli.allocated import run_node
+        from everstep.trainer.launch.written_job import Use
 
         if (allocation := own_allocation(slurm=slurm, torchrun=torchrun)) is None:
             refuse("which node is this? Give --node, or --slurm under srun, or use torchrun")
         if linger or drained_exit_code:
             refuse("--linger and --drained-exit-code are for an agent with --node; leave them out")
         allocation = replace(allocation, host=host or allocation.host)
-        read = partial(read_job, config, overrides or [], faults, allocation)
+        use = Use(trains=True, run_dir=run_dir)
+        read = partial(read_job, config, overrides or [], faults, allocation, use)
         raise typer.Exit(run_node(allocation, read, run_dir))
     loaded, injected = load_job(config, overrides or [], faults)
     with refusing(ValueError, RuntimeError, OSError):

@@ -10,11 +10,9 @@ import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import replace
-from enum import StrEnum
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -27,18 +25,10 @@ from everstep.trainer.cli.data import app as data
 from everstep.trainer.cli.exit_codes import ExitCode, refuse
 from everstep.trainer.cli.faults import chaos, inject
 from everstep.trainer.cli.health import app as health
-from everstep.trainer.cli.options import (
-    TORCHRUN,
-    ConfigFile,
-    FaultsFile,
-    Overrides,
-    Slurm,
-    load_job,
-    own_allocation,
-    refusing,
-    run_dir_or_new,
-)
-from everstep.trainer.cli.torchrun_options import GIVEN, InPlaceOfTorchrun, TorchrunOptions
+from everstep.trainer.cli.megatron import megatron
+from everstep.trainer.cli.options import TORCHRUN, ConfigFile, Overrides, load_job, refusing
+from everstep.trainer.cli.run import run
+from everstep.trainer.cli.torchrun_options import InPlaceOfTorchrun
 from everstep.trainer.cli.weights import export, sample
 
 if TYPE_CHECKING:
@@ -55,14 +45,6 @@ CONFIGS = Path(everstep.__file__).with_name("configs")
 """The files that come with everstep."""
 MUCH_BYTES = 100_000_000
 """Files of a run that take seconds to read."""
-
-
-class Loop(StrEnum):
-    """The values of --loop."""
-
-    AUTO = "auto"
-    MEGATRON = "megatron"
-    EVERSTEP = "everstep"
 
 
 def _print_version(asked: bool) -> None:
@@ -89,161 +71,17 @@ def options(
     """Pretraining that keeps stepping through failures."""
 
 
-@app.command()
-def run(
-    config: ConfigFile,
-    overrides: Overrides = None,
-    faults: FaultsFile = None,
-    run_dir: Annotated[
-        Path | None,
-        typer.Option(help="Where the run's files go; default runs/JOB-TIME.", show_default=False),
-    ] = None,
-    from_step: Annotated[
-        int | None,
-        typer.Option(
-            metavar="STEP",
-            help="Go back to the checkpoint of this step; `everstep checkpoint ls` lists them. "
-            "The same command goes back only once.",
-        ),
-    ] = None,
-    new: Annotated[
-        bool, typer.Option("--new", help="Refuse a directory or a location that has a run already.")
-    ] = False,
-) -> None:
-    """Run a job on this machine: controller, one agent per node, one worker process per device.
-
-    For example: `everstep run job.yaml --set train.steps=200 --run-dir runs/mine`
-
-    With a `--run-dir` that has a run already, the job goes on from its newest checkpoint, however
-    it ended.
-
-    Ctrl-C, SIGTERM, SIGUSR1 and SIGUSR2 end the job, but first it finishes the step and saves a
-    checkpoint, which may take checkpoint.grace_seconds; a second one ends it at once. Closing the
-    terminal does not end it. Exit codes: 0 completed, 2 refused, 3 halted, 4 failed, 18 saved
-    before the end, 130 interrupted without that.
-    """
-    from everstep.trainer.cli.launch import run_job
-    from everstep.trainer.cli.script import with_arguments
-    from everstep.trainer.launch.prepare import Existing, RunRefused
-
-    back = [] if from_step is None else [f"checkpoint.from_step={from_step}"]
-    loaded, injected = load_job(config, [*(overrides or []), *back], faults)
-    existing = Existing.REFUSE if new else Existing.GO_ON
-    try:
-        with run_dir_or_new(run_dir, loaded.job) as target:
-            ended = run_job(loaded, injected, target, loaded.job, existing=existing)
-    except RunRefused as error:
-        refuse(with_arguments(str(error)) if loaded.train.schedule_by_samples else str(error))
-    skipped = ended.summary.get("skipped_updates", 0)
-    warning = f"; WARNING: {skipped} updates were skipped, as loss or gradients were not finite"
-    typer.echo(
-        f"{ended.outcome}: {ended.reason}{warning if skipped else ''}; files are in {target}"
-    )
-    if ended.outcome != "completed" and loaded.checkpoint.is_on:
-        without = " and without --new" if new else ""
-        typer.echo(f"to resume it, call the same command with --run-dir {target}{without}")
-    raise typer.Exit(ExitCode.of(ended.outcome))
-
-
-@app.command(
+_LIKE_TORCHRUN: dict[str, Any] = {
+    "cls": InPlaceOfTorchrun,
+    "context_settings": {"allow_interspersed_args": False},
+}
+app.command()(run)
+app.command(**_LIKE_TORCHRUN)(megatron)
+app.command(
     "script",
-    cls=InPlaceOfTorchrun,
-    context_settings={"allow_interspersed_args": False},
     help="Run a script that calls `everstep.train` as a job, with the options of `megatron`.",
-)
-@app.command(cls=InPlaceOfTorchrun, context_settings={"allow_interspersed_args": False})
-def megatron(
-    context: typer.Context,
-    script: Annotated[Path, typer.Argument(help="Python file.", show_default=False)],
-    arguments: Annotated[list[str] | None, typer.Argument(help="Those of the script.")] = None,
-    nproc_per_node: Annotated[
-        int,
-        typer.Option(
-            "--nproc-per-node",
-            "--nproc_per_node",
-            min=0,
-            help="Workers of a node; default its GPUs, or else one replica.",
-            show_default=False,
-        ),
-    ] = 0,
-    nnodes: Annotated[
-        int | None,
-        typer.Option(min=1, help="Nodes of the job; default 1, or all of an allocation."),
-    ] = None,
-    overrides: Overrides = None,
-    faults: FaultsFile = None,
-    run_dir: Annotated[
-        Path | None,
-        typer.Option(
-            help="Where the run's files go; default SAVE/run, or runs/JOB-TIME. Under srun or "
-            "torchrun, and on several hosts, the default is runs/SCRIPT."
-        ),
-    ] = None,
-    dry_run: Annotated[
-        bool,
-        typer.Option(
-            "--dry-run",
-            help="Print the job file, with its loop and the reason, and train nothing. It needs no "
-            "GPU.",
-        ),
-    ] = False,
-    loop: Annotated[
-        Loop,
-        typer.Option(
-            help="megatron: Megatron's own training loop, on GPUs, with any of its flags and its "
-            "checkpoints. everstep: everstep's loop. auto: the loop that the run began on; for a "
-            "new run, everstep's if it accepts the job, and else Megatron's."
-        ),
-    ] = Loop.AUTO,
-    slurm: Slurm = False,
-) -> None:
-    """Run a script of Megatron-LM or Megatron Bridge, unchanged, as a job on this machine.
-
-    In the place of torchrun: `everstep megatron --nproc-per-node 8 pretrain_gpt.py --num-layers
-    ...`. These options, and torchrun's own, come before the script. The same command resumes the
-    job. On many hosts, with a `--run-dir` that all see: give `--nnodes`, `--node-rank` and
-    `--master-addr` on each, or use `srun everstep megatron --slurm ...` or `torchrun OPTIONS -m
-    everstep megatron ...`. Exit codes: those of run.
-
-    With `--loop megatron` the job is stock Megatron while nothing fails, and recovers from
-    snapshots in host memory. `--set cluster.spare_devices=N` keeps N of the GPUs as spares, and
-    `--set megatron.min_replicas=N` limits how far the job shrinks without them.
-    """
-    from everstep.trainer.cli.script import job_file, read_fitted
-    from everstep.trainer.launch.loop_choice import Launch
-    from everstep.trainer.launch.preflight import count_accelerators
-
-    torchrun: TorchrunOptions = context.meta[GIVEN]
-    with refusing(ValueError):
-        torchrun.check(is_allocated=slurm or TORCHRUN in os.environ)
-    for note in torchrun.notes():
-        typer.echo(note, err=True)
-    nproc_per_node, nnodes = torchrun.nproc_per_node or nproc_per_node, torchrun.nnodes or nnodes
-    own = [each for each in arguments or [] if each != "--dry-run"]
-    dry_run |= own != (arguments or [])
-    if loop is Loop.AUTO and context.info_name == "script":
-        loop = Loop.EVERSTEP
-    launch = Launch(
-        script, own, nproc_per_node, nnodes or 1, overrides or [], loop, run_dir, dry_run
-    )
-    if not dry_run and (
-        allocation := own_allocation(slurm=slurm) or torchrun.allocation(count_accelerators())
-    ):
-        from everstep.trainer.cli.allocated import run_node
-
-        devices = nproc_per_node or allocation.devices or 0
-        run_dir = run_dir or Path("runs", script.stem)
-        launch = replace(
-            launch, per_node=devices, nodes=nnodes or allocation.nodes, run_dir=run_dir
-        )
-        read = partial(read_fitted, job_file(launch), faults, allocation)
-        raise typer.Exit(run_node(allocation, read, run_dir))
-    with refusing(ValueError), job_file(launch) as job:
-        if dry_run:
-            typer.echo(job.notes + job.path.read_text(), nl=False)
-            return
-        typer.echo(job.notes, nl=False)
-        run(job.path, faults=faults, run_dir=run_dir or job.run_dir)
+    **_LIKE_TORCHRUN,
+)(megatron)
 
 
 @app.command()
@@ -408,10 +246,11 @@ def plan(
     from everstep.trainer.cli.plan_svg import draw
     from everstep.trainer.cli.plan_teams import team_figures
     from everstep.trainer.cli.plan_text import render
+    from everstep.trainer.launch.written_job import Use
     from everstep.trainer.model.described import described
     from everstep.trainer.model.job_shape import cluster_devices, element_bytes, job_shape
 
-    loaded, _ = load_job(config, overrides or [], None)
+    loaded, _ = load_job(config, overrides or [], None, Use(option="--svg" if svg else ""))
     with refusing(ValueError):
         shape, devices = job_shape(loaded), cluster_devices(loaded)
     if lose is not None:
@@ -462,10 +301,11 @@ def check_model(config: ConfigFile, overrides: Overrides = None) -> None:
     """
     from everstep.trainer.cli.model import tensors_by_axis, verdict
     from everstep.trainer.launch.script_job import tried
+    from everstep.trainer.launch.written_job import Use
     from everstep.trainer.model.described import examine
     from everstep.trainer.model.fit import misfits
 
-    loaded, _ = load_job(config, overrides or [], None)
+    loaded, _ = load_job(config, overrides or [], None, Use(option="`model check`"))
     if loaded.on_megatron_loop:
         refuse("on Megatron's loop the script builds the model, and everstep has nothing to check")
     found = examine(loaded)

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from everstep.elastic.allocation.allocation import Allocation
     from everstep.elastic.faults.schema import Fault
     from everstep.trainer.config.run import RunConfig
+    from everstep.trainer.launch.written_job import Use
 
 TORCHRUN = "TORCHELASTIC_RUN_ID"
 """Environment variable of a process that torchrun has started."""
@@ -38,23 +39,32 @@ FaultsFile = Annotated[
 
 
 def load_job(
-    config: Path, overrides: list[str], faults: Path | None
+    config: Path, overrides: list[str], faults: Path | None, use: Use | None = None
 ) -> tuple[RunConfig, tuple[Fault, ...]]:
     """`read_job`, or refuse the command."""
     with refusing(ValueError):
-        return read_job(config, overrides, faults)
+        return read_job(config, overrides, faults, use=use)
 
 
 def read_job(
-    config: Path, overrides: list[str], faults: Path | None, allocation: Allocation | None = None
+    config: Path,
+    overrides: list[str],
+    faults: Path | None,
+    allocation: Allocation | None = None,
+    use: Use | None = None,
 ) -> tuple[RunConfig, tuple[Fault, ...]]:
-    """The job of these options, and its faults. Raises ValueError."""
+    """The job of these options, and its faults. With a `use`, the job file of a dry run may fall
+    back to everstep's loop. Raises ValueError."""
     from everstep.elastic.faults.checks import check_allowed, check_faults
     from everstep.elastic.faults.schema import load_faults
     from everstep.trainer.config.file import load
     from everstep.trainer.launch.script_job import use_checkout
+    from everstep.trainer.launch.written_job import load_for
 
-    loaded = load(config, overrides, allocation)
+    if use is None:
+        loaded = load(config, overrides, allocation)
+    else:
+        loaded = load_for(use, config, overrides, faults, allocation)
     if loaded.script.path:
         use_checkout(loaded.script.path, any_version=loaded.on_megatron_loop)
     injected = load_faults(faults) if faults is not None else ()

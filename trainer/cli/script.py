@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import tempfile
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
@@ -16,8 +16,8 @@ from everstep.elastic.faults.schema import Fault
 from everstep.trainer.cli.options import read_job
 from everstep.trainer.cli.plan_words import after_a_loss
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.launch.loop_choice import Launch, ScriptJob, chosen_job
-from everstep.trainer.launch.preflight import count_accelerators
+from everstep.trainer.launch.loop_choice import NO_GPUS, ScriptJob
+from everstep.trainer.launch.script_command import Launch
 from everstep.trainer.model.job_shape import cluster_devices, job_shape
 
 ARGUMENTS = {
@@ -44,35 +44,32 @@ class JobFile(NamedTuple):
 @contextmanager
 def job_file(launch: Launch) -> Iterator[JobFile]:
     """The job of a script, as a file that is there within the block. Raises ValueError."""
-    job = chosen_job(launch)
+    job = launch.job()
     notes = [*_about_the_loop(job, launch), *dict.fromkeys(job.notes)]
     comments = "".join(f"# {line}\n" for note in notes for line in note.splitlines())
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "job.yaml")
         settings = job.config.model_dump(mode="json", exclude_unset=True)
+        if job.is_default and launch.is_dry_run:
+            settings["script"].setdefault("fallback", True)
         path.write_text(yaml.safe_dump(settings, sort_keys=False, default_flow_style=None))
         yield JobFile(path, comments, job.default_run_dir)
 
 
 def _about_the_loop(job: ScriptJob, launch: Launch) -> Iterator[str]:
-    """Which loop was chosen and why, which a real run on everstep's loop does not say."""
-    is_megatron = job.config.on_megatron_loop
-    if job.why and (is_megatron or launch.is_dry_run):
-        where = "on GPUs, " if is_megatron and count_accelerators() == 0 else ""
-        name = "Megatron" if is_megatron else "everstep"
-        yield f"{where}the job runs on {name}'s loop, as {job.why}"
-    if is_megatron and launch.is_dry_run:
+    """Which loop was chosen and why, unless there was no choice, and what a lost GPU costs."""
+    if job.why not in ("", NO_GPUS):
+        yield job.choice
+    if job.config.on_megatron_loop and launch.is_dry_run:
         config = job.config
         yield after_a_loss(job_shape(config), cluster_devices(config), config.checkpoint.is_on)
 
 
-def read_fitted(
-    file: AbstractContextManager[JobFile], faults: Path | None, allocation: Allocation
-) -> tuple[RunConfig, tuple[Fault, ...]]:
+def read_fitted(launch: Launch, allocation: Allocation) -> tuple[RunConfig, tuple[Fault, ...]]:
     """The job of a script in an allocation. Raises ValueError."""
-    with file as job:
+    with job_file(launch) as job:
         print(job.notes, end="")
-        return read_job(job.path, [], faults, allocation)
+        return read_job(job.path, [], launch.faults, allocation)
 
 
 def with_arguments(refusal: str) -> str:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator, Sequence
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
@@ -61,7 +62,17 @@ def load(
     but for text without quotes. The job is fitted into an `allocation`.
     Raises ConfigError if the file, an override or a setting cannot be used.
     """
-    tree = _read(path)
+    return load_settings(read_settings(path), str(path), overrides, allocation)
+
+
+def load_settings(
+    settings: dict[str, Any],
+    source: str,
+    overrides: Sequence[str] = (),
+    allocation: Allocation | None = None,
+) -> RunConfig:
+    """`load` for settings by section, which messages call `source`."""
+    tree = deepcopy(settings)
     for override in overrides:
         _apply(tree, override)
     try:
@@ -70,7 +81,7 @@ def load(
     except ValidationError as error:
         lines = first_problems(line for detail in error.errors() for line in _explain(detail))
         # A setting that may be of several types has an error for each of them.
-        lines = list(dict.fromkeys([f"{path} cannot be used:", *lines]))
+        lines = list(dict.fromkeys([f"{source} cannot be used:", *lines]))
         raise ConfigError("\n".join(lines)) from None
     if problem := next(beyond_limits(config.model), None):
         raise ConfigError(problem)
@@ -125,7 +136,8 @@ def _with_hf(tree: dict[str, Any]) -> dict[str, Any]:
     return tree | {"model": model | {"hf_config": text}}
 
 
-def _read(path: Path) -> dict[str, Any]:
+def read_settings(path: Path) -> dict[str, Any]:
+    """The settings of a file, not yet checked; numbers are still text. Raises ConfigError."""
     try:
         tree = read_yaml(path, as_typed=True)
     except YamlRefused as error:

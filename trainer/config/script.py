@@ -35,6 +35,9 @@ class ScriptConfig(Settings):
     loop: Literal["everstep", "megatron"] = "everstep"
     """Whose training loop runs. megatron: the script's own call of pretrain, with a snapshot of
     every step in host memory. everstep: everstep's loop with the script's model, data and loss."""
+    fallback: bool = False
+    """Whether a job on Megatron's loop gets everstep's where only that can run it, as on CPUs. A
+    dry run without --loop sets it (docs/loops.md)."""
 
     @property
     def called(self) -> Script | None:

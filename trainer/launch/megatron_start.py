@@ -172,7 +172,7 @@ def start_problems(found: MegatronStart, config: RunConfig, run_dir: Path) -> It
             f"{run_dir} has a run with {before}, and this job has {now}; choose another --run-dir "
             "for it, and give --load if it is to continue from checkpoints that were moved"
         )
-    elif not found.is_own_save and loop_of_save(found.save) == "everstep":
+    elif not found.is_own_save and has_everstep_checkpoints(found.save):
         yield (
             f"--save {found.save} has checkpoints of everstep's loop, which Megatron cannot load; "
             "give --loop everstep to resume from them, or choose another --save"
@@ -204,19 +204,11 @@ def _other_save(found: MegatronStart, run_dir: Path) -> str | None:
     return None if is_moved or _is_same(before, found.save) else before
 
 
-def loop_of_save(save: str) -> str | None:
-    """The loop whose checkpoints are in a --save folder; None if it has none.
-
-    A run on everstep's loop may have taken its first weights from Megatron's checkpoint there.
-    """
-    if not Path(save).is_absolute():
-        return None
+def has_everstep_checkpoints(save: str) -> bool:
+    """Whether everstep's loop has saved in a --save folder."""
     with suppress(OSError):
-        if folders(save):
-            return "everstep"
-        if latest_iteration(save):
-            return "megatron"
-    return None
+        return Path(save).is_absolute() and bool(folders(save))
+    return False
 
 
 def loop_of_run(run_dir: Path) -> str | None:

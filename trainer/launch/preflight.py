@@ -90,7 +90,7 @@ def _accelerators(start: Start) -> Iterator[str]:
     if config.on_megatron_loop and present == 0:
         yield (
             "Megatron's loop runs on GPUs, and torch would find none here; start the job where "
-            "there are some, or check it here with --dry-run"
+            "there are some, or give `everstep megatron` the option --loop everstep"
         )
     is_short = start.whole and 0 < present < cluster.devices and not cluster.share_gpus
     if is_short and config.on_megatron_loop:
@@ -123,7 +123,10 @@ def _snapshot_memory(start: Start) -> Iterator[str]:
         ranks = config.parallel.devices
         here = min(ranks, len(start.nodes) * cluster.devices_per_node)
         if problem := host_memory.problem(state_bytes // ranks, here, cluster.nodes > 1):
-            yield f"{problem} The size is estimated from the flags (megatron.state_bytes)."
+            yield (
+                f"{problem} The size is estimated from the flags (megatron.state_bytes). "
+                "--loop everstep takes no snapshots."
+            )
 
 
 def _directories(start: Start) -> Iterator[str]:

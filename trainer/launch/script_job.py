@@ -44,9 +44,6 @@ class Tried(msgspec.Struct, frozen=True):
     loss_draws: bool
 
 
-_tried_ahead: dict[str, Tried] = {}
-
-
 def open_script(path: str) -> None:
     """Take the snapshot of a script, before it is read. Raises ModelRefused."""
     keep_script(path)
@@ -79,9 +76,7 @@ def job_of(script: Script, nodes: int, found: Read) -> Read:
 
 def tried(config: RunConfig, checked: bool) -> Tried:
     """Try the data and the loss of a job's script. Raises ModelRefused."""
-    question = _question(config)
-    if question in _tried_ahead:
-        return _tried_ahead.pop(question)
+    question = config.model_dump_json(include={"script", "model", "train", "data", "parallel"})
     found = apart(f"{READING}:trial", question.encode(), Tried, "opening the script's data")
     if found.loss_draws:
         print(
@@ -93,16 +88,6 @@ def tried(config: RunConfig, checked: bool) -> Tried:
     if found.model != described(config, checked=checked).settings:
         examine(config, checked)
     return found
-
-
-def try_ahead(config: RunConfig, checked: bool) -> None:
-    """The same before the run is prepared, which then need not repeat it. Raises ModelRefused."""
-    _tried_ahead.clear()
-    _tried_ahead[_question(config)] = tried(config, checked)
-
-
-def _question(config: RunConfig) -> str:
-    return config.model_dump_json(include={"script", "model", "train", "data", "parallel"})
 
 
 def use_checkout(script: str, *, any_version: bool = False) -> None:

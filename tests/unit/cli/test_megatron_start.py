@@ -21,10 +21,9 @@ from everstep.elastic.protocol.messages import CheckpointRefused
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.run_files.journal import Recorder
 from everstep.elastic.snapshots.files import share_name
-from everstep.ntp.layout.description import ModelRefused
 from everstep.trainer.config.file import ConfigError, load, overridden
 from everstep.trainer.config.script import Script
-from everstep.trainer.launch import loop_choice, megatron_job, preflight
+from everstep.trainer.launch import megatron_job, preflight
 from everstep.trainer.launch.megatron_job import Flags, job_settings
 from everstep.trainer.launch.prepare import Existing, Role, RunRefused, newest_saved, prepare
 from everstep.trainer.model.job_shape import job_shape
@@ -307,53 +306,6 @@ def test_a_save_with_checkpoints_of_eversteps_loop_is_refused(job):
     (job.save / CheckpointId(9, 1).folder).mkdir(parents=True)
     with pytest.raises(RunRefused, match=r"checkpoints of everstep's loop.* --loop everstep"):
         job.prepare()
-
-
-@pytest.fixture
-def choose(job, monkeypatch):
-    """The loop of a job that everstep's loop reads, and refuses with this text when it starts."""
-
-    def on(loop):
-        config = job.config()
-        script = config.script.model_copy(update={"loop": loop})
-        return lambda *_: loop_choice.ScriptJob(config.model_copy(update={"script": script}), [])
-
-    def choose(refusal=""):
-        def try_start(*_):
-            if refusal:
-                raise ModelRefused(refusal)
-
-        monkeypatch.setattr(loop_choice, "_try_start", try_start)
-        launch = loop_choice.Launch(Path(job.script.path), (), 8)
-        return loop_choice.chosen_job(launch).config.script.loop
-
-    for name, replacement in {
-        "count_accelerators": lambda: 8,
-        "read_flags": job.flags,
-        "read_script": lambda _: None,
-        "_read_for_either": lambda _: loop_choice.Readings(None),
-        "_on_everstep": on("everstep"),
-        "_on_megatron": on("megatron"),
-    }.items():
-        monkeypatch.setattr(loop_choice, name, replacement)
-    return choose
-
-
-def test_a_save_with_megatrons_checkpoints_decides_the_loop(job, choose):
-    assert choose() == "everstep"
-    saved(job.save, 20)
-    assert choose() == "megatron"
-
-
-def test_a_save_with_eversteps_checkpoints_decides_the_loop(job, choose):
-    assert choose("the mask is not causal") == "megatron"
-    (job.save / CheckpointId(9, 1).folder).mkdir(parents=True)
-    assert choose("the mask is not causal") == "everstep"
-
-
-def test_an_io_error_does_not_decide_the_loop(choose):
-    with pytest.raises(ModelRefused, match=r"Stale file handle\n.* --loop megatron"):
-        choose("OSError: [Errno 116] Stale file handle")
 
 
 def test_a_checkpoint_that_the_user_brought_in_save_is_loaded_as_the_flags_say(job):

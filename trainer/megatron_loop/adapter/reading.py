@@ -66,7 +66,7 @@ def flags_of(script: Script, notes: list[str]) -> Namespace:
     except _Pretrain as called:
         return _as_configured(global_vars.get_args(), called.args[0])
     except Called:
-        problem = "calls everstep.train, which is everstep's loop; leave --loop megatron out"
+        problem = "calls everstep.train, which needs --loop everstep"
     except ModelRefused:
         raise
     except SystemExit as exit:
@@ -144,8 +144,7 @@ def _intercept(script: Script) -> None:
 
     def bridge_pretrain(*_: Any, **__: Any) -> NoReturn:
         raise ModelRefused(
-            f"{script.path} calls the pretrain of Megatron Bridge, which runs only on everstep's "
-            "loop; leave --loop megatron out"
+            f"{script.path} calls the pretrain of Megatron Bridge, which needs --loop everstep"
         )
 
     def validate(call: Call) -> Any:

@@ -1,0 +1,79 @@
+"""The job that a command line of ``everstep megatron`` amounts to, on either loop."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from everstep.trainer.config.file import load_settings, overridden
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.config.script import Script
+from everstep.trainer.launch.job_code import final_code
+from everstep.trainer.launch.loop_choice import Command, ScriptJob, chosen_job
+from everstep.trainer.launch.megatron_job import check_against_flags, job_settings, read_flags
+from everstep.trainer.launch.preflight import count_accelerators
+from everstep.trainer.launch.script_job import job_of, open_script, read_script
+
+
+@dataclass(frozen=True)
+class Launch(Command):
+    """A command line. `per_node` is 0 if it does not say, and `loop` is the value of --loop."""
+
+    path: Path
+    arguments: Sequence[str]
+    per_node: int = 0
+    nodes: int = 1
+    loop: str = "auto"
+
+    def job(self) -> ScriptJob:
+        """Its job. Raises ValueError."""
+        open_script(str(self.path.absolute()))
+        job = chosen_job(self) if self.loop == "auto" else self.on(self.loop)
+        if job.flags and not self.is_dry_run:
+            # With the complete snapshot, preparing the run does not read the script again.
+            final_code(job.flags.files, job.flags.search_path)
+        return job
+
+    def on(self, loop: str) -> ScriptJob:
+        """The job on this loop."""
+        workers = self.nodes * (self.per_node or count_accelerators() or 0)
+        if self.nodes > 1 and not workers:
+            raise ValueError(f"--nnodes {self.nodes}: give --nproc-per-node too")
+        script = Script(str(self.path.absolute()), tuple(self.arguments), workers)
+        if loop == "megatron":
+            return self._on_megatron(script)
+        found = job_of(script, self.nodes, read_script(script))
+        return ScriptJob(self._loaded(found.settings), found.notes)
+
+    def _on_megatron(self, script: Script) -> ScriptJob:
+        cluster = self._cluster()
+        devices, spares = cluster["nodes"] * cluster["devices_per_node"], cluster["spare_devices"]
+        if 0 < devices <= spares:
+            raise ValueError(
+                f"cluster.spare_devices: {spares} of {devices} GPUs leave none to train"
+            )
+        # Spares do not count in Megatron's world size.
+        script = replace(script, world_size=max(0, devices - spares))
+        flags = read_flags(script)
+        settings = job_settings(script, flags, overridden(self.overrides).get("health", {}))
+        settings["cluster"] = {name: count for name, count in cluster.items() if count}
+        config = self._loaded(settings)
+        check_against_flags(config, script, flags)
+        missing = [f"on this machine, {flags.missing}"] if flags.missing else []
+        return ScriptJob(config, [*flags.notes, *missing], flags)
+
+    def _cluster(self) -> dict[str, int]:
+        """The numbers of nodes, devices and spares, as options and overrides give them."""
+        per_node = self.per_node or count_accelerators() or 0
+        cluster = {"nodes": self.nodes, "devices_per_node": per_node, "spare_devices": 0}
+        given = overridden(self.overrides).get("cluster", {})
+        # What is no whole number is refused with all other settings.
+        return cluster | {name: given[name] for name in cluster if isinstance(given.get(name), int)}
+
+    def _loaded(self, settings: dict[str, Any]) -> RunConfig:
+        config = load_settings(settings, f"the job of {self.path}", self.overrides)
+        if config.script.loop != settings["script"].get("loop", "everstep"):
+            raise ValueError(f"--set script.loop: give --loop {config.script.loop} instead")
+        return config

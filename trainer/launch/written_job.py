@@ -1,0 +1,127 @@
+"""The job file of a dry run, which may come to be used where Megatron's loop cannot run it.
+
+A dry run assumes GPUs. If it chose Megatron's loop only by default, its file says so with
+script.fallback, and the command that uses the file chooses the loop again, by the same rules.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from pydantic import ValidationError
+
+from everstep.elastic.allocation.allocation import Allocation
+from everstep.elastic.config.yaml_file import as_number
+from everstep.trainer.config.file import load_settings, overridden, read_settings
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.config.script import Script, ScriptConfig
+from everstep.trainer.launch.job_code import final_code
+from everstep.trainer.launch.loop_choice import Command, ScriptJob, chosen_job
+from everstep.trainer.launch.megatron_job import (
+    CHECKPOINT,
+    HEALTH,
+    check_against_flags,
+    read_flags,
+)
+from everstep.trainer.launch.script_job import job_of, open_script, read_script
+
+_ONLY_FOR_MEGATRON: Final[dict[str, dict[str, Any]]] = {
+    "script": {"loop": "megatron"},
+    "health": HEALTH,
+    "checkpoint": CHECKPOINT | {"every_seconds": None},
+}
+"""The values that a dry run writes for Megatron's loop, and that do not fit everstep's."""
+
+
+class Use(NamedTuple):
+    """What a command does with a job file. It `trains` the job on this machine, in `run_dir` if
+    that is given. `option` names what it asks for, if only everstep's loop has that."""
+
+    trains: bool = False
+    run_dir: Path | None = None
+    option: str = ""
+
+
+def load_for(
+    use: Use,
+    path: Path,
+    overrides: Sequence[str],
+    faults: Path | None = None,
+    allocation: Allocation | None = None,
+) -> RunConfig:
+    """The job in a file, on everstep's loop if it needs that and may fall back to it. Raises
+    ValueError."""
+    settings = read_settings(path)
+    if (script := _script_with_fallback(settings, overrides)) is None:
+        return load_settings(settings, str(path), overrides, allocation)
+    # The run's own files name the loop that it has begun on, for good.
+    del settings["script"]["fallback"]
+    written = _WrittenJob(
+        path,
+        settings,
+        script,
+        allocation,
+        overrides=overrides,
+        faults=faults,
+        run_dir=use.run_dir,
+        is_dry_run=not use.trains,
+    )
+    if use.option:
+        job = written.on("everstep")._replace(why=f"Megatron's loop has no {use.option}")
+    else:
+        job = chosen_job(written)
+    if job.flags:
+        final_code(job.flags.files, job.flags.search_path)
+    if not job.config.on_megatron_loop:
+        print(job.choice, file=sys.stderr)
+    return job.config
+
+
+def _script_with_fallback(settings: dict[str, Any], overrides: Sequence[str]) -> Script | None:
+    """The script of a job that may fall back."""
+    if isinstance(section := settings.get("script"), dict) and section.get("fallback"):
+        # What is wrong here is refused with all other settings.
+        with suppress(ValidationError):
+            script = ScriptConfig.model_validate(section | overridden(overrides).get("script", {}))
+            return script.called if script.fallback and script.loop == "megatron" else None
+    return None
+
+
+@dataclass(frozen=True)
+class _WrittenJob(Command):
+    path: Path
+    settings: dict[str, Any]
+    script: Script
+    allocation: Allocation | None
+
+    def on(self, loop: str) -> ScriptJob:
+        if loop == "megatron" and self.is_dry_run:
+            return ScriptJob(self._loaded(self.settings), [])
+        open_script(self.script.path)
+        if loop == "megatron":
+            config, flags = self._loaded(self.settings), read_flags(self.script)
+            check_against_flags(config, self.script, flags)
+            return ScriptJob(config, [], flags)
+        settings = job_of(self.script, 1, read_script(self.script)).settings
+        # What the user has set, or has changed in the file, still holds.
+        for name, section in self.settings.items():
+            if not isinstance(section, dict):
+                settings[name] = section
+            elif name != "megatron":
+                settings[name] = settings.get(name, {}) | dict(_for_everstep(name, section))
+        return ScriptJob(self._loaded(settings), [])
+
+    def _loaded(self, settings: dict[str, Any]) -> RunConfig:
+        return load_settings(settings, str(self.path), self.overrides, self.allocation)
+
+
+def _for_everstep(name: str, section: dict[str, Any]) -> Iterator[tuple[str, Any]]:
+    unfit = _ONLY_FOR_MEGATRON.get(name, {}).items()
+    for key, value in section.items():
+        if (key, as_number(value) if isinstance(value, str) else value) not in unfit:
+            yield key, value
