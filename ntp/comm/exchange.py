@@ -37,6 +37,13 @@ def post(
         return works + [group.send([m.tensor], m.peer, tag) for m in sends]
     if not receives and not sends:
         return []
+    return [post_batch(group, sends, receives, tag)]
+
+
+def post_batch(
+    group: Any, sends: Sequence[Message], receives: Sequence[Message], tag: int = 0
+) -> Any:
+    """Start messages in a group of NCCL; returns the work to wait for."""
     # NCCL runs messages in order, and would deadlock on two ranks that both receive first, unless
     # they are one batch.
     group._start_coalescing()
@@ -48,4 +55,4 @@ def post(
     finally:
         # A batch that stays open would swallow all later operations of this thread.
         batch = group._end_coalescing()
-    return [batch]
+    return batch

@@ -46,6 +46,9 @@ def padded(whole: Sizes, degree: int, replicas: int = 1) -> Sizes:
     ranks = degree * replicas
     follows_tensor = whole.expert_tensor == whole.tensor
     expert_tensor = degree if follows_tensor else gcd(whole.expert_tensor, ranks)
+    if expert_tensor == ranks != degree:
+        # Without expert parallelism, Megatron reduces experts over the dense layers' replicas.
+        expert_tensor = 1
     expert_parallel = ranks // expert_tensor if whole.expert_parallel > 1 else 1
     return replace(
         whole,
@@ -60,6 +63,11 @@ def padded(whole: Sizes, degree: int, replicas: int = 1) -> Sizes:
         expert_parallel=expert_parallel,
         expert_tensor=expert_tensor,
     )
+
+
+def padded_vocabulary(rows: int, tensor: int, degree: int) -> int:
+    """The rows of a guest's embedding, if whole replicas of the degree `tensor` have so many."""
+    return _aligned(rows, tensor, degree)
 
 
 def key_copies(whole: Sizes, degree: int) -> int:
@@ -82,7 +90,9 @@ def _aligned(size: int, parts_before: int, parts: int) -> int:
     if size % parts == 0 and parts_before % parts == 0:
         return size
     part = size // parts_before
-    return _round_up(size, parts * gcd(ALIGNMENT, part, 1 << (part // 16).bit_length()))
+    # At most an eighth of a part, but 2 at least: Megatron warms SwiGLU up on half of its columns.
+    affordable = max(2, 1 << (part // 16).bit_length())
+    return _round_up(size, parts * gcd(ALIGNMENT, part, affordable))
 
 
 def _round_up(size: int, multiple: int) -> int:

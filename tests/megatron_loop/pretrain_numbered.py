@@ -10,6 +10,7 @@ from pathlib import Path
 import torch
 from megatron.core import mpu, package_info
 from megatron.core.enums import ModelType
+from megatron.core.packed_seq_params import PackedSeqParams
 from megatron.training import get_args, global_vars, pretrain, training
 from megatron.training.argument_utils import gpt_config_from_args, pretrain_cfg_container_from_args
 from megatron.training.arguments import parse_and_validate_args
@@ -49,6 +50,8 @@ datasets_provider.is_distributed = True
 
 def own_tokens(sequences):
     """A context-parallel rank has one early chunk of each sequence, and the matching late one."""
+    if mpu.get_context_parallel_world_size() == 1:
+        return sequences.cuda()
     chunks = sequences.cuda().chunk(2 * mpu.get_context_parallel_world_size(), dim=1)
     rank = mpu.get_context_parallel_rank()
     return torch.cat([chunks[rank], chunks[-1 - rank]], dim=1)
@@ -69,6 +72,21 @@ def write_down(numbers):
         print(json.dumps([step, numbers]), file=file)
 
 
+def documents_of(batch):
+    """The microbatch as one packed sequence. Each sample has two documents."""
+    length = get_args().seq_length
+    lengths = [n for first in (batch["number"] % 7 + 2).tolist() for n in (first, length - first)]
+    ends = torch.tensor([0, *lengths]).cumsum(0).int().cuda()
+    positions = torch.cat([torch.arange(each) for each in lengths])[None].cuda()
+    return positions, PackedSeqParams("thd", ends, ends, max_seqlen_q=length, max_seqlen_kv=length)
+
+
+def freeze(chunks):
+    for name, parameter in (each for chunk in chunks for each in chunk.named_parameters()):
+        parameter.requires_grad &= get_args().freeze not in name
+    return chunks
+
+
 def forward_step(iterator, model, return_schedule_plan=False):
     batch = next(iterator)
     write_down(batch["number"].tolist())
@@ -79,7 +97,11 @@ def forward_step(iterator, model, return_schedule_plan=False):
         length = int(batch["loss_mask"].sum())
         training.update_seqlen_stats_from_cu_seqlens(torch.tensor([0, length]))
     forward = model.build_schedule_plan if return_schedule_plan else model
-    output = forward(tokens, positions, None, labels=labels, loss_mask=mask)
+    more = {}
+    if get_args().documents:
+        positions, more["packed_seq_params"] = documents_of(batch)
+        tokens, labels, mask = (each.reshape(1, -1) for each in (tokens, labels, mask))
+    output = forward(tokens, positions, None, labels=labels, loss_mask=mask, **more)
     return output, partial(loss_function, mask)
 
 
@@ -91,6 +113,8 @@ def add_arguments(parser):
     parser.add_argument("--samples", type=int, help="the size of each data set")
     parser.add_argument("--mean-loss", action="store_true", help="report the loss as BERT does")
     parser.add_argument("--count-lengths", action="store_true", help="as for packed sequences")
+    parser.add_argument("--documents", action="store_true", help="pack each microbatch")
+    parser.add_argument("--freeze", help="a part of the names of parameters that are not trained")
     return parser
 
 
@@ -104,6 +128,8 @@ if __name__ == "__main__":
     training.train = partial(train_and_report, training.train)
     args = parse_and_validate_args(add_arguments, args_defaults={"tokenizer_type": "NullTokenizer"})
     config = pretrain_cfg_container_from_args(args, gpt_config_from_args(args))
+    if args.freeze:
+        config.model.pre_wrap_hooks.append(freeze)
     if hasattr(global_vars, "set_run_config"):
         global_vars.set_run_config(config)
     if package_info.MINOR == 20 and hasattr(global_vars, "initialize_runtime_services"):

@@ -11,6 +11,7 @@ from everstep.elastic.faults.schema import Fault
 from everstep.elastic.protocol.messages import SaveRequested
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.snapshots import Guest, SnapshotPlan
+from everstep.elastic.protocol.topology import Member
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.config.run import RunConfig
 
@@ -44,6 +45,17 @@ class Assignment:
     def guest(self) -> Guest | None:
         """The guest that it belongs to, if its replica is damaged."""
         return self.plan.guest_of(self.place.replica)
+
+    @property
+    def degree(self) -> int:
+        """The tensor-parallel degree of its replica."""
+        return self.plan.layout.replica(self.place.replica).degree
+
+    @property
+    def world(self) -> list[Member]:
+        """The workers of its torch.distributed world: Megatron's, or its guest's."""
+        replicas = self.guest.replicas if self.guest else self.plan.whole_replicas
+        return [member for replica in replicas for _, member in self.plan.rows[replica]]
 
     @property
     def node(self) -> int:

@@ -1,4 +1,4 @@
-"""Tells the errors that another rank's failure causes from those of the script."""
+"""What ends a rank's script, and which errors are caused by another rank's failure."""
 
 from __future__ import annotations
 
@@ -11,6 +11,19 @@ from everstep.elastic.snapshots import client
 
 _OF_GLOO = re.compile("gloo.*(Connection (closed|reset|refused)|Timed out|Broken pipe)", re.DOTALL)
 _OF_THE_SET_UP = re.compile("ncclInvalid(Usage|Argument)|no socket interface found")
+
+
+class Paused(BaseException):
+    """All ranks have committed their step, and stop for the next plan. It is no Exception, so
+    that a script's handlers let it pass."""
+
+
+class Dismissed(BaseException):
+    """The whole replicas have finished the script, so a guest has nothing left to do."""
+
+
+class GuestUnfit(BaseException):
+    """This job cannot have guests. The message is a clause that says why."""
 
 
 def is_lost_peer(error: BaseException | None) -> bool:

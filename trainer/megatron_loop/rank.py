@@ -8,17 +8,14 @@ from __future__ import annotations
 
 import atexit
 import gc
-import os
 import sys
 import threading
 import time
 import traceback
-from datetime import timedelta
 from multiprocessing.connection import Connection
 from typing import NoReturn
 
 import torch
-import torch.distributed as dist
 from setproctitle import setproctitle
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
@@ -26,35 +23,32 @@ from everstep.elastic.faults.in_worker import InjectedFault
 from everstep.elastic.protocol.messages import (
     CheckpointRefused,
     ConnectionLost,
+    GuestsRefused,
     Quiesced,
     ScriptRaised,
     WorkerMessage,
 )
-from everstep.elastic.rendezvous.client import RendezvousStore
 from everstep.elastic.run_files.script_output import RESTARTS, STARTS, mark_of
 from everstep.elastic.snapshots.client import SnapshotLost
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.heartbeat import Activity
-from everstep.trainer.megatron_loop.adapter import (
-    arguments,
-    data_indexes,
-    fewer_replicas,
-    workarounds,
-)
+from everstep.trainer.megatron_loop import worlds
+from everstep.trainer.megatron_loop.adapter import arguments, data_indexes, workarounds
 from everstep.trainer.megatron_loop.adapter.loop import CheckpointUnusable
 from everstep.trainer.megatron_loop.assignment import Assignment
-from everstep.trainer.megatron_loop.errors import is_lost_peer
+from everstep.trainer.megatron_loop.errors import Dismissed, GuestUnfit, Paused, is_lost_peer
+from everstep.trainer.megatron_loop.guest import GuestRank
+from everstep.trainer.megatron_loop.guest_exchange import GuestExchange
+from everstep.trainer.megatron_loop.guest_meeting import Meeting
 from everstep.trainer.megatron_loop.reruns import Reruns
 from everstep.trainer.megatron_loop.signals import outlive_managers_signals
 from everstep.trainer.megatron_loop.snapshots import WeightsNotFinite
-from everstep.trainer.megatron_loop.steps import Paused, Steps
+from everstep.trainer.megatron_loop.steps import Steps
 from everstep.trainer.megatron_loop.votes import Votes
 from everstep.trainer.megatron_loop.watch import Watch
 from everstep.trainer.script import snapshot as user_code
 from everstep.trainer.script.tracebacks import is_device_error, users_frames
 
-FOREVER = timedelta(days=365)
-"""The health monitor ends a wait that is too long, and knows whom to blame."""
 MOST_ERROR_CHARACTERS, MOST_FRAMES = 2000, 12
 
 
@@ -62,45 +56,53 @@ def run_rank(connection: Connection, assignment: Assignment) -> NoReturn:
     """Run the script. Raises only what ends the worker too: errors of the GPU or of memory."""
     link = AgentLink(connection)
     watch = Watch(assignment, link)
+    activity = Activity.AWAITING_PLAN
     try:
-        _run(assignment, link, watch)
+        _prepare(assignment)
+        (_run_guest if assignment.guest else _run_whole)(assignment, link, watch)
     except Paused:
         link.send(Quiesced(assignment.plan.generation, assignment.spec.member, None, False, 0.0))
+    except Dismissed:
+        # If the whole replicas hang now, the health monitor must see that all ranks wait.
+        activity = Activity.AWAITING_STEP
     except BaseException as error:
         if is_device_error(error) or isinstance(error, InjectedFault):
             raise
         link.send(_report_of(error, assignment, watch.step))
     sys.stdout.flush()
-    watch.show(Activity.AWAITING_PLAN)
+    watch.show(activity)
     while True:
         threading.Event().wait()
 
 
-def _run(assignment: Assignment, link: AgentLink, watch: Watch) -> None:
-    config, spec = assignment.config, assignment.spec
-    script = config.script.called
-    assert script is not None
-    setproctitle(f"everstep {config.job} {spec.member} rank {assignment.rank}")
-    os.environ.update(_torchrun_variables(assignment))
+def _prepare(assignment: Assignment) -> None:
+    setproctitle(
+        f"everstep {assignment.config.job} {assignment.spec.member} rank {assignment.rank}"
+    )
+    worlds.set_variables(assignment)
     # The job's output follows the log, and a rank may be killed at any time.
     sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
-    print(
-        mark_of(
-            assignment.rank,
-            assignment.plan.generation,
-            RESTARTS if assignment.snapshots.holders else STARTS,
-        )
-    )
+    how = RESTARTS if assignment.snapshots.holders else STARTS
+    print(mark_of(assignment.rank, assignment.plan.generation, how))
     outlive_managers_signals()
     torch.cuda.set_device(assignment.gpu)
     workarounds.install()
     data_indexes.install()
     arguments.install()
-    if assignment.world_size < config.parallel.devices:
-        fewer_replicas.install(config.parallel.devices)
+
+
+def _run_whole(assignment: Assignment, link: AgentLink, watch: Watch) -> None:
+    spec, guests = assignment.spec, None
+    store = worlds.join(assignment)
+    if assignment.world_size < assignment.config.parallel.devices:
+        replicas = worlds.share_the_batch(assignment)
+        if assignment.plan.guests:
+            meeting = Meeting(worlds.store_of_megatron(assignment), assignment)
+            guests = GuestExchange(assignment, meeting, replicas)
     # Megatron measures --exit-duration-in-mins by the wall clock.
     job_started = time.time() - (spec.clock.now() - spec.started_at)  # noqa: TID251
-    steps = Steps(assignment, link, watch, job_started)
+    steps = Steps(assignment, link, watch, job_started, guests)
+    steps.votes = Votes(store, assignment.rank, assignment.world_size)
     Reruns(assignment, link, watch, steps)
     watch.install()
 
@@ -109,7 +111,35 @@ def _run(assignment: Assignment, link: AgentLink, watch: Watch) -> None:
         steps.receive(message)
 
     link.start(receive)
-    steps.votes = Votes(_meet(assignment), assignment.rank, assignment.world_size)
+    _run_script(assignment)
+    _exit_as_python_does()
+    steps.script_ended()
+
+
+def _run_guest(assignment: Assignment, link: AgentLink, watch: Watch) -> None:
+    # The store of the guest's world lives as long as this name.
+    _store = worlds.join(assignment)
+    meeting = Meeting(worlds.store_of_megatron(assignment), assignment)
+    guest = GuestRank(assignment, link, watch, meeting, worlds.share_the_batch(assignment))
+    watch.install()
+    link.start(watch.receive)
+    try:
+        _run_script(assignment)
+        raise RuntimeError("the script ended without training")
+    except (Exception, SystemExit) as error:
+        # The whole replicas may well be able to do what this guest cannot.
+        is_unfit = not guest.has_computed and not is_device_error(error)
+        if is_lost_peer(error) or isinstance(error, InjectedFault):
+            raise
+        if is_unfit or isinstance(error, torch.OutOfMemoryError):
+            traceback.print_exc()
+            raise GuestUnfit(f"a guest at TP{assignment.degree} raised {_told(error)}") from None
+        raise
+
+
+def _run_script(assignment: Assignment) -> None:
+    script = assignment.config.script.called
+    assert script is not None
     sys.argv = [script.path, *script.arguments]
     sys.path.insert(0, str(user_code.script_folder(script.path)))
     try:
@@ -117,37 +147,6 @@ def _run(assignment: Assignment, link: AgentLink, watch: Watch) -> None:
     except SystemExit as exit:
         if exit.code:
             raise
-    _exit_as_python_does()
-    steps.script_ended()
-
-
-def _torchrun_variables(assignment: Assignment) -> dict[str, str]:
-    nodes = [member.device.node for _, member in assignment.plan.placement]
-    numbers = {
-        "RANK": assignment.rank,
-        "WORLD_SIZE": assignment.world_size,
-        "LOCAL_RANK": assignment.gpu,
-        "LOCAL_WORLD_SIZE": nodes.count(assignment.node),
-        "GROUP_RANK": sorted(set(nodes)).index(assignment.node),
-        "GROUP_WORLD_SIZE": len(set(nodes)),
-    }
-    return {name: str(number) for name, number in numbers.items()}
-
-
-def _meet(assignment: Assignment) -> dist.TCPStore:
-    """Start the store of this generation in rank 0, and tell torch where it is."""
-    spec, key = assignment.spec, f"{assignment.plan.generation}/master"
-    meeting = RendezvousStore(assignment.plan.rendezvous, FOREVER.total_seconds(), spec.token)
-    if assignment.rank == 0:
-        store = dist.TCPStore(spec.host, 0, None, True, FOREVER, wait_for_workers=False)
-        meeting.set(key, f"{spec.host}:{store.port}")
-    host, _, port = meeting.get(key).decode().rpartition(":")
-    if assignment.rank != 0:
-        store = dist.TCPStore(host, int(port), None, False, FOREVER)
-    # The agent keeps a generation's keys only while one of its ranks is connected.
-    atexit.register(meeting.close)
-    os.environ.update(MASTER_ADDR=host, MASTER_PORT=port, TORCHELASTIC_USE_AGENT_STORE="True")
-    return store
 
 
 def _exit_as_python_does() -> None:
@@ -160,6 +159,8 @@ def _exit_as_python_does() -> None:
 
 def _report_of(error: BaseException, assignment: Assignment, step: int) -> WorkerMessage:
     generation, member = assignment.plan.generation, assignment.spec.member
+    if isinstance(error, GuestUnfit):
+        return GuestsRefused(generation, member, str(error))
     if isinstance(error, CheckpointUnusable):
         assert assignment.plan.checkpoint is not None
         return CheckpointRefused(generation, member, assignment.plan.checkpoint, _told(error))

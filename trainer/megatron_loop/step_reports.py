@@ -108,14 +108,16 @@ class StepReports:
         for each in self._waiting.values():
             each.result()
 
-    def report(self, committed: int) -> None:
-        """Report the steps up to this one, as far as their figures were heard."""
-        awaited = self._assignment.speaks_for_all
+    def report(self, committed: int) -> list[StepDone]:
+        """Report the steps up to this one, as far as their figures were heard; returns them."""
+        awaited, reported = self._assignment.speaks_for_all, []
         for step in [step for step in self._figures if step <= committed]:
             figures, waiting = self._figures.pop(step), self._waiting.pop(step, None)
             if waiting is not None:
                 done = replace(waiting.result(), figures=figures, awaited=awaited)
                 (self._link.send if awaited else self._link.send_later)(done)
+                reported.append(done)
+        return reported
 
 
 def _figures(logged: Logged, tensors: dict[str, Tensor]) -> StepFigures:

@@ -5,7 +5,7 @@ from itertools import count, product
 
 import pytest
 
-from everstep.trainer.megatron_loop.adapter.fewer_replicas_batch import Replicas
+from everstep.trainer.megatron_loop.adapter.fewer_replicas_batch import Guests, Replicas
 from everstep.trainer.megatron_loop.adapter.fewer_replicas_limits import why_not
 
 
@@ -39,6 +39,21 @@ def test_each_microbatch_counts_once_and_the_schedule_accepts_their_number(stage
             assert sorted(each for some in own for each in some) == list(range(full * full_count))
             fewest = next(filter(is_accepted, count(max(map(len, own)))))
             assert set(map(len, taken)) == {fewest} == {replicas[0].padded_count(full_count)}
+
+
+@pytest.mark.parametrize("full_count", [1, 2, 5, 8])
+def test_guests_and_whole_replicas_take_each_microbatch_once(full_count):
+    """The plan is for 8 microbatches a replica, and a ramp-up begins with fewer."""
+    shares = (2, 3), (1, 6)
+    worlds = [(None, 3), *((number, size) for number, (size, _) in enumerate(shares))]
+    own = []
+    for guest, size in worlds:
+        replicas = [Replicas(6, size, n, guests=Guests(shares, 48, guest)) for n in range(size)]
+        taken = [dealt(each, [full_count]) for each in replicas]
+        assert set(map(len, taken)) == {replicas[0].padded_count(full_count)} != {0}
+        own += [some[: it.own_count(full_count)] for it, some in zip(replicas, taken, strict=True)]
+    assert sorted(each for some in own for each in some) == list(range(6 * full_count))
+    assert list(map(len, own[3:])) == [3 * full_count // 8] * 2 + [6 * full_count // 8]
 
 
 def test_a_last_step_without_enough_data_is_not_begun():

@@ -10,10 +10,12 @@ from __future__ import annotations
 
 import os
 from argparse import Namespace
+from collections.abc import Callable
 from dataclasses import dataclass
+from fractions import Fraction
 from typing import Any
 
-from everstep.trainer.megatron_loop.adapter.fewer_replicas_batch import Replicas
+from everstep.trainer.megatron_loop.adapter.fewer_replicas_batch import Guests, Replicas
 from everstep.trainer.megatron_loop.adapter.fewer_replicas_limits import why_not
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 
@@ -29,9 +31,15 @@ _SIZES = ("data_parallel_size", "batch_parallel_size")
 """The arguments by which Megatron counts samples. 0.19 has only the first."""
 
 
-def install(full_world_size: int) -> None:
+def install(
+    full_world_size: int, guests: Guests | None = None, degree: Fraction = Fraction(1)
+) -> Callable[[], Replicas]:
     """Make the script train as it would on `full_world_size` ranks, on the WORLD_SIZE that it has.
-    Call this before the script is imported, and only for jobs without a `why_not`."""
+    Call this before the script is imported, and only for jobs without a `why_not`.
+
+    `degree` is a guest's share of the tensor-parallel size. Returns what says which microbatches
+    this rank takes, once Megatron has made its groups.
+    """
     from megatron.core import parallel_state
     from megatron.training import arguments, training
     from megatron.training.config.container import PretrainConfigContainer
@@ -39,7 +47,7 @@ def install(full_world_size: int) -> None:
     from everstep.trainer.megatron_loop.adapter import fewer_replicas_data
     from everstep.trainer.megatron_loop.adapter.fewer_replicas_padding import Padding
 
-    world = _World(full_world_size, int(os.environ["WORLD_SIZE"]))
+    world = _World(full_world_size, int(os.environ["WORLD_SIZE"]), guests or Guests(), degree)
     if not 0 < world.real <= world.full:
         raise ValueError(f"A job of {world.full} ranks cannot shrink to WORLD_SIZE={world.real}.")
     around(arguments, "validate_args", world.validate)
@@ -50,17 +58,20 @@ def install(full_world_size: int) -> None:
         around(PretrainConfigContainer, "get_batch_parallel_size", lambda get: world.widen(get()))
     fewer_replicas_data.install(world.replicas, world.evaluation_count)
     Padding(world.replicas).install()
+    return world.replicas
 
 
 @dataclass(frozen=True)
 class _World:
-    """The number of ranks in the full job, and now."""
+    """The number of ranks in the full job, and in this rank's world; see `install`."""
 
     full: int
     real: int
+    guests: Guests
+    degree: Fraction
 
     def widen(self, replicas: int) -> int:
-        return replicas * self.full // self.real
+        return replicas * self.full * self.degree // self.real
 
     def validate(self, call: Call) -> Any:
         """Megatron checks the batch sizes, and derives their defaults, from the world size."""
@@ -99,7 +110,7 @@ class _World:
         if stages > 1 and parallel_state.get_virtual_pipeline_model_parallel_world_size():
             interleaved = model.microbatch_group_size_per_vp_stage or stages
         own = parallel_state.get_data_parallel_rank()
-        return Replicas(self.widen(remaining), remaining, own, stages, interleaved)
+        return Replicas(self.widen(remaining), remaining, own, stages, interleaved, self.guests)
 
     def evaluation_count(self) -> int:
         from megatron.training import get_args, global_vars

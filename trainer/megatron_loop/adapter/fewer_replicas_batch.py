@@ -2,13 +2,13 @@
 
 The *full job* is the one that the script's flags describe. Its replicas each draw a microbatch at a
 time. The remaining replicas deal those microbatches out among themselves, and keep each one whole,
-so that whatever is computed per microbatch stays the same.
+so that whatever is computed per microbatch stays the same. Guests take the last ones of a step.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple, TypeVar
 
 PRIVATE: tuple[str, ...] = ()
@@ -17,8 +17,25 @@ Microbatch = TypeVar("Microbatch")
 
 
 @dataclass(frozen=True, slots=True)
+class Guests:
+    """The `shares` of a job's guests in a step of `planned` microbatches: the data-parallel size of
+    each, and the microbatches of each of its replicas. This rank is in guest number `own`, if any.
+    """
+
+    shares: tuple[tuple[int, int], ...] = ()
+    planned: int = 1
+    own: int | None = None
+
+    def share(self, microbatches: int) -> range:
+        """Which of a step's microbatches this rank's guest takes, or else the whole replicas."""
+        taken = [size * (count * microbatches // self.planned) for size, count in self.shares]
+        first = microbatches - sum(taken[self.own or 0 :])
+        return range(first) if self.own is None else range(first, first + taken[self.own])
+
+
+@dataclass(frozen=True, slots=True)
 class Replicas:
-    """The data-parallel sizes of the full job and of this one, and this rank's replica.
+    """The data-parallel sizes of the full job and of this rank's world, and this rank's replica.
 
     `interleaved` is the number of microbatches that a virtual pipeline stage runs in a row, and is
     0 without virtual stages. Each method takes the microbatches per replica of the full job.
@@ -29,15 +46,25 @@ class Replicas:
     own: int
     stages: int = 1
     interleaved: int = 0
+    guests: Guests = Guests()
+
+    @property
+    def evaluating(self) -> Replicas:
+        """The same in an evaluation, which guests sit out."""
+        return replace(self, guests=Guests())
+
+    def share(self, full_count: int) -> range:
+        """Which of a step's microbatches the replicas of this rank's world take."""
+        return self.guests.share(full_count * self.full)
 
     def own_count(self, full_count: int) -> int:
         """How many of a step's microbatches this replica takes."""
-        return len(range(self.own, full_count * self.full, self.remaining))
+        return len(self.share(full_count)[self.own :: self.remaining])
 
     def padded_count(self, full_count: int) -> int:
         """How many microbatches every replica runs. Replicas take part in each other's collectives,
         so those with fewer of their own run padding after them."""
-        needed = -(-full_count * self.full // self.remaining)
+        needed = max(1, self.interleaved, -(-len(self.share(full_count)) // self.remaining))
         # Megatron's interleaved schedule refuses a last group that is shorter than the pipeline.
         if self.interleaved and 0 < (last := needed % self.interleaved) < self.stages:
             return needed + self.stages - last
@@ -55,9 +82,9 @@ class Replicas:
                 step = [next(loader) for _ in range(full_count) for loader in loaders]
             except StopIteration:
                 return
-            own = step[self.own :: self.remaining]
+            own = [step[each] for each in self.share(full_count)[self.own :: self.remaining]]
             yield from own
-            yield from own[-1:] * (self.padded_count(full_count) - len(own))
+            yield from (own or step)[-1:] * (self.padded_count(full_count) - len(own))
 
 
 class Shuffled(NamedTuple):

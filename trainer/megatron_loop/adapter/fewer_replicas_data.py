@@ -33,7 +33,9 @@ def install(replicas: Callable[[], Replicas], evaluation_count: Callable[[], int
             _replace_sampler(train, replicas(), _training_counts)
         for loader in [*(validation or ()), test]:
             if loader is not None:
-                _replace_sampler(loader, replicas(), lambda _: repeat(evaluation_count()))
+                _replace_sampler(
+                    loader, replicas().evaluating, lambda _: repeat(evaluation_count())
+                )
         return loaders
 
     def skip_iteration(call: Call) -> Any:

@@ -53,6 +53,12 @@ class _Step:
     def ratio(self) -> float:
         return self.replicas.remaining / self.replicas.full
 
+    @property
+    def logged_ratio(self) -> float:
+        """The same for values that are logged as means, to which guests add nothing here."""
+        share = max(1, len(self.replicas.share(self.full_count)))
+        return self.replicas.remaining * self.full_count / share
+
 
 class Padding:
     """The wrappers of Megatron's functions. Outside a step they change nothing."""
@@ -94,7 +100,7 @@ class Padding:
         num_microbatches: int,
         **named: Any,
     ) -> list[Any]:
-        replicas = self._replicas()
+        replicas = self._replicas().evaluating if named.get("forward_only") else self._replicas()
         self._step = step = _Step(replicas, num_microbatches)
         try:
             results = schedule(
@@ -176,7 +182,7 @@ def _skip_padding(step: _Step, call: Call) -> Any:
 
 
 def _log_router_loss(step: _Step, call: Call) -> Any:
-    weight = 0 if step.is_padding else step.ratio
+    weight = 0 if step.is_padding else step.logged_ratio
     call.arguments["value"] = call.arguments["value"].detach().float() * weight
     return call()
 
@@ -186,7 +192,7 @@ def _log_mtp_loss(step: _Step, call: Call) -> Any:
     if call.arguments.get("num_tokens") is None:
         for name in "loss", "ce_loss":
             if (value := call.arguments.get(name)) is not None:
-                call.arguments[name] = value.detach().float() * step.ratio
+                call.arguments[name] = value.detach().float() * step.logged_ratio
     return _skip_padding(step, call)
 
 
@@ -194,6 +200,6 @@ def _average_losses(step: _Step, call: Call) -> Any:
     """Scripts such as BERT's report this average for each microbatch. Megatron logs the mean of
     those reports, in which each replica's padding has a share."""
     padded = step.replicas.padded_count(step.full_count)
-    weight = 0 if step.is_padding else step.ratio * padded / step.full_count
+    weight = 0 if step.is_padding else step.logged_ratio * padded / step.full_count
     call.arguments["losses"] = [loss.detach().float() * weight for loss in call.arguments["losses"]]
     return call()

@@ -184,6 +184,12 @@ class MegatronLoop:
         save(**{name: known[name] for name in inspect.signature(save).parameters if name in known})
 
     @property
+    def has_step_callbacks(self) -> bool:
+        """Whether the script has Megatron call it before each step. 0.19 has no callbacks."""
+        callbacks = self._train_arguments.get("callback_manager")
+        return callbacks is not None and bool(callbacks.has_callbacks("on_train_step_start"))
+
+    @property
     def is_saving(self) -> bool:
         """Whether an asynchronous save is under way. All ranks get the same answer."""
         from megatron.training.async_utils import is_empty_async_queue

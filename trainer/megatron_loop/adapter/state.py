@@ -12,7 +12,7 @@ import os
 import random
 from collections.abc import Iterator, MutableMapping
 from dataclasses import fields
-from typing import Any
+from typing import Any, NamedTuple
 from unittest.mock import patch
 
 import numpy as np
@@ -50,6 +50,23 @@ def counters() -> Any:
     return state if hasattr(state, "resume_iteration") else global_vars.get_args()
 
 
+class Progress(NamedTuple):
+    """Where the `step` begins, in the values that data loaders and loss functions may read."""
+
+    step: int
+    counters: dict[str, int]
+    curr_iteration: int
+
+
+def progress_at(step: int) -> Progress:
+    """The progress of this rank, which is about to take this step."""
+    from megatron.training import get_args
+
+    held, names = counters(), (*COUNTERS, "iteration", "resume_iteration")
+    counted = {name: int(getattr(held, name)) for name in names if hasattr(held, name)}
+    return Progress(step, counted, getattr(get_args(), "curr_iteration", step))
+
+
 class TrainingState:
     """The state of this rank, in the objects that Megatron has built.
 
@@ -67,10 +84,17 @@ class TrainingState:
             for name, module in chunk.named_modules()
         }
         self._leaves, self._scheduler = list(leaves(optimizer)), scheduler
+        self._outermost = optimizer
         self._places: dict[str, _Place] | None = None
         self._with_extra_state: dict[str, nn.Module] = {}
         self._fp8_recipes: dict[str, Any] = {}
         self._random: dict[str, Any] = {}
+
+    @property
+    def loss_scale(self) -> Tensor:
+        """What Megatron multiplies the loss with."""
+        scale: Tensor = self._outermost.get_loss_scale()
+        return scale
 
     def tensors(self) -> dict[str, Tensor]:
         """The live tensors among the values. They must be copied before the next forward pass."""

@@ -1,0 +1,99 @@
+"""A job with a guest computes what stock Megatron computes, whatever its model and its flags."""
+
+from typing import NamedTuple
+
+import pytest
+
+from tests.megatron_loop.guests import (
+    FLAGS,
+    check_like_stock,
+    degrees,
+    run_with_guests,
+    steps_with_equal_weights,
+)
+from tests.megatron_loop.jobs import kill
+from tests.megatron_loop.test_fewer_replicas import EXPERTS, MTP, RECOMPUTED, SCRIPT, SHARDED
+from tests.stock.jobs import LOCAL_LAYERS
+from tests.stock.oracle import FOCAL
+
+SHORT = f"{FLAGS} --train-iters 4 --eval-interval 3 --lr-warmup-iters 1"
+TP2 = "--tensor-model-parallel-size 2"
+TP3 = """--tensor-model-parallel-size 3 --hidden-size 24 --num-attention-heads 3 --kv-channels 8
+--ffn-hidden-size 42 --seq-length 15 --make-vocab-size-divisible-by 1"""
+"""A guest of two ranks must pad all of these sizes, and the vocabulary of 63."""
+LLAMA = """--sequence-parallel --swiglu --normalization RMSNorm --qk-layernorm --disable-bias-linear
+--position-embedding-type rope --no-rope-fusion --num-attention-heads 6 --group-query-attention
+--num-query-groups 3"""
+BUCKETS = f"{SHARDED} --ddp-bucket-size 2000"
+EP3 = f"{EXPERTS} --num-experts 3 --expert-model-parallel-size 3 --global-batch-size 12"
+MLA = """--multi-latent-attention --q-lora-rank 12 --kv-lora-rank 12 --qk-head-dim 8
+--qk-pos-emb-head-dim 4 --v-head-dim 8 --qk-layernorm --sequence-parallel --normalization RMSNorm"""
+
+
+class Case(NamedTuple):
+    """A job on so many `gpus` loses the first GPU of its last replica, and then has `degrees`."""
+
+    flags: str
+    gpus: int
+    degrees: list
+    stages: int = 1
+    script: object = SCRIPT
+    tolerance: float = 1e-5
+
+
+QUICK = {
+    "copied keys, per-token loss": Case(
+        f"{TP3} {LLAMA} {BUCKETS} --calculate-per-token-loss --clip-grad 0.1", 6, [3, 2]
+    ),
+}
+SLOW = {
+    "biases, logits, no distributed optimizer": Case(
+        f"{TP3} {LOCAL_LAYERS} --global-batch-size 9 --focus 1", 9, [3, 3, 2], script=FOCAL
+    ),
+    "adopted experts": Case(f"{EP3} {BUCKETS} --moe-grouped-gemm {RECOMPUTED}", 6, [1] * 5),
+    "adopted experts, per-token loss": Case(f"{EP3} --calculate-per-token-loss {MTP}", 6, [1] * 5),
+    "routers and a padded sequence": Case(
+        f"{TP3} {EXPERTS} {MTP} {MLA} {BUCKETS} --micro-batch-size 2 "
+        "--moe-shared-expert-intermediate-size 21",
+        6,
+        [3, 2],
+    ),
+    "packed sequences": Case(f"{TP3} {LLAMA} --documents --micro-batch-size 2", 6, [3, 2]),
+    "unequal virtual stages": Case(
+        f"{TP2} {BUCKETS} --sequence-parallel --pipeline-model-parallel-size 2 --num-layers 5 "
+        "--pipeline-model-parallel-layout Et|tt|t|tL --global-batch-size 12",
+        8,
+        [2, 1],
+        stages=2,
+    ),
+    "context parallelism": Case(f"{TP2} {BUCKETS} --context-parallel-size 2", 8, [2, 2, 1, 1]),
+    "two optimizer instances": Case(
+        f"{TP2} {BUCKETS} --num-distributed-optimizer-instances 2", 8, [2, 2, 2]
+    ),
+    "mean loss, frozen weights, a skipped step": Case(
+        f"{TP2} {BUCKETS} --mean-loss --freeze linear_fc1 --iterations-to-skip 3 --train-iters 5",
+        4,
+        [2, 1],
+    ),
+    "float16 with overflows": Case(
+        f"{TP2} {BUCKETS} --fp16 --initial-loss-scale 2097152 --hysteresis 1 --train-iters 7",
+        4,
+        [2, 1],
+        tolerance=5e-3,
+    ),
+}
+
+
+@pytest.mark.parametrize(
+    "case",
+    [pytest.param(case, id=name) for name, case in QUICK.items()]
+    + [pytest.param(case, id=name, marks=pytest.mark.chaos) for name, case in SLOW.items()],
+)
+def test_a_guest_computes_what_stock_megatron_does(stock, tmp_path, case):
+    flags, replicas = (SHORT, case.flags), case.gpus // (case.degrees[0] * case.stages)
+    faults = [kill(1, "forward", replicas - 1)]
+    job = run_with_guests(tmp_path, *flags, gpus=case.gpus, faults=faults, script=case.script)
+    assert degrees(job)[1:] == [case.degrees], job.run.output
+    reference = stock(*flags, ranks=case.gpus, script=case.script, transformer_engine=True)
+    check_like_stock(job, reference, tolerance=case.tolerance, stages=case.stages)
+    assert len(steps_with_equal_weights(job)) >= 3

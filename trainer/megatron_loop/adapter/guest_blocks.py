@@ -1,0 +1,156 @@
+"""Finds where a rank's weights and gradients lie in the undivided model.
+
+Megatron's distributed checkpoints say where each parameter lies, and its DDP says which elements of
+it this rank reduces and updates. That is the same for a whole replica and for a guest.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from torch import Tensor, nn
+
+from everstep.ntp.layout.guest_routes import Block, Box, boxes_of
+from everstep.ntp.sync.guest_link import Held
+from everstep.trainer.megatron_loop.errors import GuestUnfit
+from everstep.trainer.megatron_loop.regions import divide
+
+PRIVATE = (
+    "megatron.core.distributed.param_and_grad_buffer:_ParamAndGradBucket.offset",
+    "megatron.core.distributed.param_and_grad_buffer:_ParamAndGradBuffer.data_parallel_group",
+    "megatron.core.distributed.param_and_grad_buffer:_ParamAndGradBuffer.param_index_map",
+)
+
+
+class _Rows(NamedTuple):
+    """The rows of a parameter from `first` on are this `block`."""
+
+    first: int
+    block: Block
+
+
+@dataclass(frozen=True, slots=True)
+class _Shard:
+    """The `elements` of a parameter whose gradient this rank has after the reduction. It is number
+    `copy` of so many `copies` among the data-parallel ranks. `is_main`: no tensor-parallel rank
+    before this one has them too."""
+
+    parameter: nn.Parameter
+    rows: list[_Rows]
+    elements: range
+    copy: int
+    copies: int
+    is_main: bool
+
+    def held(self, elements: range, of_gradient: bool) -> Iterator[Held]:
+        parameter: Any = self.parameter
+        values = (parameter.main_grad if of_gradient else parameter).detach()
+        row = values[0].numel()
+        for first, block in self.rows:
+            whole = Box((0,) * values.ndim, block.box.shape)
+            within = range(elements.start - first * row, elements.stop - first * row)
+            for box in boxes_of(block.box.shape, within):
+                name = f"{block.name} {values.dtype}"
+                part = block._replace(name=name, box=box.moved(block.box.start))
+                yield Held(part, values[first:][box.slices_in(whole)])
+
+
+class Shards:
+    """This rank's shards of the `model`. A guest has `key_copies` of each query group's keys."""
+
+    def __init__(self, model: Sequence[Any], key_copies: int = 1) -> None:
+        self._shards = [s for n, chunk in enumerate(model) for s in _shards(n, chunk, key_copies)]
+
+    def taken(self, *, trained: bool = True, of_gradient: bool = False) -> list[Held]:
+        """All that this rank holds, of the parameters that are `trained` or of the frozen ones."""
+        shards = (each for each in self._shards if each.parameter.requires_grad == trained)
+        return [held for each in shards for held in each.held(each.elements, of_gradient)]
+
+    def given(self, *, trained: bool = True, of_gradient: bool = False) -> list[Held]:
+        """Its share of that: what several ranks have is divided among them."""
+        alike: defaultdict[tuple[bool, int, int], list[_Shard]] = defaultdict(list)
+        for each in self._shards:
+            if each.is_main and each.parameter.requires_grad == trained:
+                alike[_is_expert(each.parameter), each.copy, each.copies].append(each)
+        found: list[Held] = []
+        for (_, copy, copies), shards in alike.items():
+            shares = divide([len(each.elements) for each in shards], copy, copies)
+            for each, own in zip(shards, shares, strict=True):
+                if own:
+                    found += each.held(each.elements[own.start : own.stop], of_gradient)
+        return found
+
+
+def _shards(number: int, chunk: Any, key_copies: int) -> Iterator[_Shard]:
+    from megatron.core import parallel_state
+    from megatron.core.utils import unwrap_model
+
+    dense = parallel_state.get_data_parallel_group(with_context_parallel=True)
+    model, reduced = unwrap_model(chunk), dict(_optimizer_shards(chunk))
+    # With this, each layer, expert and half of a gated MLP is a tensor of its own.
+    metadata = {"singleton_local_shards": True, "dp_cp_group": dense}
+    saved = {
+        entry.data.data_ptr(): entry
+        for entry in model.sharded_state_dict(metadata=metadata).values()
+        if isinstance(getattr(entry, "data", None), Tensor)
+    }
+    for name, parameter in model.named_parameters():
+        entry = saved.get(parameter.data_ptr())
+        if entry is None or entry.data.shape != parameter.shape or not parameter.ndim:
+            raise GuestUnfit(f"the model's sharded_state_dict does not say where {name} lies")
+        rows = list(_saved_rows(number, entry))
+        if key_copies > 1 and name.endswith(("linear_qkv.weight", "linear_qkv.bias")):
+            rows = list(_copied_groups(rows[0].block, model.config, key_copies))
+        group = parallel_state.get_expert_data_parallel_group() if _is_expert(parameter) else dense
+        elements, parts = reduced.get(parameter, (range(parameter.numel()), 1))
+        copy, copies = group.rank() // parts, group.size() // parts
+        yield _Shard(parameter, rows, elements, copy, copies, entry.replica_id[1] == 0)
+
+
+def _optimizer_shards(chunk: Any) -> Iterator[tuple[Tensor, tuple[range, int]]]:
+    """With the distributed optimizer, this rank's elements of each parameter, and the number of
+    ranks among which they are divided."""
+    if not chunk.ddp_config.use_distributed_optimizer:
+        return
+    for buffer in (*chunk.buffers, *chunk.expert_parallel_buffers):
+        group = buffer.data_parallel_group
+        for parameter, (start, _, number) in buffer.param_index_map.items():
+            bucket = buffer.buckets[number]
+            size = bucket.grad_data.numel() // group.size()
+            first = bucket.offset + group.rank() * size - start
+            own = range(max(first, 0), max(min(first + size, parameter.numel()), 0))
+            yield parameter, (own, group.size())
+
+
+def _saved_rows(chunk: int, entry: Any) -> Iterator[_Rows]:
+    first = 0
+    for part in entry.build() if hasattr(entry, "build") else [entry]:
+        outer = part.prepend_axis_num
+        name = f"chunk {chunk} {part.key} {list(part.global_offset[:outer]) or ''}".rstrip()
+        box = Box(tuple(part.global_offset[outer:]), tuple(part.local_shape))
+        yield _Rows(first, Block(name, box, tuple(part.global_shape[outer:])))
+        first += box.shape[0]
+
+
+def _copied_groups(block: Block, config: Any, copies: int) -> Iterator[_Rows]:
+    """The rows of a guest's projection to queries, keys and values, where the whole replicas have
+    them. A group has its queries, then as many gates if attention is gated, then a key and a value.
+    """
+    queries = config.num_attention_heads // config.num_query_groups * config.kv_channels
+    kinds, shared = 1 + bool(config.attention_output_gate), 2 * config.kv_channels
+    here, there = kinds * queries + shared, kinds * queries * copies + shared
+    (start, *at), (rows, *row) = block.box
+    for first in range(0, rows, here):
+        group, copy = divmod((start + first) // here, copies)
+        for kind in range(kinds):
+            box = Box((group * there + (kind * copies + copy) * queries, *at), (queries, *row))
+            yield _Rows(first + kind * queries, block._replace(box=box))
+        box = Box(((group + 1) * there - shared, *at), (shared, *row))
+        yield _Rows(first + here - shared, block._replace(box=box, is_further=copy > 0))
+
+
+def _is_expert(parameter: Tensor) -> bool:
+    return not getattr(parameter, "allreduce", True)

@@ -1,0 +1,86 @@
+"""Tells a whole rank where in Megatron's step the results of guests belong."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import count
+from typing import Any, Protocol
+from unittest.mock import patch
+
+from torch import Tensor
+
+from everstep.trainer.megatron_loop.adapter.fewer_replicas_batch import Replicas
+from everstep.trainer.megatron_loop.adapter.guest_figures import Reports
+from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+
+PRIVATE = ("megatron.training.training:train_step",)
+
+
+class Listener(Protocol):
+    """What happens in the forward and backward passes of a step, and again in a rerun."""
+
+    def last_microbatch_begins(self) -> None:
+        """The last forward pass of this rank is next."""
+
+    def counts_are_summed_next(self, tokens: Tensor | None) -> None:
+        """Megatron is about to finalize the gradients. It has `tokens` with a per-token loss."""
+
+    def gradients_reduced(self, reports: Reports, full_count: int, factor: Tensor | None) -> None:
+        """They are final but for the guests'. `factor` is one over the tokens of the whole batch,
+        with a per-token loss. `full_count` is the full job's microbatches per replica."""
+
+
+def install(listener: Listener, replicas: Callable[[], Replicas]) -> None:
+    """Wrap Megatron's step, before the script runs."""
+    from megatron.training import training
+
+    def train_step(call: Call) -> Any:
+        schedule, config = call.arguments["forward_backward_func"], call.arguments["config"]
+        passes = _Passes(listener, replicas(), schedule, config)
+        call.arguments["forward_backward_func"] = passes.run
+        return call()
+
+    around(training, "train_step", train_step)
+
+
+def tell_vocabulary(tell: Callable[[int], None]) -> None:
+    """Call `tell` with the size of the vocabulary when the script builds its model."""
+    from megatron.core.models.gpt import GPTModel
+
+    def build(call: Call) -> None:
+        tell(call.arguments["vocab_size"])
+        call()
+
+    around(GPTModel, "__init__", build)
+
+
+class _Passes:
+    """Megatron's `schedule` for one step of the model with this `config`."""
+
+    def __init__(
+        self, listener: Listener, replicas: Replicas, schedule: Callable[..., Reports], config: Any
+    ) -> None:
+        self._listener, self._replicas, self._schedule = listener, replicas, schedule
+        self._config, self._finalize = config, config.finalize_model_grads_func
+        self._tokens: Tensor | None = None
+
+    def run(self, *, forward_step_func: Callable[..., Any], **named: Any) -> Reports:
+        full_count, started = named["num_microbatches"], count(1)
+        last = self._replicas.padded_count(full_count) * len(named["model"])
+
+        def forward_step(*given: Any, **more: Any) -> Any:
+            if next(started) == last:
+                self._listener.last_microbatch_begins()
+            return forward_step_func(*given, **more)
+
+        with patch.object(self._config, "finalize_model_grads_func", self._count_and_finalize):
+            reports = self._schedule(forward_step_func=forward_step, **named)
+        # Megatron has summed the tokens in place, and divided its own gradients by them.
+        factor = None if self._tokens is None else 1.0 / self._tokens.clamp(min=1)
+        self._listener.gradients_reduced(reports, full_count, factor)
+        return reports
+
+    def _count_and_finalize(self, chunks: Any, tokens: Tensor | None, **named: Any) -> None:
+        self._tokens = tokens
+        self._listener.counts_are_summed_next(tokens)
+        self._finalize(chunks, tokens, **named)

@@ -1,0 +1,128 @@
+"""A rank of a guest: what is left of a damaged replica, beside Megatron's own loop.
+
+It runs the user's script in a torch.distributed world of its own. In each step it receives the
+weights, runs its microbatches, and sends the gradients to the ranks that own them
+(`trainer.megatron_loop.guest_exchange` is their side). It has no state that a failure could lose.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NoReturn
+
+from msgspec.structs import replace
+
+from everstep.elastic.protocol.messages import PhaseDone, RecoveryPhase, StepDone
+from everstep.elastic.worker.link import AgentLink
+from everstep.health.heartbeat import Activity
+from everstep.ntp.sync.guest_link import OneByOne
+from everstep.trainer.megatron_loop.adapter.fewer_replicas_batch import Replicas
+from everstep.trainer.megatron_loop.adapter.guest_blocks import Shards
+from everstep.trainer.megatron_loop.adapter.guest_figures import Buffers, Sums
+from everstep.trainer.megatron_loop.adapter.guest_loop import GuestLoop
+from everstep.trainer.megatron_loop.adapter.guest_model import PaddedModel
+from everstep.trainer.megatron_loop.adapter.state import Progress
+from everstep.trainer.megatron_loop.assignment import Assignment
+from everstep.trainer.megatron_loop.errors import Dismissed, Paused
+from everstep.trainer.megatron_loop.guest_meeting import (
+    BUFFERS,
+    FROZEN,
+    GRADIENTS,
+    SUMS,
+    WEIGHTS,
+    Meeting,
+)
+from everstep.trainer.megatron_loop.watch import Watch
+
+
+class GuestRank:
+    """The `adapter.guest_loop.Listener` of a rank. Make it before the script runs.
+
+    `replicas` says which microbatches the guest takes. `has_computed`: it has finished a step.
+    """
+
+    def __init__(
+        self,
+        assignment: Assignment,
+        link: AgentLink,
+        watch: Watch,
+        meeting: Meeting,
+        replicas: Callable[[], Replicas],
+    ) -> None:
+        assert assignment.guest is not None
+        self._assignment, self._link, self._watch = assignment, link, watch
+        self._meeting, self._replicas = meeting, replicas
+        self._number = assignment.plan.guests.index(assignment.guest)
+        width = len(assignment.guest.replicas)
+        self._padded = PaddedModel(assignment.degree, width, meeting.vocabulary)
+        self._loop = GuestLoop(self, watch.with_faults)
+        self._model: list[Any] = []
+        self._times: dict[int, tuple[float, Callable[[], float]]] = {}
+        """How long each step took here that is not yet reported, and its own seconds."""
+        self.has_computed = False
+
+    def model_built(self, model: list[Any]) -> Progress:
+        """Wait until the whole replicas know where they start."""
+        self._model = model
+        self._phase_done(RecoveryPhase.REBUILD)
+        self._watch.time_model(model)
+        self._watch.show(Activity.RESHARD)
+        # It has nothing to load. From here on it waits for the whole replicas, not they for it.
+        self._phase_done(RecoveryPhase.RESHARD)
+        progress = self._meeting.next_order().progress
+        assert progress is not None, "the first order says where to start"
+        return progress
+
+    def train(self) -> NoReturn:
+        """Compute the steps that rank 0 orders."""
+        shards = Shards(self._model, self._padded.key_copies)
+        buffers, sums = Buffers(self._model), Sums(self._model)
+        flows = {
+            FROZEN: shards.taken(trained=False),
+            WEIGHTS: shards.taken(),
+            BUFFERS: [buffers.held],
+            GRADIENTS: shards.given(of_gradient=True),
+            SUMS: sums.given(),
+        }
+        exchange = OneByOne(*self._meeting.connect(flows))
+        exchange.receive(FROZEN)
+        self._phase_done(RecoveryPhase.RESUME)
+        while True:
+            self._watch.show(Activity.AWAITING_STEP)
+            order = self._meeting.next_order()
+            for done in order.committed:
+                self._report(done)
+            if order.progress is None:
+                self._meeting.say_goodbye()
+                raise Paused if order.pauses else Dismissed
+            self._compute(order.progress, exchange, buffers, sums)
+
+    def _compute(
+        self, progress: Progress, exchange: OneByOne, buffers: Buffers, sums: Sums
+    ) -> None:
+        clock = self._assignment.spec.clock
+        began = clock.now()
+        self._watch.show(Activity.COMPUTING, progress.step)
+        exchange.receive(WEIGHTS)
+        exchange.receive(BUFFERS)
+        full_count = self._loop.advance_to(progress, self._number)
+        sums.clear()
+        loss_scale, added_tokens = buffers.distribute(), self._padded.added_tokens
+        reports = self._loop.compute(loss_scale, added_tokens, sums.keep_counts)
+        sums.keep_losses(reports, len(self._replicas().share(full_count)))
+        self._watch.show(Activity.GRADIENT_SYNC)
+        exchange.send(GRADIENTS)
+        exchange.send(SUMS)
+        self._times[progress.step] = clock.now() - began, self._watch.own_seconds()
+        self.has_computed = True
+
+    def _report(self, done: StepDone) -> None:
+        """A step that came with a snapshot was computed by other processes."""
+        seconds, own_seconds = self._times.pop(done.step, (done.compute_seconds, float))
+        own = replace(done, compute_seconds=seconds, own_seconds=own_seconds(), awaited=False)
+        member, replica = self._assignment.spec.member, self._assignment.place.replica
+        self._link.send_later(replace(own, member=member, replica=replica))
+
+    def _phase_done(self, phase: RecoveryPhase) -> None:
+        spec, generation = self._assignment.spec, self._assignment.plan.generation
+        self._link.send(PhaseDone(generation, spec.member, phase, spec.clock.now()))

@@ -1,0 +1,119 @@
+"""What a rank of a whole replica does for the guests of its generation.
+
+Megatron's groups and collectives stay as they are. The rank sends its optimizer shard of the
+weights as a step begins, and adds the guests' gradients to its shard once Megatron has reduced
+those of the whole replicas. The optimizer then finds the gradient of the whole batch, and takes
+its norm, clips it and checks it for overflow as always.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from torch import Tensor
+
+from everstep.elastic.protocol.messages import StepDone
+from everstep.ntp.sync.guest_link import AllAtOnce
+from everstep.trainer.megatron_loop.adapter import guest_steps
+from everstep.trainer.megatron_loop.adapter.fewer_replicas_batch import Replicas
+from everstep.trainer.megatron_loop.adapter.guest_blocks import Shards
+from everstep.trainer.megatron_loop.adapter.guest_figures import Buffers, Reports, Sums
+from everstep.trainer.megatron_loop.adapter.state import TrainingState, progress_at
+from everstep.trainer.megatron_loop.assignment import Assignment
+from everstep.trainer.megatron_loop.guest_meeting import (
+    BUFFERS,
+    FROZEN,
+    GRADIENTS,
+    SUMS,
+    WEIGHTS,
+    Meeting,
+    Order,
+)
+
+
+class GuestExchange:
+    """The `adapter.guest_steps.Listener` of a whole rank. Make it before the script runs."""
+
+    def __init__(
+        self, assignment: Assignment, meeting: Meeting, replicas: Callable[[], Replicas]
+    ) -> None:
+        self._meeting, self._replicas = meeting, replicas
+        self._gives_orders = assignment.rank == 0
+        # In a new run, rank 0 may have to build the indexes of the data sets that guests read.
+        self._has_indexes = bool(assignment.snapshots.holders)
+        self._state: TrainingState
+        self._buffers: Buffers
+        self._sums: Sums
+        self._flows: dict[str, AllAtOnce] = {}
+        self._committed: list[StepDone] = []
+        self._is_receiving = False
+        guest_steps.install(self, replicas)
+        if self._gives_orders:
+            guest_steps.tell_vocabulary(meeting.publish_vocabulary)
+
+    def state_loaded(self, state: TrainingState) -> None:
+        """Let the guests build their data loaders beside those of the whole replicas."""
+        self._state = state
+        if self._has_indexes:
+            self._order(state.iteration)
+
+    def training_begins(self) -> None:
+        """Connect to the guests, and send them what never changes."""
+        if not self._has_indexes:
+            self._order(self._state.iteration)
+        model = self._state.model
+        shards, self._buffers, self._sums = Shards(model), Buffers(model), Sums(model)
+        flows = {
+            FROZEN: shards.given(trained=False),
+            WEIGHTS: shards.given(),
+            BUFFERS: self._buffers.given(),
+            GRADIENTS: shards.taken(of_gradient=True),
+            SUMS: self._sums.taken(),
+        }
+        link, routes = self._meeting.connect(flows)
+        self._flows = {flow: AllAtOnce(link, each) for flow, each in routes.items()}
+        frozen = self._flows.pop(FROZEN)
+        frozen.send()
+        frozen.wait()
+
+    def step_begins(self, step: int) -> None:
+        """Order the step. The weights travel while this rank computes."""
+        self._order(step)
+        self._buffers.collect(self._state.loss_scale)
+        self._flows[WEIGHTS].send()
+        self._flows[BUFFERS].send()
+        self._is_receiving = False
+
+    def last_microbatch_begins(self) -> None:
+        """The gradients travel beside it. A rerun of the step uses those that have arrived."""
+        if not self._is_receiving:
+            self._flows[GRADIENTS].receive()
+            self._flows[SUMS].receive()
+            self._is_receiving = True
+
+    def counts_are_summed_next(self, tokens: Tensor | None) -> None:
+        """Add the guests' tokens to this rank's."""
+        self._sums.clear()
+        self._flows[SUMS].add()
+        self._sums.add_counts(tokens)
+
+    def gradients_reduced(self, reports: Reports, full_count: int, factor: Tensor | None) -> None:
+        """Add the guests' gradients, times `factor`, and their losses."""
+        self._flows[GRADIENTS].add(factor)
+        replicas = self._replicas()
+        self._sums.add_losses(reports, len(replicas.share(full_count)), full_count * replicas.full)
+
+    def steps_reported(self, steps: Sequence[StepDone]) -> None:
+        """The guests report these too, when they get the next order."""
+        self._committed += steps if self._gives_orders else ()
+
+    def dismiss(self, *, pauses: bool) -> None:
+        """No step follows in this generation."""
+        if self._gives_orders:
+            self._meeting.publish(Order(None, tuple(self._committed), pauses))
+            self._meeting.await_goodbyes()
+
+    def _order(self, step: int) -> None:
+        if self._gives_orders:
+            self._meeting.publish(Order(progress_at(step), tuple(self._committed)))
+            self._committed = []

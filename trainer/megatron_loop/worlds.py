@@ -1,0 +1,72 @@
+"""Puts a rank into its torch.distributed world, as torchrun would: Megatron's, or its guest's."""
+
+from __future__ import annotations
+
+import atexit
+import os
+from collections.abc import Callable
+from datetime import timedelta
+from fractions import Fraction
+
+import torch.distributed as dist
+
+from everstep.elastic.rendezvous.client import RendezvousStore
+from everstep.trainer.megatron_loop.adapter import fewer_replicas
+from everstep.trainer.megatron_loop.adapter.fewer_replicas_batch import Guests, Replicas
+from everstep.trainer.megatron_loop.assignment import Assignment
+
+FOREVER = timedelta(days=365)
+"""The health monitor ends a wait that is too long, and knows whom to blame."""
+
+
+def set_variables(assignment: Assignment) -> None:
+    """Set torchrun's environment variables, but for the address of the store."""
+    nodes = [member.device.node for member in assignment.world]
+    numbers = {
+        "RANK": assignment.plan.rank_in_world(assignment.place),
+        "WORLD_SIZE": len(nodes),
+        "LOCAL_RANK": assignment.gpu,
+        "LOCAL_WORLD_SIZE": nodes.count(assignment.node),
+        "GROUP_RANK": sorted(set(nodes)).index(assignment.node),
+        "GROUP_WORLD_SIZE": len(set(nodes)),
+    }
+    os.environ.update({name: str(number) for name, number in numbers.items()})
+
+
+def share_the_batch(assignment: Assignment) -> Callable[[], Replicas]:
+    """Have a world that is smaller than the full job take its share of each global batch."""
+    config, guests, own = assignment.config, assignment.plan.guests, assignment.guest
+    shares = [(len(each.replicas) // config.megatron.context, each.microbatches) for each in guests]
+    planned = config.train.global_batch_size // config.train.micro_batch_size
+    return fewer_replicas.install(
+        config.parallel.devices,
+        Guests(tuple(shares), planned, guests.index(own) if own else None),
+        Fraction(assignment.degree, config.parallel.tensor),
+    )
+
+
+def join(assignment: Assignment) -> dist.TCPStore:
+    """Start the store of this rank's world in its first rank, and tell torch where it is."""
+    name = f"guest {assignment.guest.replicas[0]}" if assignment.guest else "master"
+    store = _store(assignment, name, is_first=assignment.plan.rank_in_world(assignment.place) == 0)
+    address = {"MASTER_ADDR": store.host, "MASTER_PORT": str(store.port)}
+    os.environ.update(address, TORCHELASTIC_USE_AGENT_STORE="True")
+    return store
+
+
+def store_of_megatron(assignment: Assignment) -> dist.TCPStore:
+    """A further connection to the store of Megatron's world, which guests use too."""
+    return _store(assignment, "master", is_first=False)
+
+
+def _store(assignment: Assignment, name: str, *, is_first: bool) -> dist.TCPStore:
+    spec, key = assignment.spec, f"{assignment.plan.generation}/{name}"
+    meeting = RendezvousStore(assignment.plan.rendezvous, FOREVER.total_seconds(), spec.token)
+    # The agent keeps a generation's keys only while one of its ranks is connected.
+    atexit.register(meeting.close)
+    if is_first:
+        store = dist.TCPStore(spec.host, 0, None, True, FOREVER, wait_for_workers=False)
+        meeting.set(key, f"{spec.host}:{store.port}")
+        return store
+    host, _, port = meeting.get(key).decode().rpartition(":")
+    return dist.TCPStore(host, int(port), None, False, FOREVER)
