@@ -94,6 +94,11 @@ class Operations:
         """`outputs` has one tensor for all ranks, or one for each."""
         _check_sizes("all_gather", outputs, given, self.size)
         sends, receives = self._all(bytes_of(given)), self._pieces(outputs)
+        own = self.rank * given.nbytes
+        if len(outputs) == 1 and outputs[0].data_ptr() + own == given.data_ptr():
+            # In place, NCCL leaves this rank's part alone, so other streams may read it meanwhile.
+            cuts = [self.rank * given.numel(), (self.rank + 1) * given.numel()]
+            outputs = [each for each in outputs[0].view(-1).tensor_split(cuts)[::2] if len(each)]
         return _operation("all_gather", "ring", [given], outputs, sends, receives)
 
     def reduce_scatter(self, output, given, op):
