@@ -25,7 +25,7 @@ RUN: tuple[dict[str, Any], ...] = (
     {
         "event": "plan", "at": 1.0, "generation": 1, "action": "CONTINUE", "reason": "start",
         "throughput": 1.0, "redone": False, "redone_samples": 0, "lost_steps": 0,
-        "teams": [4], "team_slots": 4, "snapshot_copies": 2,
+        "teams": [4], "team_slots": 4, "snapshot_copies": 2, "guests": [],
         "degrees": [[4]], "slots": {"replica 0 slot 0": "node0/0#1"},
     },
     {

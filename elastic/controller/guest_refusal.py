@@ -14,9 +14,6 @@ from everstep.elastic.controller.journal_entries import EntryId
 from everstep.elastic.protocol.messages import GuestsRefused, WorkerStatus
 from everstep.elastic.protocol.plan import Plan
 
-IN_DOUBT = "a step with a doubtful result is repeated, and guests do not run Megatron's checks"
-"""Why plans have no guests for the time of that step. It is no refusal."""
-
 
 class GuestRefusal:
     """`reason` is why damaged replicas are dropped, as a clause; empty: they may run as guests. It
@@ -50,7 +47,7 @@ class GuestRefusal:
         for generation, reason in entries:
             if generation in plans or reason == planned:
                 self.reason = self.reason or reason
-        result = self.refuse(newest.generation, planned) if planned not in ("", IN_DOUBT) else []
+        result = self.refuse(newest.generation, planned) if planned else []
         for status in statuses:
             if status.guests_refused is not None:
                 result += self.record(status.guests_refused)

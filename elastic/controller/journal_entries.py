@@ -304,13 +304,14 @@ def _snapshots(plan: Plan) -> dict[str, object]:
 
 
 def guests_of(plan: Plan) -> list[dict[str, Any]]:
-    """The replicas of each guest, their tensor-parallel degree, and their samples of a step."""
+    """The replicas of each guest, their tensor-parallel degree, and their share of the batch."""
     samples = dict(zip(plan.rows, plan.batch_split, strict=True)) if plan.guests else {}
     return [
         {
             "replicas": list(guest.replicas),
             "degree": plan.layout.replica(guest.replicas[0]).degree,
             "samples": sum(samples[replica] for replica in guest.replicas),
+            "batch": sum(plan.batch_split),
         }
         for guest in plan.guests
     ]

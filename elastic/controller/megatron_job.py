@@ -21,7 +21,7 @@ from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.controller.anomalies import describe
 from everstep.elastic.controller.events import Effect, JournalEntry, Send
 from everstep.elastic.controller.generations import Job
-from everstep.elastic.controller.guest_refusal import IN_DOUBT, GuestRefusal
+from everstep.elastic.controller.guest_refusal import GuestRefusal
 from everstep.elastic.controller.journal_entries import EntryId
 from everstep.elastic.controller.megatron_ending import MegatronEnding
 from everstep.elastic.controller.megatron_saves import MegatronSaves
@@ -62,6 +62,7 @@ from everstep.health.words import duration
 
 GUEST_ATTEMPTS = 3
 """So many generations in a row with guests may fail before they commit a step."""
+IN_DOUBT = "a step with a doubtful result is repeated, and guests do not run Megatron's checks"
 
 
 class MegatronJob(Job):
@@ -256,7 +257,8 @@ class MegatronJob(Job):
             leaving=leaving | suspects,
             degraded=(situation.degraded - doubted) | suspects,
             rollback=self._states.rollback[1] if self._states.rollback else None,
-            guests_refused=self._refusal.reason or (IN_DOUBT if is_in_doubt else ""),
+            guests_refused=self._refusal.reason,
+            guests_paused=IN_DOUBT if is_in_doubt else "",
         )
 
     def nodes_in_use(self) -> frozenset[int]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from operator import attrgetter
 
+from everstep.elastic.controller.journal_entries import guests_of
 from everstep.elastic.controller.slow_user_code import described
 from everstep.elastic.controller.takeover import JobSnapshot, read_snapshot
 from everstep.elastic.launch.stored_job import NoJob
@@ -83,7 +84,15 @@ async def stored_status(store: Store, job: str, now: float) -> JobStatus:
         standbys=tuple(name for name in sorted(names) if name.encode() != leader),
         loop="everstep" if snapshots is None else "megatron",
         snapshot_copies=None if snapshots is None else 2 if snapshots.buddies else 1,
+        guests=tuple(guests_of(plan)) if plan is not None else (),
+        why_no_guests=_why_no_guests(snapshot, snapshots.why_no_guests if snapshots else ""),
     )
+
+
+def _why_no_guests(job: JobSnapshot, planned: str) -> str | None:
+    """A refusal is in a worker's status until the next plan has it."""
+    refusals = (each.guests_refused for each in job.statuses.values())
+    return planned or next((each.reason for each in refusals if each), None)
 
 
 def _condition(

@@ -107,6 +107,7 @@ class JobMetrics:
                 *self._trouble(),
                 *self._devices(),
                 *self._snapshots(),
+                *self._guests(),
                 *self._names(),
             ]
 
@@ -280,6 +281,17 @@ class JobMetrics:
             yield gauge("snapshot_copies", text, copies)
             text = "Megatron's loop: steps from one snapshot to the next; above 1, copies lag."
             yield gauge("snapshot_interval_steps", text, figures.snapshot_interval)
+
+    def _guests(self) -> Iterator[Metric]:
+        figures = self._figures
+        if figures.plan is not None and (guests := figures.plan.get("guests")) is not None:
+            text = "Megatron's loop: damaged replicas, or groups of them, that run as guests."
+            yield gauge("guests", text, len(guests))
+            text = "Megatron's loop: the share of a step's samples that guests compute."
+            share = sum(each["samples"] / each["batch"] for each in guests)
+            yield gauge("guest_samples_ratio", text, share)
+            text = "Megatron's loop: 0 if damaged replicas must be dropped; status says why."
+            yield gauge("guests_allowed", text, int(not figures.why_no_guests))
 
     def _devices(self) -> Iterator[Metric]:
         figures, plan = self._figures, self._figures.plan

@@ -117,6 +117,8 @@ class JobFigures:
     """Under Megatron's loop, a snapshot is taken every so many steps."""
     script_error: Entry | None = None
     """The newest one since the job was started last."""
+    why_no_guests: str | None = None
+    """Why damaged replicas are dropped under Megatron's loop; None: they may run as guests."""
     waits_until: float = 0.0
     """Until when the job waits for devices, if it does."""
     unknown: Counter[str] = field(default_factory=Counter)
@@ -189,6 +191,8 @@ class JobFigures:
                 self.snapshot_interval = fields["steps"]
             case "script_error":
                 self.script_error = fields
+            case "guests_refused":
+                self.why_no_guests = fields["reason"]
             case "waiting_for_devices":
                 self.waits_until = at + fields["seconds"]
                 self.reason = f"it waits for GPUs: {fields['reason']}"
@@ -227,7 +231,8 @@ class JobFigures:
                 "a newer everstep"
             )
         self.job = fields.get("job", self.job)
-        self.loop, self.script_error = fields.get("loop", "everstep"), None
+        self.loop = fields.get("loop", "everstep")
+        self.script_error = self.why_no_guests = None
         self.workers = fields.get("workers", self.workers)
         self.started_at = fields["at"]
         for known in (
@@ -249,6 +254,7 @@ class JobFigures:
     def _adopt(self, plan: Entry) -> None:
         self.plan, self.phase = plan, "rebuilding"
         self.snapshot_interval, self.waits_until = 1.0, 0.0
+        self.why_no_guests = plan.get("why_no_guests")
         for place, member in plan["slots"].items():
             self.active += (member is not None) - (self.members.get(place) is not None)
             self.members[place] = member

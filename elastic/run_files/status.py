@@ -44,7 +44,8 @@ class JobStatus(msgspec.Struct, frozen=True):
     of a job has no history, and the files of a run do not name controllers. `slowest_nodes` are
     those of the slowest replica of `progress`. Under Megatron's `loop`, snapshots are on
     `snapshot_copies` nodes and are taken every `snapshot_interval` steps, and `script_error` is the
-    last exception of the script.
+    last exception of the script. `guests` are as in the journal's entry of the plan, and
+    `why_no_guests` says why damaged replicas are dropped instead.
     """
 
     job: str
@@ -77,6 +78,8 @@ class JobStatus(msgspec.Struct, frozen=True):
     snapshot_copies: int | None = None
     snapshot_interval: float | None = None
     script_error: str | None = None
+    guests: tuple[dict[str, Any], ...] = ()
+    why_no_guests: str | None = None
 
 
 def job_status(figures: JobFigures, now: float, steps: int | None = None) -> JobStatus:
@@ -130,6 +133,8 @@ def job_status(figures: JobFigures, now: float, steps: int | None = None) -> Job
         snapshot_copies=copies,
         snapshot_interval=figures.snapshot_interval if copies else None,
         script_error="in step {step} on {member}: {error}".format_map(error) if error else None,
+        guests=tuple(plan.get("guests", ())) if plan is not None else (),
+        why_no_guests=figures.why_no_guests,
     )
 
 

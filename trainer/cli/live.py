@@ -11,7 +11,7 @@ import contextlib
 import queue
 import threading
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import product
 from typing import Any
 
@@ -24,12 +24,20 @@ from rich.text import Text
 
 from everstep.elastic.checkpoint.manifest import Tier
 from everstep.elastic.config.cluster import ParallelConfig
+from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.anomalies import AnomalyKind, Remedy
 from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.progress import RecentSteps
 from everstep.health.words import counted, duration, gist
 from everstep.ntp.layout.groups import Coordinate
-from everstep.trainer.cli.progress_words import delays_of, figures_of, line_of, snapshots_of
+from everstep.trainer.cli.progress_words import (
+    delays_of,
+    figures_of,
+    guest_of,
+    line_of,
+    no_guests,
+    snapshots_of,
+)
 
 PLAIN_EVERY_STEPS = 10
 WAITING_LINES = 10_000
@@ -164,6 +172,7 @@ class _Panel:
         self._loop = loop
         self._snapshot_copies: int | None = None
         self._snapshot_interval = 1.0
+        self._guests: Sequence[Mapping[str, Any]] = ()
         self._title = title
         self._parallel = parallel
         self._steps = steps
@@ -195,6 +204,7 @@ class _Panel:
                 self._generation = fields["generation"]
                 self._decision = f"{fields['action']}: {fields['reason']}"
                 self._snapshot_copies, self._snapshot_interval = fields.get("snapshot_copies"), 1.0
+                self._guests = fields.get("guests", ())
             case "snapshot_interval":
                 self._snapshot_interval = fields["steps"]
             case "failure":
@@ -240,6 +250,7 @@ class _Panel:
         snapshots = snapshots_of(self._snapshot_copies, self._snapshot_interval)
         notes = {
             **delays_of(progress),
+            "guests": "; ".join(few(map(guest_of, self._guests))),
             "snapshots": snapshots,
             "last failure": self._failure,
             "decision": self._decision,
@@ -258,16 +269,20 @@ class _Panel:
             place: [str(Coordinate(*place, slot)) in slots for slot in range(parallel.tensor)]
             for place in product(range(parallel.replicas), range(parallel.pipeline))
         }
-        reduced = {place: held for place, held in rows.items() if not all(held)}
+        guests = {each: guest["degree"] for guest in self._guests for each in guest["replicas"]}
+        reduced = {at: held for at, held in rows.items() if not all(held) or at[0] in guests}
         shown = rows if len(rows) <= GRID_ROWS else dict(list(reduced.items())[:GRID_ROWS])
         named = {
-            f"replica {replica}" + (f" stage {stage}" if parallel.pipeline > 1 else ""): held
+            f"replica {replica}" + (f" stage {stage}" if parallel.pipeline > 1 else ""): (
+                held,
+                guests.get(replica),
+            )
             for (replica, stage), held in shown.items()
         }
         # Numbers for the slots, where there is room for them.
-        room = columns - max(map(len, named), default=0) - len("  TP00")
+        room = columns - max(map(len, named), default=0) - len("  TP00" + " guest" * bool(guests))
         grid = Table.grid(padding=(0, 2))
-        for name, held in named.items():
+        for name, (held, guest_degree) in named.items():
             cells = [
                 Text(f"{'■' if here else '□'} {slot}", style="green" if here else "bold red")
                 for slot, here in enumerate(held)
@@ -275,14 +290,16 @@ class _Panel:
             if sum(2 + len(cell) for cell in cells) > room:
                 cells = [Text().join(cell[:1] for cell in cells)]
             degree = Text(f"TP{sum(held)}", style="green" if all(held) else "bold yellow")
-            if self._loop == "megatron" and not all(held):
-                # No replica runs with fewer GPUs there.
+            if sum(held) == guest_degree:
+                degree = Text(f"TP{guest_degree} guest", style="bold yellow")
+            elif self._loop == "megatron" and not all(held):
+                # Only guests run with fewer GPUs there.
                 degree = Text("stopped" if any(held) else "left out", style="bold yellow")
             grid.add_row(Text(name, style="dim"), *cells, degree)
         if len(shown) == len(rows):
             return grid
         whole = f"{len(rows) - len(reduced)} of {len(rows)} at TP{parallel.tensor}"
-        lack = "left out" if self._loop == "megatron" else "reduced"
+        lack = "left out" if self._loop == "megatron" and not guests else "reduced"
         more = f", {len(reduced) - len(shown)} more are {lack}" if len(reduced) > len(shown) else ""
         return Group(grid, Text(whole + more, style="dim"))
 
@@ -336,6 +353,8 @@ def describe(event: str, fields: Mapping[str, Any], loop: str = "everstep") -> s
             return f"copies cannot keep up: a snapshot is taken every {fields['steps']:g} steps"
         case "snapshot_interval":
             return "a snapshot is taken of every step again"
+        case "guests_refused":
+            return f"from now on {no_guests(fields['reason'])}"
         case "replacement_awaited":
             devices = ", ".join(fields["devices"])
             return f"waiting up to {fields['seconds']:.0f} s for new workers on {devices}"

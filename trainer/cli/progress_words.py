@@ -5,7 +5,9 @@ Steps have their numbers from 0, as in files and checkpoints: a job of 60 ends w
 
 import math
 from collections.abc import Sequence
+from itertools import groupby
 
+from everstep.elastic.run_files.ledger import Entry
 from everstep.elastic.run_files.progress import Progress
 from everstep.health.words import counted, duration
 
@@ -54,11 +56,32 @@ def snapshots_of(copies: int | None, interval: float | None) -> str:
     return f"only every {interval:g} steps, as {cause} cannot keep up; {where}"
 
 
-def replicas_of(degrees: Sequence[Sequence[int]]) -> str:
-    """The layout of Megatron's loop, whose replicas are all whole."""
+def replicas_of(degrees: Sequence[Sequence[int]], guests: Sequence[Entry] = ()) -> str:
+    """The layout of Megatron's loop: its whole replicas, and the number of `guests`."""
     if not degrees:
         return ""
-    return f"{counted(len(degrees), 'replica')} of TP{degrees[0][0]} x PP{len(degrees[0])}"
+    whole = len(degrees) - sum(len(each["replicas"]) for each in guests)
+    text = f"{counted(whole, 'replica')} of TP{max(map(max, degrees))} x PP{len(degrees[0])}"
+    return f"{text}, and {counted(len(guests), 'guest')}" if guests else text
+
+
+def guest_of(guest: Entry) -> str:
+    """A guest, as the journal's entry of a plan has it."""
+    replicas = guest["replicas"]
+    names = f"replica{'s' * (len(replicas) > 1)} {_numbers(replicas)}"
+    return f"{names} at TP{guest['degree']}, with {guest['samples']} of {guest['batch']} samples"
+
+
+def _numbers(numbers: Sequence[int]) -> str:
+    """Ascending numbers, with runs of three or more as ranges: 0-2, 5."""
+    grouped = groupby(enumerate(numbers), key=lambda each: each[1] - each[0])
+    runs = ([str(number) for _, number in run] for _, run in grouped)
+    return ", ".join(f"{run[0]}-{run[-1]}" if len(run) > 2 else ", ".join(run) for run in runs)
+
+
+def no_guests(why: str) -> str:
+    """What becomes of a damaged replica in a job that cannot have guests."""
+    return f"damaged replicas are dropped, because {why}"
 
 
 def delays_of(found: Progress | None, nodes: Sequence[str] = ()) -> dict[str, str]:

@@ -14,6 +14,7 @@ from html import escape
 from pathlib import Path
 from typing import Any
 
+from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.forecast import Forecast, failed_places, forecast
 from everstep.elastic.run_files.job_figures import TOLD, JobFigures
 from everstep.elastic.run_files.ledger import RECOVERING, Entry, Recovery, State
@@ -23,7 +24,14 @@ from everstep.health.words import duration
 from everstep.ntp.layout.description import ModelRefused
 from everstep.trainer.cli.charts import Losses, loss_chart, slot_chart
 from everstep.trainer.cli.plan_svg import draw
-from everstep.trainer.cli.progress_words import delays_of, figures_of, replicas_of, snapshots_of
+from everstep.trainer.cli.progress_words import (
+    delays_of,
+    figures_of,
+    guest_of,
+    no_guests,
+    replicas_of,
+    snapshots_of,
+)
 from everstep.trainer.cli.status import open_run, status_now
 from everstep.trainer.config.file import ConfigError, load
 from everstep.trainer.model.job_shape import cluster_devices, element_bytes, job_shape
@@ -200,6 +208,8 @@ def _head(status: JobStatus, plans: Sequence[Entry], failures: Sequence[dict[str
     )
     snapshots = snapshots_of(status.snapshot_copies, status.snapshot_interval)
     loop = f'<p class="dim">Megatron\'s own loop. Snapshots: {snapshots}.</p>' if snapshots else ""
+    if status.why_no_guests:
+        loop += f'<p class="dim">No guests: {escape(no_guests(status.why_no_guests))}.</p>'
     return (
         f"<h1>{escape(status.job)}: {status.condition}</h1>"
         f'<p class="dim">{escape(status.reason)}</p>{loop}<dl class="figures">{shown}</dl>'
@@ -277,7 +287,7 @@ def _plans(plans: Sequence[Entry], is_megatrons: bool) -> str:
         (
             plan["generation"],
             plan["action"],
-            replicas_of(plan["degrees"]) if is_megatrons else _active_slots(plan),
+            _replicas(plan) if is_megatrons else _active_slots(plan),
             f"{plan.get('throughput', 1.0):.1%}",
             plan["reason"],
         )
@@ -286,6 +296,12 @@ def _plans(plans: Sequence[Entry], is_megatrons: bool) -> str:
     layout = "layout" if is_megatrons else "active slots"
     table = _table(("generation", "action", layout, "throughput", "reason"), (0, 3), rows)
     return f"<details><summary>{len(plans)} generations</summary>{table}</details>" if plans else ""
+
+
+def _replicas(plan: Entry) -> str:
+    guests = plan.get("guests", ())
+    layout = replicas_of(plan["degrees"], guests)
+    return f"{layout}: {'; '.join(few(map(guest_of, guests)))}" if guests else layout
 
 
 def _active_slots(plan: Entry) -> str:

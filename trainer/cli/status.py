@@ -26,7 +26,9 @@ from everstep.trainer.cli.console import console
 from everstep.trainer.cli.progress_words import (
     delays_of,
     figures_of,
+    guest_of,
     line_of,
+    no_guests,
     replicas_of,
     snapshots_of,
 )
@@ -149,15 +151,21 @@ def _rows(status: JobStatus, now: float) -> Iterator[tuple[str, str]]:
         figures["step"] += f" (from 0), committed {ago} ago, generation {status.generation}"
         yield from (figures | delays_of(status.progress, status.slowest_nodes)).items()
     if status.degrees and is_megatrons:
-        yield "layout", replicas_of(status.degrees)
+        yield "layout", replicas_of(status.degrees, status.guests)
+        for guest in few(map(guest_of, status.guests)):
+            yield "guest", guest
+        if status.why_no_guests:
+            yield "no guests", no_guests(status.why_no_guests)
         yield "snapshots", snapshots_of(status.snapshot_copies, status.snapshot_interval)
     elif status.degrees:
         shown = "+".join("/".join(map(str, stages)) for stages in status.degrees)
         teams = f", {'+'.join(map(str, status.teams))} by team" if status.teams else ""
         yield "active slots", f"{shown} by replica{teams}"
-    if status.vacant and is_megatrons:
-        replicas = {" ".join(place.split()[:2]): None for place in status.vacant}
-        yield "left out", ", ".join(few(tuple(replicas)))
+    if is_megatrons:
+        guests = {f"replica {each}" for guest in status.guests for each in guest["replicas"]}
+        damaged = dict.fromkeys(" ".join(place.split()[:2]) for place in status.vacant)
+        if dropped := [replica for replica in damaged if replica not in guests]:
+            yield "left out", ", ".join(few(dropped))
     elif status.vacant:
         yield "vacant", ", ".join(few(status.vacant))
     if status.spares:

@@ -61,7 +61,7 @@ def test_a_guest_is_journaled_and_becomes_whole_when_its_device_returns(start):
     stage = with_guest(start())
     samples = stage.plan.batch_split[0]
     assert stage.entries("plan")[-1]["guests"] == [
-        {"replicas": [0], "degree": 2, "samples": samples}
+        {"replicas": [0], "degree": 2, "samples": samples, "batch": 24}
     ]
     stage.commit(5)
     stage.replace(Member(LOST, 1))
