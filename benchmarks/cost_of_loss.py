@@ -1,11 +1,14 @@
 """What lost devices cost large jobs, by the planner's forecast and by playing their pipelines.
 
-    python -m benchmarks.cost_of_loss [--seeds 8] [--parts forecast real]
+    python -m benchmarks.cost_of_loss [--seeds 8] [--parts forecast megatron real]
 
 *forecast*: devices are lost at random, and nothing is replaced. The planner recovers and gathers
 the damage. Its last plan is then played (`benchmarks.pipeline_events`), with the work of each slot
 counted here from the sizes of the model. A node is a stage's group of 8, a microbatch one sequence
 of 8,192 tokens, and the vocabulary so small that the output layer does not count.
+
+*megatron*: the same jobs and DeepSeek-V3 on Megatron's own loop, with guests and with dropped
+replicas (`benchmarks.megatron_losses`).
 
 *real*: a pipeline of CPU workers loses one and two of them. Its layers wait in proportion to the
 slot's weights (`benchmarks.waiting_devices`), as all workers share the cores.
@@ -22,6 +25,7 @@ from typing import Any, NamedTuple
 from rich.console import Console
 from rich.table import Table
 
+from benchmarks import megatron_losses
 from benchmarks.common import DEMO_CONFIG, progress, run_everstep, run_main, scratch_folder
 from benchmarks.pipeline_events import played
 from everstep.elastic.planning.forecast import Plans, plans_after
@@ -60,6 +64,12 @@ class Job(NamedTuple):
             }
         )
 
+    def on_megatrons_loop(self) -> megatron_losses.MegatronJob:
+        """The same job for the part *megatron*."""
+        model = megatron_losses.llama(self.layers, self.hidden, self.ffn)
+        grid = 8, self.stages, self.replicas
+        return megatron_losses.MegatronJob(self.name, *grid, self.samples, 8192, model)
+
 
 JOBS = (
     Job("70B, 8,192 devices", 80, 8192, 28672, 8, 128, 32),
@@ -82,11 +92,15 @@ def main() -> None:
     """Measure and print."""
     parser = argparse.ArgumentParser(description="What lost devices cost.")
     parser.add_argument("--seeds", type=int, default=8, help="draws of each loss (default 8)")
-    parser.add_argument("--parts", nargs="+", choices=("forecast", "real"))
+    parts = ("forecast", "megatron", "real")
+    parser.add_argument("--parts", nargs="+", choices=parts, default=parts)
     options = parser.parse_args()
-    for job in JOBS if "forecast" in (options.parts or ["forecast"]) else ():
+    for job in JOBS if "forecast" in options.parts else ():
         Console().print(_forecasts(job, options.seeds))
-    if "real" in (options.parts or ["real"]):
+    if "megatron" in options.parts:
+        for each in (*(job.on_megatrons_loop() for job in JOBS), megatron_losses.DEEPSEEK_V3):
+            Console().print(megatron_losses.forecasts(each, options.seeds))
+    if "real" in options.parts:
         table = Table("degrees", "forecast", "measured", "off by; target 5 %", title="Throughput")
         with scratch_folder() as scratch:
             for row in _real(scratch):

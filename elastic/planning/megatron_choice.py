@@ -6,8 +6,8 @@ Pure. Spares and the survivors of damaged groups make as many whole groups as th
 a replica (`elastic.planning.megatron_step`). Slightly fewer whole groups are tried too, since two
 large guests may be of use where a small one is not.
 
-A job that keeps every guest puts as many GPUs to work as it can, whatever the estimate says, and
-takes a worker from a guest only for that.
+A job that keeps every guest puts as many GPUs to work as it can, whatever the estimate says. If
+it can do so with more guests and fewer whole groups, it does, but it breaks up no intact group.
 """
 
 from __future__ import annotations
@@ -39,8 +39,9 @@ from everstep.elastic.protocol.plan import Action, Alternative, NoPlan, Plan
 from everstep.elastic.protocol.snapshots import Guest
 
 COUNTS_TRIED = 3
-"""So many numbers of whole groups are tried, from the largest down. A job that keeps every guest
-also tries as many from the smallest up."""
+"""So many numbers of whole groups are tried: the largest that is possible, and those below it."""
+NUMBERS_TRIED = 32
+"""All numbers of guests up to this one are tried, and about as many larger ones."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,7 +83,8 @@ def choose_replicas(
     leftovers = Leftovers(shape, *regrouping.left_by(whole))
     dropping = _Option(whole, leftovers, (), plan_step(shape, len(whole)))
     options = list(_options(shape, regrouping, dropping)) if has_guests else []
-    best = max([dropping, *options], key=lambda option: _worth(shape, option))
+    preferred_first = [*options, dropping] if rules.keeps_every_guest else [dropping, *options]
+    best = max(preferred_first, key=lambda option: _worth(shape, option))
     alternatives, remark = [Alternative(Action.SWAP_SPARE, 1.0, lack)], ""
     if best.guests:
         why = "megatron.damaged_replicas is guest" if rules.keeps_every_guest else "that is slower"
@@ -120,8 +122,7 @@ def _options(shape: JobShape, regrouping: Regrouping, dropping: _Option) -> Iter
     most, fewest = len(dropping.whole) // together, fewest_replicas(shape) // together
     counts: Sequence[int] = range(most, fewest - 1, -1)[:COUNTS_TRIED]
     if rules.keeps_every_guest:
-        ascending = range(min(most, max(fewest, regrouping.intact)), most + 1)
-        counts = sorted({*ascending[:COUNTS_TRIED], *ascending[-COUNTS_TRIED:]})
+        counts = [n for n in reversed(counts) if n >= min(most, regrouping.intact)]
     fitting = [size for size in _allowed_sizes(shape) if not guest_memory_problem(shape, size)]
     for count in counts if fitting else ():
         whole = dropping.whole if count == most else regrouping.place(count)
@@ -146,7 +147,11 @@ def _affordable(
     """The first guest, the first two, and so on while the whole replicas have memory for them. A
     job that keeps every guest has only the last of these."""
     numbers = [n for n in range(1, len(guests) + 1) if not whole_memory_problem(shape, whole, n)]
-    for number in numbers[-1:] if rules_of(shape).keeps_every_guest else numbers:
+    if rules_of(shape).keeps_every_guest:
+        numbers = numbers[-1:]
+    # Trying each of hundreds would take seconds, and a few needless guests cost no throughput.
+    stride = -(-len(numbers) // NUMBERS_TRIED) or 1
+    for number in sorted({*numbers[:NUMBERS_TRIED], *numbers[::-stride]}):
         yield guests[:number]
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from everstep.ntp.layout.padding import Sizes
+from everstep.ntp.layout.padding import Sizes, padded_vocabulary
 
 
 class Parameters(NamedTuple):
@@ -50,7 +50,7 @@ class MegatronModel:
         """The multiplications of one slot, in all stages, for each token of its replica."""
         # Causal attention multiplies a query with half of the keys and half of the values.
         scores = self.layers * self.sequence * sizes.heads * self.head_channels
-        work: float = self._divided(sizes) + scores + self.hidden * self.vocabulary
+        work: float = self._divided(sizes) + scores + self._embedding(sizes)
         work += self.layers * self.latent_parameters
         if sizes.experts:
             # The experts that pad get no tokens, so the ranks without any get more than the mean.
@@ -62,8 +62,7 @@ class MegatronModel:
     def parameters(self, sizes: Sizes, stages: int) -> Parameters:
         """Those of a rank of the fullest stage."""
         share = -(-self.layers // stages) / self.layers
-        embeddings = self.hidden * self.vocabulary
-        dense = (share * self._divided(sizes) + embeddings) / sizes.tensor
+        dense = (share * self._divided(sizes) + self._embedding(sizes)) / sizes.tensor
         dense += share * self.layers * self.latent_parameters
         experts = share * self.expert_layers * sizes.experts * self._expert(sizes)
         return Parameters(dense, experts / (sizes.expert_parallel * sizes.expert_tensor))
@@ -74,6 +73,10 @@ class MegatronModel:
         columns = (self.layers - self.expert_layers) * sizes.ffn
         columns += self.expert_layers * sizes.shared_ffn
         return self.layers * attention + columns * self.mlp_matrices * self.hidden
+
+    def _embedding(self, sizes: Sizes) -> int:
+        """The parameters of the embedding, and of the output layer."""
+        return self.hidden * padded_vocabulary(self.vocabulary, self.sizes.tensor, sizes.tensor)
 
     def _expert(self, sizes: Sizes) -> int:
         """The parameters of one expert."""

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain
+from operator import attrgetter, itemgetter
 
 from everstep.elastic.planning.job_shape import JobShape, MegatronRules
 from everstep.elastic.planning.memory import MemoryFit
@@ -52,9 +54,8 @@ class Regrouping:
         self._shape, self._workers, self._homes = shape, workers, homes
         self._together = together = rules_of(shape).replicas_together
         self._rows = dict(_survivors(shape, before, workers, homes))
-        self._spares = set(workers.values()).difference(
-            member for row in self._rows.values() for _, member in row
-        )
+        placed = map(itemgetter(1), chain.from_iterable(self._rows.values()))
+        self._spares = set(workers.values()).difference(placed)
         present, ran = Counter[int](), Counter[int]()
         for replica, row in self._rows.items():
             present[replica // together] += len(row)
@@ -125,14 +126,20 @@ def _survivors(
     shape: JobShape, before: Mapping[int, Row], workers: Workers, homes: Devices
 ) -> Iterator[tuple[int, Row]]:
     """For each replica, the worker on the device that each place had, or else on its home."""
-    taken = {member.device for row in before.values() for _, member in row}
+    ready = set(workers.values())
+    # A job may have a hundred thousand places, so the loops over all of them are left to C.
+    taken = set(map(attrgetter("member.device"), chain.from_iterable(before.values())))
     for replica in range(shape.replicas):
-        devices = {place: member.device for place, member in before.get(replica, ())}
-        if len(devices) < shape.tensor * shape.stages:
-            vacant = _vacant_homes(shape, replica, devices, homes)
+        row = before.get(replica, ())
+        is_complete = len(row) == shape.tensor * shape.stages
+        if not (is_complete and ready.issuperset(map(itemgetter(1), row))):
+            devices = {place: member.device for place, member in row}
+            vacant = () if is_complete else list(_vacant_homes(shape, replica, devices, homes))
             devices |= {place: device for place, device in vacant if device not in taken}
-            devices = dict(sorted(devices.items()))
-        yield replica, tuple(Assignment(p, workers[d]) for p, d in devices.items() if d in workers)
+            row = tuple(
+                sorted(Assignment(p, workers[d]) for p, d in devices.items() if d in workers)
+            )
+        yield replica, row
 
 
 def _vacant_homes(

@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterator, Sequence
 from rich.console import Group
 from rich.text import Text
 
+from everstep.elastic.planning.guest_costs import guest_bytes, whole_bytes
 from everstep.elastic.planning.job_shape import JobShape, home_devices
 from everstep.elastic.planning.megatron_forecast import Outcome, outcome_of_loss
 from everstep.elastic.protocol.plan import NoPlan
@@ -16,7 +17,7 @@ from everstep.health.words import counted, duration
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.cli.plan_losses import random_places
 from everstep.trainer.cli.plan_text import figure_table
-from everstep.trainer.cli.plan_words import loss_outcome
+from everstep.trainer.cli.plan_words import amount, loss_outcome
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.job_shape import cluster_devices, job_shape
 
@@ -24,7 +25,9 @@ Figure = tuple[str, str]
 
 MODEL = (
     "After any failure all ranks restart from the last snapshot in host memory. Throughput follows"
-    " from the number of microbatches a replica runs, and leaves out communication."
+    " from the number of microbatches a replica runs. A guest's pace is estimated from its matrix"
+    " multiplications and from its transfers at megatron.network_gbps; other communication is left"
+    " out. Memory is an estimate for the fullest GPU, without activations."
 )
 
 
@@ -55,6 +58,8 @@ def forecast_losses(
         for result, times in results.most_common():
             often = f" (in {times} of {len(draws)} draws)" if len(results) > 1 else ""
             figures.append((name, loss_outcome(shape, result, saves) + often))
+            if len(results) == 1 and isinstance(result, Outcome):
+                figures += _memory(shape, result)
     grid = f"TP{shape.tensor} x PP{shape.stages} x {counted(shape.replicas, 'replica')}"
     spares = counted(len(devices) - shape.workers, "spare GPU")
     forecast = Group(
@@ -70,6 +75,18 @@ def _results(
     shape: JobShape, devices: Sequence[DeviceId], draws: Sequence[Collection[DeviceId]]
 ) -> Counter[Outcome | NoPlan]:
     return Counter(outcome_of_loss(shape, devices, lost) for lost in draws)
+
+
+def _memory(shape: JobShape, outcome: Outcome) -> Iterator[Figure]:
+    """The weights, gradients and optimizer state of a GPU after a loss, if sizes are known."""
+    before = whole_bytes(shape, shape.replicas)
+    if before and outcome.whole < shape.replicas:
+        after = whole_bytes(shape, outcome.whole, len(outcome.guests))
+        text = f"a GPU of a whole replica then holds {amount(after)} instead of {amount(before)}"
+        if outcome.guests:
+            largest = max(guest_bytes(shape, size) for size in outcome.guests)
+            text += f", and one of a guest {amount(largest)}"
+        yield "", text
 
 
 def _state(config: RunConfig, shape: JobShape, waits: bool) -> Iterator[Figure]:

@@ -25,6 +25,8 @@ FROM_FLAGS: Final = {
     "megatron.context": "--context-parallel-size",
     "megatron.replicas_together": "the script's parallel sizes",
     "megatron.adjacent_replicas": "--use-tp-pp-dp-mapping",
+    "megatron.virtual_stages": "the script's flags for virtual pipeline stages",
+    "megatron.microbatch_group": "--microbatch-group-size-per-virtual-pipeline-stage",
     "megatron.why_not_fewer": "the script's flags",
     "megatron.load": "--load, the flags that go with it, and the working directory",
 }

@@ -42,6 +42,32 @@ def test_the_loss_of_a_gpu_and_of_a_node_are_shown_with_their_throughput(plan):
     assert "if a node and its buddy are lost it resumes from Megatron's newest checkpoint" in text
 
 
+def test_a_guest_is_shown_beside_the_dropped_replica_with_its_memory(plan):
+    model = {"hidden": 1000, "ffn": 1000, "heads": 2, "query_groups": 2, "optimizer_instances": 1}
+    code, text = plan(
+        "--set", "megatron.network_gbps=1e12", "--set", "train.global_batch_size=28",
+        guests={"degrees": [1, 2], "model": model},
+    )  # fmt: skip
+    assert code == 0, text
+    assert (
+        "with 3 of 4 replicas whole, 1 guest at TP1 and the same global batch, at 87% of its "
+        "throughput (70% without guests) a GPU of a whole replica then holds 14.7 MB instead of "
+        "11.0 MB, and one of a guest 284 MB"
+    ) in text
+
+
+@pytest.mark.parametrize(
+    ("megatron", "why"),
+    [
+        ({}, "the job file has no megatron.guests.degrees"),
+        ({"guests": {"why_not": "--qk-clip is set"}}, "--qk-clip is set"),
+        ({"guests": {"degrees": [1]}, "damaged_replicas": "drop"}, "megatron.damaged_replicas is"),
+    ],
+)
+def test_a_job_without_guests_says_why(plan, megatron, why):
+    assert f"at 75% of its throughput; there is no guest: {why}" in plan(**megatron)[1]
+
+
 def test_a_job_that_cannot_shrink_says_why_and_how_long_it_waits(plan):
     code, text = plan("--fail", "node1/0", why_not_fewer="its data loader is external")
     assert code == 3, text

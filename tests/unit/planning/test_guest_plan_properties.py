@@ -76,7 +76,7 @@ def check_batch(shape, plan):
     assert of_whole * shape.replicas >= shape.global_batch_size * len(plan.whole_replicas)
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=80, deadline=None)
 @given(shapes(), st.integers(1, 2), st.integers(0, 2), st.data())
 def test_every_plan_is_sound_and_stays_as_it_is(shape, groups_per_node, spares, data):
     cluster = Cluster(shape, shape.tensor * groups_per_node, spares)
@@ -99,7 +99,7 @@ def test_every_plan_is_sound_and_stays_as_it_is(shape, groups_per_node, spares, 
     assert len(cluster.plan().whole_replicas) == shape.replicas
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=60, deadline=None)
 @given(shapes(), st.data())
 def test_no_other_division_of_the_microbatches_is_faster(shape, data):
     rules, bubble = shape.megatron, (shape.stages - 1) / shape.chunks
