@@ -24,6 +24,7 @@ _FLAGS = {
     "fp8_param_gather": _QUANTIZED,
     "fp4_param_gather": _QUANTIZED,
     "qk_clip": "would miss the attention logits of a guest's samples",
+    "save_wgrads_interval": "would save gradients that lack a guest's part",
     "export_kd_teacher_load": "loads a teacher, which a guest would lack",
     "export_quant_cfg": "has quantizers whose state a guest would lack",
     "moe_pad_expert_input_to_capacity": "sizes its buffers by the experts of a whole group",
