@@ -119,7 +119,8 @@ def updated_status(status: WorkerStatus, report: WorkerReport) -> WorkerStatus:
             phases = _phases(status, report.generation)
             return replace(status, generation=report.generation, phases=phases, broken=True)
         case StepDone():
-            return replace(status, committed=report.step, committed_in=report.generation)
+            status = replace(status, committed=report.step, committed_in=report.generation)
+            return replace(status, sealed=report.sealed) if report.sealed else status
         case ShareWritten(tier=tier):
             others = (each for each in status.written if each.tier is not tier)
             return replace(status, written=(*others, report))

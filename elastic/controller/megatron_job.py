@@ -296,7 +296,7 @@ class MegatronJob(Job):
         if ends := self._end.if_script_ended():
             return ends
         holding = self.quiescence.snapshots.keys() & self.members.agents.keys()
-        result = self._states.writes.check(holding, now)
+        result = self.saves.seal_last(now) + self._states.writes.check(holding, now)
         if self._states.writes.is_under_way:
             # New ranks could reuse the memory that is being written.
             return result

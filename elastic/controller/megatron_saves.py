@@ -17,7 +17,7 @@ from everstep.elastic.controller.journal_entries import EntryId
 from everstep.elastic.controller.save_interval import LONGEST_SECONDS
 from everstep.elastic.controller.saves import Saves
 from everstep.elastic.planning.job_shape import MegatronRules
-from everstep.elastic.protocol.messages import StepDone
+from everstep.elastic.protocol.messages import Sealed, StepDone
 
 
 def journaled_checkpoints(journaled: Collection[EntryId]) -> list[CheckpointId]:
@@ -49,6 +49,7 @@ class MegatronSaves(Saves):
         super().__init__(settings, workers, now)
         self.is_listed = True
         self._rules = rules
+        self._unsealed: Sealed | None = None
 
     @property
     def newest(self) -> CheckpointId | None:
@@ -95,6 +96,15 @@ class MegatronSaves(Saves):
     def record_step(self, report: StepDone, now: float) -> None:
         """A step is committed. Megatron decides by itself whether it saves that step."""
         self._interval.record_step(report)
+        self._unsealed = report.sealed or self._unsealed
+
+    def seal_last(self, now: float) -> list[Effect]:
+        """All ranks have stopped. If rank 0 did so between the reports of a step and of its
+        checkpoint, that may be all that has the step."""
+        sealed, self._unsealed = self._unsealed, None
+        if sealed is None or self.is_taken_back(*reversed(sealed.checkpoint)):
+            return []
+        return self.record(sealed, now)
 
     def _clean(self, before: CheckpointId | None = None) -> list[Effect]:
         return []

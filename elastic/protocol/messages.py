@@ -367,7 +367,8 @@ class StepDone(msgspec.Struct, frozen=True, tag=True, array_like=True):
     `valid_seconds` went into validation. `own_seconds` of forward and backward were no waits.
     Where teams own the experts, `expert_digests` are those of its own, and of each mirror.
     `printed` is what a script's callback wrote to stdout and stderr. Under Megatron's loop,
-    training stood still for `save_seconds` before the step, to save a checkpoint.
+    training stood still for `save_seconds` before the step, to save a checkpoint. `is_saved`: what
+    commits the step is its own checkpoint, which is complete, though Sealed has yet to come.
     """
 
     generation: int
@@ -389,6 +390,13 @@ class StepDone(msgspec.Struct, frozen=True, tag=True, array_like=True):
     expert_digests: tuple[int, ...] = ()
     printed: str = ""
     save_seconds: float = 0.0
+    is_saved: bool = False
+
+    @property
+    def sealed(self) -> Sealed | None:
+        """What stands for the report of its checkpoint, if a failure keeps that from coming."""
+        checkpoint = CheckpointId(self.step, self.generation)
+        return Sealed(checkpoint, self.member, 0) if self.is_saved and self.awaited else None
 
     def is_of_guest(self, plan: Plan | None) -> bool:
         """Whether a guest of `plan` sent it. Its times are then not those of the step.

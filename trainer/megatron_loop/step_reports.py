@@ -108,13 +108,16 @@ class StepReports:
         for each in self._waiting.values():
             each.result()
 
-    def report(self, committed: int) -> list[StepDone]:
-        """Report the steps up to this one, as far as their figures were heard; returns them."""
+    def report(self, committed: int, *, is_saved: bool = False) -> list[StepDone]:
+        """Report the steps up to this one, as far as their figures were heard; returns them.
+        `is_saved`: its checkpoint commits it, and no snapshot may have it yet."""
         awaited, reported = self._assignment.speaks_for_all, []
         for step in [step for step in self._figures if step <= committed]:
             figures, waiting = self._figures.pop(step), self._waiting.pop(step, None)
             if waiting is not None:
                 done = replace(waiting.result(), figures=figures, awaited=awaited)
+                is_own = (step, done.generation) == (committed, self._assignment.plan.generation)
+                done = replace(done, is_saved=is_saved and is_own)
                 (self._link.send if awaited else self._link.send_later)(done)
                 reported.append(done)
         return reported

@@ -19,7 +19,6 @@ from torch import Tensor
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.protocol.messages import (
-    GuestsRefused,
     PhaseDone,
     Quiesce,
     RecoveryPhase,
@@ -35,13 +34,12 @@ from everstep.elastic.snapshots.commits import Commits
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.heartbeat import Activity
 from everstep.trainer.megatron_loop.adapter import loggers
-from everstep.trainer.megatron_loop.adapter.guest_model import why_not_padded
 from everstep.trainer.megatron_loop.adapter.loop import Logged, MegatronLoop
 from everstep.trainer.megatron_loop.adapter.state import TrainingState
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 from everstep.trainer.megatron_loop.assignment import Assignment
-from everstep.trainer.megatron_loop.errors import GuestUnfit, Paused
-from everstep.trainer.megatron_loop.guest_exchange import GuestExchange
+from everstep.trainer.megatron_loop.errors import Paused
+from everstep.trainer.megatron_loop.guest_exchange import WithoutGuests
 from everstep.trainer.megatron_loop.loggers import Loggers
 from everstep.trainer.megatron_loop.restore import Restore
 from everstep.trainer.megatron_loop.snapshots import Small, Snapshots
@@ -67,7 +65,7 @@ class Steps:
         link: AgentLink,
         watch: Watch,
         job_started: float,
-        guests: GuestExchange | None,
+        guests: WithoutGuests,
     ) -> None:
         self._assignment, self._link, self._watch, self._guests = assignment, link, watch, guests
         self._loggers = Loggers(assignment.logs / "loggers")
@@ -127,8 +125,7 @@ class Steps:
             self._reports.take_over(index.unreported)
             self._owes_checkpoint = index.owes_checkpoint
         self._done = state.iteration - 1
-        if self._guests is not None:
-            self._guests.state_loaded(state)
+        self._guests.state_loaded(state)
         self._phase_done(RecoveryPhase.RESHARD)
 
     def training_begins(self) -> None:
@@ -148,25 +145,9 @@ class Steps:
         if assignment.snapshots.restore is not None:
             self._state.load_random_states()
             self.commit_now()
-        self._check_model_for_guests()
-        if self._guests is not None:
-            self._guests.training_begins()
+        self._guests.training_begins(self._loop.has_step_callbacks)
         print(mark_of(assignment.rank, assignment.plan.generation, TRAINS))
         self._phase_done(RecoveryPhase.RESUME)
-
-    def _check_model_for_guests(self) -> None:
-        """The flags do not show all that a guest needs. One rank of each stage looks."""
-        assignment, place = self._assignment, self._assignment.place
-        is_first = (place.replica, place.slot) == (assignment.plan.whole_replicas[0], 0)
-        if assignment.snapshots.why_no_guests or not is_first:
-            return
-        why = why_not_padded(self._state.model)
-        if self._loop.has_step_callbacks:
-            why = why or "the script has an on_train_step_start callback, which no guest would run"
-        if why and self._guests is not None:
-            raise GuestUnfit(why)
-        if why:
-            self._link.send(GuestsRefused(assignment.plan.generation, assignment.spec.member, why))
 
     def _check_host_memory(self) -> None:
         assignment = self._assignment
@@ -192,8 +173,7 @@ class Steps:
             self._loop.finish_saving()
             raise SystemExit
         self.step_began = self._assignment.spec.clock.now()
-        if self._guests is not None:
-            self._guests.step_begins(step)
+        self._guests.step_begins(step)
         self._watch.show(Activity.COMPUTING, step)
 
     def update_begins(self) -> None:
@@ -309,10 +289,9 @@ class Steps:
             self._report(committed)
         return words
 
-    def _report(self, committed: int) -> None:
-        reported = self._reports.report(committed)
-        if self._guests is not None:
-            self._guests.steps_reported(reported)
+    def _report(self, committed: int, *, is_saved: bool = False) -> None:
+        reported = self._reports.report(committed, is_saved=is_saved)
+        self._guests.steps_reported(reported)
 
     def _note_interval(self, step: int, has_snapshot: bool) -> None:
         self._has_snapshot.append(has_snapshot)
@@ -337,7 +316,7 @@ class Steps:
     def _seal(self) -> None:
         """The checkpoints that were begun are complete, which commits their steps too."""
         self._share_figures(f"checkpoint {self._unsealed[-1]} after vote {self._votes_cast}")
-        self._report(self._unsealed[-1])
+        self._report(self._unsealed[-1], is_saved=True)
         for step in self._unsealed if self._assignment.rank == 0 else ():
             self._sealing.submit(self._report_checkpoint, step)
         self._unsealed = []
@@ -363,7 +342,7 @@ class Steps:
         self._watch.show(Activity.SAVING)
         self._count_vote()
         self._share_figures("end")
-        self._report(self._done)
+        self._report(self._done, is_saved=self._done in self._unsealed)
         if self._unsealed:
             self._seal()
         # The first report ends all ranks, and rank 0 may still be removing older snapshots.
@@ -379,8 +358,7 @@ class Steps:
     def leave(self, *, pauses: bool = False) -> None:
         """Wait until no rank needs this one any more. All ranks call it."""
         self._sealing.shutdown()
-        if self._guests is not None:
-            self._guests.dismiss(pauses=pauses)
+        self._guests.dismiss(pauses=pauses)
         # The store ends with rank 0, which may be gone as soon as all have voted.
         with suppress(RuntimeError):
             self.votes.cast("leave").result()

@@ -77,6 +77,14 @@ def test_the_loss_of_a_guests_node_costs_no_committed_step(start):
     assert (stage.plan.resume_step, stage.entries("plan")[-1]["lost_steps"]) == (6, 0)
 
 
+def test_a_guest_that_dies_before_a_checkpoint_is_reported_costs_no_step(start):
+    stage = with_guest(start())
+    last = stage.ranks[GUEST_RANK - 1]
+    stage.report(last.device.node, step_done(2, last, 5, 1.0, awaited=True, is_saved=True))
+    restart(stage, GUEST_RANK)
+    assert (stage.plan.checkpoint, stage.entries("plan")[-1]["lost_steps"]) == ((5, 2), 0)
+
+
 def test_a_replacement_is_awaited_rather_than_a_guest_started(start):
     stage = start()
     stage.commit(4)
