@@ -128,7 +128,10 @@ class AllAtOnce:
         """
         self.wait()
         for view, part in (pair for each in self._packed for pair in each.pairs):
-            view.add_(part) if factor is None else view.addcmul_(part, factor)
+            if factor is None:
+                view.add_(part)
+            else:
+                view.addcmul_(part, factor)
 
     def wait(self) -> None:
         """Make the current stream wait for what was started."""

@@ -12,14 +12,17 @@ from collections.abc import Callable, Sequence
 
 from torch import Tensor
 
-from everstep.elastic.protocol.messages import StepDone
+from everstep.elastic.protocol.messages import GuestsRefused, StepDone
+from everstep.elastic.worker.link import AgentLink
 from everstep.ntp.sync.guest_link import AllAtOnce
 from everstep.trainer.megatron_loop.adapter import guest_steps
 from everstep.trainer.megatron_loop.adapter.fewer_replicas_batch import Replicas
 from everstep.trainer.megatron_loop.adapter.guest_blocks import Shards
 from everstep.trainer.megatron_loop.adapter.guest_figures import Buffers, Reports, Sums
+from everstep.trainer.megatron_loop.adapter.guest_model import why_not_padded
 from everstep.trainer.megatron_loop.adapter.state import TrainingState, progress_at
 from everstep.trainer.megatron_loop.assignment import Assignment
+from everstep.trainer.megatron_loop.errors import GuestUnfit
 from everstep.trainer.megatron_loop.guest_meeting import (
     BUFFERS,
     FROZEN,
@@ -31,17 +34,58 @@ from everstep.trainer.megatron_loop.guest_meeting import (
 )
 
 
-class GuestExchange:
+class WithoutGuests:
+    """A whole rank in a generation that has no guests. It only finds out whether it could have."""
+
+    def __init__(self, assignment: Assignment, link: AgentLink) -> None:
+        self._assignment, self._link = assignment, link
+        self._state: TrainingState
+
+    def state_loaded(self, state: TrainingState) -> None:
+        """The model is built, and has its weights."""
+        self._state = state
+
+    def training_begins(self, has_step_callbacks: bool) -> None:
+        """The data loaders are built too."""
+        if why := self._why_no_guests(has_step_callbacks):
+            assignment = self._assignment
+            self._link.send(GuestsRefused(assignment.plan.generation, assignment.spec.member, why))
+
+    def step_begins(self, step: int) -> None:
+        """A forward pass is next."""
+
+    def steps_reported(self, steps: Sequence[StepDone]) -> None:
+        """This rank has reported these steps as committed."""
+
+    def dismiss(self, *, pauses: bool) -> None:
+        """No step follows in this generation."""
+
+    def _why_no_guests(self, has_step_callbacks: bool) -> str:
+        """The flags do not show all that a guest needs. One rank of each stage looks."""
+        plan, place = self._assignment.plan, self._assignment.place
+        is_first = (place.replica, place.slot) == (plan.whole_replicas[0], 0)
+        if self._assignment.snapshots.why_no_guests or not is_first:
+            return ""
+        if has_step_callbacks:
+            return "the script has an on_train_step_start callback, which no guest would run"
+        return why_not_padded(self._state.model)
+
+
+class GuestExchange(WithoutGuests):
     """The `adapter.guest_steps.Listener` of a whole rank. Make it before the script runs."""
 
     def __init__(
-        self, assignment: Assignment, meeting: Meeting, replicas: Callable[[], Replicas]
+        self,
+        assignment: Assignment,
+        link: AgentLink,
+        meeting: Meeting,
+        replicas: Callable[[], Replicas],
     ) -> None:
+        super().__init__(assignment, link)
         self._meeting, self._replicas = meeting, replicas
         self._gives_orders = assignment.rank == 0
         # In a new run, rank 0 may have to build the indexes of the data sets that guests read.
         self._has_indexes = bool(assignment.snapshots.holders)
-        self._state: TrainingState
         self._buffers: Buffers
         self._sums: Sums
         self._flows: dict[str, AllAtOnce] = {}
@@ -53,12 +97,14 @@ class GuestExchange:
 
     def state_loaded(self, state: TrainingState) -> None:
         """Let the guests build their data loaders beside those of the whole replicas."""
-        self._state = state
+        super().state_loaded(state)
         if self._has_indexes:
             self._order(state.iteration)
 
-    def training_begins(self) -> None:
+    def training_begins(self, has_step_callbacks: bool) -> None:
         """Connect to the guests, and send them what never changes."""
+        if why := self._why_no_guests(has_step_callbacks):
+            raise GuestUnfit(why)
         if not self._has_indexes:
             self._order(self._state.iteration)
         model = self._state.model
@@ -108,7 +154,7 @@ class GuestExchange:
         self._committed += steps if self._gives_orders else ()
 
     def dismiss(self, *, pauses: bool) -> None:
-        """No step follows in this generation."""
+        """Tell the guests to stop, and wait until they have heard that."""
         if self._gives_orders:
             self._meeting.publish(Order(None, tuple(self._committed), pauses))
             self._meeting.await_goodbyes()

@@ -38,7 +38,7 @@ from everstep.trainer.megatron_loop.adapter.loop import CheckpointUnusable
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.errors import Dismissed, GuestUnfit, Paused, is_lost_peer
 from everstep.trainer.megatron_loop.guest import GuestRank
-from everstep.trainer.megatron_loop.guest_exchange import GuestExchange
+from everstep.trainer.megatron_loop.guest_exchange import GuestExchange, WithoutGuests
 from everstep.trainer.megatron_loop.guest_meeting import Meeting
 from everstep.trainer.megatron_loop.reruns import Reruns
 from everstep.trainer.megatron_loop.signals import outlive_managers_signals
@@ -92,13 +92,13 @@ def _prepare(assignment: Assignment) -> None:
 
 
 def _run_whole(assignment: Assignment, link: AgentLink, watch: Watch) -> None:
-    spec, guests = assignment.spec, None
+    spec, guests = assignment.spec, WithoutGuests(assignment, link)
     store = worlds.join(assignment)
     if assignment.world_size < assignment.config.parallel.devices:
         replicas = worlds.share_the_batch(assignment)
         if assignment.plan.guests:
             meeting = Meeting(worlds.store_of_megatron(assignment), assignment)
-            guests = GuestExchange(assignment, meeting, replicas)
+            guests = GuestExchange(assignment, link, meeting, replicas)
     # Megatron measures --exit-duration-in-mins by the wall clock.
     job_started = time.time() - (spec.clock.now() - spec.started_at)  # noqa: TID251
     steps = Steps(assignment, link, watch, job_started, guests)

@@ -33,14 +33,14 @@ class Buffers:
 
     def __init__(self, model: Sequence[nn.Module]) -> None:
         self._model = model
-        self._places = [
+        self._places: list[tuple[dict[str, Any], str]] = [
             (module._buffers, key)
             for chunk in model
             for module in chunk.modules()
             for key, buffer in module._buffers.items()
             if buffer is not None and key not in module._non_persistent_buffers_set
         ]
-        self._sizes = [1, *(holder[key].numel() for holder, key in self._places)]  # type: ignore[union-attr]
+        self._sizes = [1, *(holder[key].numel() for holder, key in self._places)]
         self.held = _vector("loss scale and buffers", sum(self._sizes))
 
     def given(self) -> list[Held]:
@@ -51,7 +51,7 @@ class Buffers:
         """On a whole rank, before they are sent."""
         tensors = [loss_scale, *(holder[key] for holder, key in self._places)]
         for part, tensor in zip(self.held.values.split(self._sizes), tensors, strict=True):
-            part.copy_(tensor.reshape(-1))  # type: ignore[union-attr]
+            part.copy_(tensor.reshape(-1))
 
     def distribute(self) -> Tensor:
         """On a guest's rank, when they have arrived; returns the loss scale."""
@@ -59,7 +59,7 @@ class Buffers:
             router._maintain_float32_expert_bias()
         loss_scale, *parts = self.held.values.split(self._sizes)
         for part, (holder, key) in zip(parts, self._places, strict=True):
-            holder[key].view(-1).copy_(part)  # type: ignore[union-attr]
+            holder[key].view(-1).copy_(part)
         return loss_scale.float()
 
 
