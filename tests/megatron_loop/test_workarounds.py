@@ -28,6 +28,15 @@ def test_the_distributed_optimizer_resumes_with_torchs_adam_on_the_same_bits(tmp
     assert not bit_differences(whole, resumed, from_step=4)
 
 
+@pytest.mark.chaos
+def test_an_evaluation_may_come_before_the_first_update(tmp_path):
+    flags = f"""{SMALL} {TUNED.replace("--bf16", "--fp16")} {LOCAL_LAYERS} --eval-interval 1
+    --initial-loss-scale 524288 --hysteresis 1"""
+    script = Path(__file__).with_name("with_workarounds.py")
+    run = run_stock(tmp_path, FOCAL, flags, script=script, with_everstep=True)
+    assert not run.steps[1].grad_norm and run.steps[6].grad_norm
+
+
 @pytest.mark.parametrize(
     ("kind", "compiles"), [("wheel", False), ("checkout", False), ("fork", True)]
 )

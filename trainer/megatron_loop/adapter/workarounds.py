@@ -12,6 +12,7 @@ import torch
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 
 PRIVATE = (
+    "megatron.core.distributed:DistributedDataParallel.remove_forward_pre_hook_handles",
     "megatron.core.datasets.utils:compile_helpers",
     "megatron.core.optimizer.distrib_optimizer:DistributedOptimizer.load_state_dict",
     "megatron.core.optimizer.distrib_optimizer:DistributedOptimizer.state_dict",
@@ -25,6 +26,7 @@ def install() -> None:
     _find_dataset_helpers()
     _allow_paths_in_checkpoints()
     _load_into_torch_adam()
+    _switch_parameter_gather_only_once()
 
 
 def _find_dataset_helpers() -> None:
@@ -96,3 +98,22 @@ def _load_into_torch_adam() -> None:
     if not distrib_optimizer.HAVE_APEX_OR_TE:
         around(distrib_optimizer.DistributedOptimizer, "state_dict", state_dict)
         around(distrib_optimizer.DistributedOptimizer, "load_state_dict", load_state_dict)
+
+
+def _switch_parameter_gather_only_once() -> None:
+    """With --overlap-param-gather, Megatron installs its hooks after the first update of a process.
+    If float16 overflows until an evaluation or a save is due, it raises as it removes them. Under
+    everstep any step may be the first of a process."""
+    from megatron.core.distributed import DistributedDataParallel
+
+    def enable(call: Call) -> None:
+        if not call.arguments["self"].remove_forward_pre_hook_handles:
+            call()
+
+    def disable(call: Call) -> None:
+        # Without hooks no update has been made, so there is nothing to gather either.
+        if call.arguments["self"].remove_forward_pre_hook_handles:
+            call()
+
+    around(DistributedDataParallel, "enable_forward_pre_hook", enable)
+    around(DistributedDataParallel, "disable_forward_pre_hook", disable)
