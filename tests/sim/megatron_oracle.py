@@ -83,7 +83,7 @@ class MegatronOracle(Oracle):
         """The memories that are to have each rank's share."""
         plan = self.plans[snapshot.generation]
         servers, buddies = plan.snapshots.servers, plan.snapshots.buddies
-        by_rank = sorted(plan.placement, key=lambda each: plan.megatron_rank(each.coordinate))
+        by_rank = sorted(plan.whole_placement, key=lambda each: plan.megatron_rank(each.coordinate))
         nodes = (member.device.node for _, member in by_rank)
         return [[self._world.memories[servers[n]] for n in (m, buddies.get(m, m))] for m in nodes]
 
@@ -144,12 +144,13 @@ class MegatronOracle(Oracle):
     def _check_plan(self, plan: Plan) -> None:
         shape, check, rules = self._shape, self._clock.check, self._shape.megatron
         check(sum(plan.batch_split) == shape.global_batch_size, "the batch is %s", plan.batch_split)
-        groups = {replica // rules.replicas_together for replica in plan.rows}
+        whole = plan.whole_replicas
+        groups = {replica // rules.replicas_together for replica in whole}
         check(
-            rules.fewest_replicas <= len(plan.rows) == len(groups) * rules.replicas_together
-            and len(plan.placement) == len(plan.rows) * shape.tensor * shape.stages,
-            "the replicas %s cannot run",
-            list(plan.rows),
+            rules.fewest_replicas <= len(whole) == len(groups) * rules.replicas_together
+            and len(plan.whole_placement) == len(whole) * shape.tensor * shape.stages,
+            "the whole replicas %s cannot run",
+            whole,
         )
         nodes = {(place[:2], member.device.node) for place, member in plan.placement}
         is_local = len(nodes) == len(plan.rows) * shape.stages

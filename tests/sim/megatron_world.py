@@ -31,6 +31,7 @@ from everstep.elastic.protocol.keys import key_of
 from everstep.elastic.protocol.messages import StopRequested
 from everstep.elastic.protocol.plan import Plan
 from everstep.health.events import DeviceId
+from everstep.ntp.layout.groups import Coordinate
 
 GRIDS = (
     *((1, 1, 3, 1, 1), (1, 1, 4, 1, 1), (2, 1, 2, 1, 1), (2, 1, 3, 1, 1), (1, 2, 3, 1, 1)),
@@ -87,6 +88,8 @@ class Script:
 class MegatronWorld(World):
     """One run. `memories` are those of all lives of all agents, by address."""
 
+    grids = GRIDS
+
     def __init__(self, seed: int, *, sets_clocks: bool = True) -> None:
         self._rng = rng = Random(f"{seed} megatron")
         self.memories: dict[str, SimMemory] = {}
@@ -100,7 +103,7 @@ class MegatronWorld(World):
 
     def draw_shape(self) -> JobShape:
         rng = self._rng
-        tensor, stages, replicas, together, context = rng.choice(GRIDS)
+        tensor, stages, replicas, together, context = rng.choice(self.grids)
         rules = MegatronRules(
             replicas_together=together,
             fewest_replicas=rng.choice((together, together, together, replicas)),
@@ -143,15 +146,20 @@ class MegatronWorld(World):
     def new_memory(self, node: int, _: str, notify: Callable[..., None]) -> SimMemory:
         return SimMemory(self.agents[node], notify)
 
+    def new_rank(self, worker: SimSupervisor, plan: Plan, place: Coordinate) -> SimRank:
+        """The process that a worker forks."""
+        return SimRank(worker, plan, place)
+
     def collectives(self, plan: Plan) -> Collectives:
-        """Where the ranks of a plan meet."""
+        """Where the ranks of Megatron's world meet."""
         if plan.generation not in self._collectives:
-            self._collectives[plan.generation] = Collectives(self, plan)
+            members = (member for _, member in plan.whole_placement)
+            self._collectives[plan.generation] = Collectives(self, members)
         return self._collectives[plan.generation]
 
     def sever(self, worker: SimSupervisor) -> None:
         if worker.rank is not None:
-            self.collectives(worker.rank.plan).cut()
+            worker.rank.sever()
 
     def copy_seconds(self, node: int) -> float:
         """How much longer than usual the node takes to copy a share to its buddy."""
@@ -239,9 +247,6 @@ class MegatronInjector(FaultInjector):
         self._clock.log("the shares of %s are damaged on its node", rank.member)
         held = memory.shares._held.values()
         memory.damaged |= {(each.snapshot, rank.number) for each in held}
+        # The agent may have given the committed one up for a newer one, which fares no better.
+        memory.damaged.add((self._world.oracle._snapshot, rank.number))
         self._world.kill(worker, returns=("at once",))
-
-
-def world_of(seed: int, *, sets_clocks: bool = True) -> World:
-    """The world of a seed: two of seven run Megatron's own loop."""
-    return (MegatronWorld if seed % 7 >= 5 else World)(seed, sets_clocks=sets_clocks)

@@ -118,10 +118,12 @@ class SimSupervisor:
         rank = self.rank
         if rank is None or rank.is_idle:
             return None
-        wait = Operation("world", rank.begun, "all_reduce") if rank.waits_since else None
-        wait = None if rank.is_stuck else wait
-        where = Whereabouts(self.member.device, wait=wait, begun={"world": rank.begun})
-        return self.step + 1, rank.plan.generation, False, where
+        return self.step + 1, rank.plan.generation, False, rank.whereabouts()
+
+    @property
+    def awaits_step(self) -> bool:
+        """Whether its rank is a guest's, and waits for the next order."""
+        return self.rank is not None and self.rank.awaits_step
 
     def receive(self, message: AgentMessage) -> None:
         """A message of the agent."""
@@ -150,7 +152,7 @@ class SimSupervisor:
             match effect:
                 case restarts.StartRank(plan, place):
                     self.world.clock.check(self.rank is None, "%s has two ranks", self.member)
-                    self.rank = SimRank(self, plan, place)
+                    self.rank = self.world.new_rank(self, plan, place)
                     self.rank.task.start()
                 case restarts.PauseRank():
                     self.rank.wants_pause = True
@@ -163,10 +165,11 @@ class SimSupervisor:
 
 
 class Collectives:
-    """The operations in which all ranks of one generation meet, by name."""
+    """The operations in which some `members` of one generation meet, by name. Others may wait for
+    the results too."""
 
-    def __init__(self, world: MegatronWorld, plan: Plan) -> None:
-        self._world, self._members = world, tuple(plan.members)
+    def __init__(self, world: MegatronWorld, members: Iterable[Member]) -> None:
+        self._world, self._members = world, tuple(members)
         self._words: dict[object, dict[Member, frozenset[object]]] = {}
         self._waiting: list[tuple[object, Member, Task, int]] = []
         self._is_broken = False
@@ -182,6 +185,7 @@ class Collectives:
         """Wait for the words of all ranks."""
 
         def wait(task: Task) -> None:
+            self._words.setdefault(name, {})
             self._waiting.append((name, member, task, task.token))
             self._wake()
 
@@ -220,9 +224,10 @@ class SimRank:
 
     def __init__(self, worker: SimSupervisor, plan: Plan, place: Coordinate) -> None:
         self.plan, self.member, self.place = plan, worker.member, place
-        self.number, self.size = plan.megatron_rank(place), len(plan.placement)
+        self.number, self.size = plan.megatron_rank(place), len(plan.whole_placement)
         self.state = Share(plan.resume_step - 1)
         self.wants_pause = self.is_idle = self.is_dead = self.is_stuck = False
+        self.awaits_step = False
         self.waits_since: float | None = None
         self.begun = 0
         self.task = Task(worker.process, self._life())
@@ -245,7 +250,17 @@ class SimRank:
         self.is_dead = self.is_idle = True
         self.waits_since = None
         self.task.cancel()
+        self.sever()
+
+    def sever(self) -> None:
+        """Its connections break."""
         self._group.cut()
+
+    def whereabouts(self) -> Whereabouts:
+        """Where its heartbeats say that it is."""
+        is_waiting = self.waits_since and not self.is_stuck
+        wait = Operation("world", self.begun, "all_reduce") if is_waiting else None
+        return Whereabouts(self.member.device, wait=wait, begun={"world": self.begun})
 
     def get_stuck(self) -> None:
         """Its GPU hangs, which looks like a wait for others."""
@@ -266,12 +281,15 @@ class SimRank:
 
     # The start.
 
+    def _join(self) -> Body:
+        yield self._sleep(0.3)
+        if not self._world.network.meets(self.plan.rendezvous, (self.member,)):
+            raise ConnectionError("the rendezvous does not answer")
+
     def _start(self) -> Body:
         plan, world = self.plan, self._world
         Task(self._memory.process, self._serve_requests()).start()
-        yield self._sleep(0.3)
-        if not world.network.meets(plan.rendezvous, (self.member,)):
-            raise ConnectionError("the rendezvous does not answer")
+        yield from self._join()
         yield from self._meet("built")
         self._phase_done(RecoveryPhase.REBUILD)
         if plan.snapshots.restore is not None or plan.checkpoint is not None:
@@ -287,7 +305,12 @@ class SimRank:
         self._phase_done(RecoveryPhase.RESHARD)
         if plan.snapshots.restore is not None:
             yield from self._commit_now()
+        yield from self._training_begins()
         self._phase_done(RecoveryPhase.RESUME)
+
+    def _training_begins(self) -> Body:
+        """What a job with guests does here is in `sim_guests`."""
+        yield from ()
 
     def _load(self) -> list[Share]:
         plan, save = self.plan, self._world.save
@@ -341,28 +364,34 @@ class SimRank:
                 yield from self._seal()
             if PAUSE in agreed:
                 yield from self._commit_now()
-                yield from self._meet("leave")
+                yield from self._leave(pauses=True)
                 self._worker.kill_rank()
                 return
             self._cast_ballot()
             self._take_snapshot()
             world.reached(self._worker, "voted")
         yield from self._count_vote()
-        yield from self._meet("end")
+        yield from self._leave(pauses=False)
         world.oracle.script_ended(self.state, is_early)
-        self._report(self.state.step)
+        self._report(self.state.step, is_saved=self._saved == self.state.step)
         if self._saved == self.state.step:
             yield from self._seal()
         if self._speaks_for_all:
             ended = ScriptEnded(self.plan.generation, self.member, self.state.step, is_early)
             self._worker.link.send(ended)
 
+    def _leave(self, *, pauses: bool) -> Body:
+        yield from self._meet("leave" if pauses else "end")
+
+    def _compute(self, step: int) -> Body:
+        self._world.reached(self._worker, "computing")
+        yield self._sleep(0.5)
+        self._world.script.runs(self, step)
+
     def _step(self, step: int) -> Body:
         world, clocks = self._world, self._worker.clocks
         started_at = clocks.now()
-        world.reached(self._worker, "computing")
-        yield self._sleep(0.5)
-        world.script.runs(self, step)
+        yield from self._compute(step)
         wrong = yield from self._meet(("gradients", step), world.script.corrupts(self, step))
         world.reached(self._worker, "prepared")
         since, now = min(wrong, default=self.state.corrupt_since), clocks.now()
@@ -382,10 +411,12 @@ class SimRank:
     def _speaks_for_all(self) -> bool:
         return self.number in (0, self.size - 1)
 
-    def _report(self, committed: int) -> None:
+    def _report(self, committed: int, *, is_saved: bool = False) -> None:
         link, awaited = self._worker.link, self._speaks_for_all
         while self._unreported and self._unreported[0].step <= committed:
             done = structs.replace(self._unreported.pop(0), awaited=awaited)
+            is_own = (done.step, done.generation) == (committed, self.plan.generation)
+            done = structs.replace(done, is_saved=is_saved and is_own)
             (link.send if awaited else link.send_later)(done)
 
     def _save(self) -> Body:
@@ -404,7 +435,7 @@ class SimRank:
         self._saved = step
 
     def _seal(self) -> Body:
-        self._report(self._saved)
+        self._report(self._saved, is_saved=True)
         if self.number == 0:
             self._world.injector.happened("sealing")
             yield self._sleep(0.1)
@@ -506,9 +537,11 @@ class SimRank:
         self._group.give(name, self.member, words)
         return (yield from self._wait(name))
 
-    def _wait(self, name: object) -> Generator[Wait, Any, frozenset[Any]]:
+    def _wait(
+        self, name: object, group: Collectives | None = None
+    ) -> Generator[Wait, Any, frozenset[Any]]:
         self.waits_since = self._clock.now
-        words = yield self._group.result(name, self.member)
+        words = yield (group or self._group).result(name, self.member)
         self.waits_since = None
         return words
 

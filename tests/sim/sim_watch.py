@@ -63,6 +63,8 @@ class Watch:
 def _heartbeat(worker: SimWorker) -> Heartbeat:
     doing, since = worker.doing(), worker.waits_since()
     activity = Activity.AWAITING_PLAN if doing is None else Activity.COMPUTING
+    if doing is not None and getattr(worker, "awaits_step", False):
+        activity = Activity.AWAITING_STEP
     step, generation, cold, whereabouts = doing or (0, 0, False, None)
     return Heartbeat(
         worker.member.device,

@@ -1,7 +1,8 @@
 """Recovery under every interleaving that a seed can think of, with the real decisions.
 
 ``make test`` plays 200 seeds, ``make chaos`` 2,000. EVERSTEP_SIM_SEEDS sets another number,
-EVERSTEP_SIM_SEED plays one alone. Two of seven seeds are jobs on Megatron's own loop.
+EVERSTEP_SIM_SEED plays one alone. Two of seven seeds are jobs on Megatron's own loop, and half of
+those may have guests.
 """
 
 from __future__ import annotations
@@ -11,7 +12,8 @@ from collections import Counter
 from collections.abc import Sequence
 
 import pytest
-from megatron_world import MegatronWorld, world_of
+from guest_world import GuestWorld
+from megatron_world import MegatronWorld
 from world import Ended, World
 
 from everstep.elastic.controller import generations
@@ -22,6 +24,11 @@ SEEDS = int(os.environ.get("EVERSTEP_SIM_SEEDS", "200"))
 
 HALVES = range(2)
 """Parts of the seeds that can be played side by side."""
+
+
+def world_of(seed: int, *, sets_clocks: bool = True) -> World:
+    kind = {5: MegatronWorld, 6: GuestWorld}.get(seed % 7, World)
+    return kind(seed, sets_clocks=sets_clocks)
 
 
 def seeds(half: int) -> Sequence[int]:
@@ -40,8 +47,10 @@ def few_plans(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("half", HALVES)
 def test_all_invariants_hold_for_all_seeds(half: int) -> None:
     played: dict[type[World], list[Ended]] = {World: [], MegatronWorld: []}
+    with_guests = 0
     for world in map(world_of, seeds(half)):
-        played[type(world)].append(world.run())
+        played[World if type(world) is World else MegatronWorld].append(world.run())
+        with_guests += any(plan.guests for plan in world.oracle.plans.values())
     if len(seeds(half)) < 100:
         return
     # The seeds must exercise recovery, and mostly a recovery that succeeds.
@@ -54,6 +63,7 @@ def test_all_invariants_hold_for_all_seeds(half: int) -> None:
         assert sum(each.leaders for each in ended) > 1.3 * len(ended)
     assert sum(each.salvages for each in played[World]) > 0.1 * len(played[World])
     assert any(each.outcome == "saved" for each in played[MegatronWorld])
+    assert with_guests > 0.25 * len(played[MegatronWorld])
 
 
 def decisions(world: World) -> list[tuple[float, str, str]]:
@@ -85,7 +95,7 @@ def test_wall_clocks_that_are_set_change_no_decision(monkeypatch: pytest.MonkeyP
     assert noted > 0
 
 
-@pytest.mark.parametrize("seed", [8, 12])
+@pytest.mark.parametrize("seed", [8, 12, 13])
 def test_a_seed_tells_the_same_story_twice(seed: int) -> None:
     first, second = world_of(seed), world_of(seed)
     assert first.run() == second.run()

@@ -1,0 +1,41 @@
+"""Planted bugs in jobs with guests: each is found, by the invariant that it breaks."""
+
+from __future__ import annotations
+
+import pytest
+from guest_world import GuestWorld
+from msgspec.structs import replace
+from violations import first_violation
+
+from everstep.elastic.controller import draining, megatron_job
+from everstep.elastic.controller.guest_refusal import GuestRefusal
+from everstep.elastic.protocol.plan import Plan
+
+
+def test_a_guest_that_computes_samples_of_whole_replicas_too_is_found(monkeypatch) -> None:
+    plan_restart = megatron_job.plan_restart
+
+    def with_one_more(*arguments):
+        plan = plan_restart(*arguments)
+        if not isinstance(plan, Plan):
+            return plan
+        guests = tuple(replace(each, microbatches=each.microbatches + 1) for each in plan.guests)
+        return replace(plan, snapshots=replace(plan.snapshots, guests=guests))
+
+    monkeypatch.setattr(megatron_job, "plan_restart", with_one_more)
+    assert "has the samples" in first_violation(world=GuestWorld)[0]
+
+
+def test_a_guest_that_never_grows_back_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    newcomers = draining.newcomers
+
+    def unless_all_replicas_run(shape, situation, plan):
+        return () if len(plan.rows) == shape.replicas else newcomers(shape, situation, plan)
+
+    monkeypatch.setattr(draining, "newcomers", unless_all_replicas_run)
+    assert "does not grow back" in first_violation(3, world=GuestWorld)[0]
+
+
+def test_a_new_leader_that_forgets_a_refusal_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(GuestRefusal, "recall", lambda *_: [])
+    assert "refused" in first_violation(5, world=GuestWorld)[0]

@@ -1,0 +1,103 @@
+"""What must hold in a job that may have guests, beyond what holds on Megatron's own loop.
+
+`MegatronOracle` checks that a group of replicas is always whole, and that committed steps are lost
+only with the memory of whole replicas. Here:
+
+- Every sample of a step is computed once.
+- Guests are refused only for a cause, and then for good. The journal says so once.
+- If only guests fail, no committed step is lost and the job completes.
+- Guests then become whole again when their devices have returned.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from megatron_oracle import MegatronOracle
+from sim_process import Process
+from sim_store import SimChange
+
+from everstep.elastic.controller.events import Finish, JournalEntry
+from everstep.elastic.protocol.messages import AgentRecord
+from everstep.elastic.protocol.plan import Plan
+
+if TYPE_CHECKING:
+    from guest_world import GuestWorld
+
+STEPS_TO_GROW = 3
+"""So many steps may begin with guests while all devices are there."""
+
+
+class GuestOracle(MegatronOracle):
+    """Knows all."""
+
+    _world: GuestWorld
+
+    def __init__(self, world: GuestWorld) -> None:
+        super().__init__(world)
+        self._ready: dict[int, int] = {}
+        self._quarantined: set[str] = set()
+        self._refused_by: set[str] = set()
+        self._is_refused = False
+        self._steps_with_all = 0
+
+    def observe(self, process: Process, change: SimChange, before: Any) -> None:
+        super().observe(process, change, before)
+        if isinstance(record := change.value, AgentRecord):
+            self._ready[record.node] = len(record.ready)
+        elif isinstance(before, AgentRecord):
+            self._ready[before.node] = 0
+
+    def noted(self, process: Process, note: JournalEntry) -> None:
+        is_known = bool(self._entries("guests_refused")) and not self._disk.has_failed
+        super().noted(process, note)
+        if note.event == "quarantined":
+            self._quarantined.add(note.fields["device"])
+        elif note.event == "quarantine_over":
+            self._quarantined.discard(note.fields["device"])
+        elif note.event == "guests_refused" and process.name == self._leader:
+            reason = note.fields["reason"]
+            self._clock.check(not is_known, "guests are refused twice: %s", reason)
+            has_cause = self._world.has_refused or "guests" in reason
+            self._clock.check(has_cause, "nobody refused guests: %s", reason)
+            self._is_refused |= not self._disk.has_failed
+
+    def _check_plan(self, plan: Plan) -> None:
+        reported = self._reported_step
+        super()._check_plan(plan)
+        check, shape = self._clock.check, self._shape
+        rules = shape.megatron
+        if self._world.only_guests_fail:
+            check(plan.resume_step > reported, "a guest's failure costs step %d", reported)
+        self._is_refused |= bool(plan.snapshots.why_no_guests) and not plan.snapshots.saves_first
+        check(not plan.guests or not self._is_refused, "guests run, though they were refused")
+        check(not plan.guests or not plan.snapshots.saves_first, "guests run in a last save")
+        for guest in plan.guests:
+            (degree,) = {plan.layout.replica(each).degree for each in guest.replicas}
+            check(
+                degree in rules.guests.degrees
+                and len({each // rules.replicas_together for each in guest.replicas}) == 1
+                and len(guest.replicas) % rules.context == 0
+                and len(guest.replicas) * degree < rules.replicas_together * shape.tensor
+                and guest.microbatches > 0,
+                "%s at TP%d cannot run",
+                *(guest, degree),
+            )
+
+    def computed(self, step: int, samples: list[int]) -> None:
+        """A whole rank has the gradients of these samples."""
+        is_right = sorted(samples) == list(range(self._shape.global_batch_size))
+        self._clock.check(is_right, "step %d has the samples %s", step, sorted(samples))
+
+    def step_begins(self, plan: Plan, step: int) -> None:
+        """Rank 0 begins a step."""
+        has_all = sum(self._ready.values()) == len(self._world.devices) and not self._quarantined
+        is_due = has_all and bool(plan.guests) and self._announced == plan.generation
+        self._steps_with_all = self._steps_with_all + 1 if is_due else 0
+        if self._world.only_guests_fail and step < self._shape.steps - 1:
+            self._clock.check(self._steps_with_all <= STEPS_TO_GROW, "a guest does not grow back")
+
+    def ended(self, finished: Finish, seen: int) -> None:
+        super().ended(finished, seen)
+        is_done = finished.outcome == "completed" or not self._world.only_guests_fail
+        self._clock.check(is_done, "only guests failed, but %s", finished.reason)
