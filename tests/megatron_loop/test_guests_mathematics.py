@@ -50,7 +50,11 @@ SLOW = {
     "biases, logits, no distributed optimizer": Case(
         f"{TP3} {LOCAL_LAYERS} --global-batch-size 9 --focus 1", 9, [3, 3, 2], script=FOCAL
     ),
-    "adopted experts": Case(f"{EP3} {BUCKETS} --moe-grouped-gemm {RECOMPUTED}", 6, [1] * 5),
+    "adopted experts, a skipped step": Case(
+        f"{EP3} {BUCKETS} --moe-grouped-gemm {RECOMPUTED} --iterations-to-skip 3 --train-iters 5",
+        6,
+        [1] * 5,
+    ),
     "adopted experts, per-token loss": Case(f"{EP3} --calculate-per-token-loss {MTP}", 6, [1] * 5),
     "routers and a padded sequence": Case(
         f"{TP3} {EXPERTS} {MTP} {MLA} {BUCKETS} --micro-batch-size 2 "
@@ -66,20 +70,23 @@ SLOW = {
         [2, 1],
         stages=2,
     ),
-    "context parallelism": Case(f"{TP2} {BUCKETS} --context-parallel-size 2", 8, [2, 2, 1, 1]),
+    "context parallelism": Case(
+        f"{TP2} {BUCKETS} --context-parallel-size 2 --bf16", 8, [2, 2, 1, 1], tolerance=5e-3
+    ),
     "two optimizer instances": Case(
         f"{TP2} {BUCKETS} --num-distributed-optimizer-instances 2", 8, [2, 2, 2]
     ),
-    "mean loss, frozen weights, a skipped step": Case(
-        f"{TP2} {BUCKETS} --mean-loss --freeze linear_fc1 --iterations-to-skip 3 --train-iters 5",
+    "mean loss, frozen weights": Case(
+        f"{TP2} {BUCKETS} --mean-loss --freeze linear_fc1",
         4,
         [2, 1],
     ),
-    "float16 with overflows": Case(
-        f"{TP2} {BUCKETS} --fp16 --initial-loss-scale 2097152 --hysteresis 1 --train-iters 7",
+    # Near the limit of float16, other shards may overflow a step sooner or later.
+    "a loss scale that grows": Case(
+        f"{TP2} {BUCKETS} --fp16 --initial-loss-scale 1024 --loss-scale-window 1",
         4,
         [2, 1],
-        tolerance=5e-3,
+        tolerance=1e-3,
     ),
 }
 

@@ -1,7 +1,6 @@
 """A snapshot has the state of features that Megatron-LM's functional suite does not cover."""
 
 import re
-from dataclasses import replace
 
 import pytest
 
@@ -40,19 +39,11 @@ def with_a_kill(folder, *flags, ranks=1, fault=None):
     return run_job(folder, *flags, gpus=ranks, faults=faults, transformer_engine=True)
 
 
-def is_gather_of_own_shard(report, flags):
-    """The precision-aware optimizer updates its shard within the buffer that is gathered in place.
-    The emulator counts all of that buffer as written, but the bytes of the shard stay the same."""
-    is_gather = "all_gather writes" in report.text and "copy_ reads" in report.text
-    return is_gather and PRECISION_AWARE in flags
-
-
 @pytest.mark.parametrize(("ranks", "flags"), FEATURES.values(), ids=FEATURES)
 def test_a_snapshot_restores(stock, tmp_path, ranks, flags):
     reference = stock(SHORT, flags, ranks=ranks, transformer_engine=True)
     job = with_a_kill(tmp_path, SHORT, flags, ranks=ranks)
-    reports = [each for each in job.reports if not is_gather_of_own_shard(each, flags)]
-    check_same_bits(replace(job, reports=reports), reference)
+    check_same_bits(job, reference)
     assert job.entries("plan")[-1]["snapshot"] is not None
 
 
