@@ -10,6 +10,12 @@ The part ``training`` shrinks the GPT and MoE cases and runs each on emulated GP
 Megatron, and under everstep with a rank killed in a backward pass. Both must end on the same bits.
 It needs the environment of `make conda-test`. The same --folder resumes it.
 
+The part ``guests`` asks the planner, for each GPT and MoE case with TP or EP above 1, whether a
+guest can follow the loss of one GPU. It lists the reasons of the others, and fails below 80 %.
+
+The part ``guest-training`` trains the shrunk cases that differ most, and takes a GPU away for good.
+With its guest, each must agree with stock Megatron within the rounding of its precision.
+
 The exit code is 1 if a part fails.
 """
 
@@ -21,13 +27,17 @@ import re
 import sys
 import tempfile
 from collections import Counter
+from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
 from benchmarks.megatron_suite.cases import Case, line_cases, suite_cases
 from benchmarks.megatron_suite.dry_runs import outcome_of, preload
+from benchmarks.megatron_suite.guest_training import check_guest_training
+from benchmarks.megatron_suite.reducing import check_reductions
 from benchmarks.megatron_suite.training import check_training
 
+PARTS = ("dry-run", "guests", "training", "guest-training")
 WRONGLY_REFUSED = "REFUSED, though Megatron accepts it"
 
 
@@ -53,6 +63,12 @@ def check_dry_runs(cases: list[Case], checkout: Path, loop: str) -> bool:
     return WRONGLY_REFUSED not in totals
 
 
+def _apart(check: Callable[..., bool], *arguments: object) -> bool:
+    """Dry runs import Megatron and hide the GPUs, which the trainings must not inherit."""
+    with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as process:
+        return process.submit(check, *arguments).result()
+
+
 def main() -> int:
     """Returns the exit code."""
     parser = argparse.ArgumentParser(
@@ -62,7 +78,7 @@ def main() -> int:
     parser.add_argument("--lines", type=Path, metavar="DIR", help="read these instead of its suite")
     parser.add_argument("--only", default="", metavar="PATTERN", help="the names that match")
     parser.add_argument("--loop", default="auto", choices=("auto", "megatron", "everstep"))
-    parser.add_argument("--part", choices=("dry-run", "training"), help="run only this one")
+    parser.add_argument("--part", choices=PARTS, help="run only this one")
     parser.add_argument("--folder", type=Path, metavar="DIR", help="keep the trainings here")
     parser.add_argument("--most-ranks", type=int, default=8, help="train no larger case")
     options = parser.parse_args()
@@ -71,15 +87,18 @@ def main() -> int:
     cases = [case for case in found if re.search(options.only, case.name)]
     if not cases:
         parser.error(f"{options.lines or checkout} has no launch line that matches")
-    has_passed = True
-    if options.part != "training":
-        # The dry runs import Megatron and hide the GPUs, which the trainings must not inherit.
-        with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as apart:
-            has_passed &= apart.submit(check_dry_runs, cases, checkout, options.loop).result()
-    if options.part != "dry-run":
-        folder = options.folder or Path(tempfile.mkdtemp(prefix="megatron-suite-"))
+    parts, has_passed = [options.part] if options.part else PARTS, True
+    if "dry-run" in parts:
+        has_passed &= _apart(check_dry_runs, cases, checkout, options.loop)
+    if "guests" in parts:
+        has_passed &= _apart(check_reductions, cases, checkout)
+    if {"training", "guest-training"} & {*parts}:
+        folder = (options.folder or Path(tempfile.mkdtemp(prefix="megatron-suite-"))).resolve()
         print(f"\nThe trainings are in {folder}; resume them with --folder {folder}")
-        has_passed &= check_training(cases, checkout, folder.resolve(), options.most_ranks)
+        if "training" in parts:
+            has_passed &= check_training(cases, checkout, folder, options.most_ranks)
+        if "guest-training" in parts:
+            has_passed &= check_guest_training(cases, checkout, folder)
     return 0 if has_passed else 1
 
 

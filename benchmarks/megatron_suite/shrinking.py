@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import replace
+from math import lcm
 from typing import Final
 
 from benchmarks.megatron_suite.cases import Case, Flags
@@ -131,6 +132,18 @@ def shrunk(case: Case) -> Case:
     if "--use-megatron-fsdp" in flags or "--use-torch-fsdp2" in flags:
         environment["CUDA_DEVICE_MAX_CONNECTIONS"] = "8"
     return replace(case, ranks=ranks, flags=dict(sorted(flags.items())), environment=environment)
+
+
+def with_two_groups(case: Case) -> Case:
+    """A shrunk case with as many replicas as a guest needs: one group to lose a GPU, and a whole
+    one. Its flags are sorted."""
+    flags = dict(case.flags)
+    tensor, pipeline, context, experts = (_number(flags, flag) for flag in _DEGREES[:4])
+    instances = _number(flags, "--num-distributed-optimizer-instances")
+    of_experts = experts * _number(flags, _DEGREES[4], tensor) * instances
+    stage = 2 * lcm(tensor * lcm(context, instances), of_experts)
+    _shrink_batches(flags, stage // (tensor * context))
+    return replace(case, ranks=stage * pipeline, flags=dict(sorted(flags.items())))
 
 
 def changes(case: Case, small: Case) -> str:

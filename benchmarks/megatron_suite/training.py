@@ -14,7 +14,7 @@ import subprocess
 import sys
 import sysconfig
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from importlib import import_module
 from importlib.metadata import distribution
 from pathlib import Path
@@ -57,7 +57,7 @@ def check_training(cases: Sequence[Case], checkout: Path, folder: Path, most_ran
             results.append((result, 1))
         else:
             alike[_digest(small)].append(case)
-    workshop = _Folder(folder, checkout)
+    workshop = Workshop(folder, checkout, _with_a_kill, SAME)
     firsts = _unlike_first([shrinking.shrunk(first) for first, *_ in alike.values()])
     for number, small in enumerate(firsts, 1):
         first, *others = alike[_digest(small)]
@@ -72,20 +72,34 @@ def check_training(cases: Sequence[Case], checkout: Path, folder: Path, most_ran
     return all(result.kind != DIFFERENT for result, _ in results)
 
 
-class _Folder:
-    """Runs cases, and keeps their results."""
+def _with_a_kill(*job: object) -> Result:
+    difference = import_module("tests.megatron_loop.suite_runs").difference(*job)
+    return Result(DIFFERENT, difference) if difference else Result(SAME)
 
-    def __init__(self, path: Path, checkout: Path) -> None:
+
+class Workshop:
+    """Runs cases as stock Megatron, and keeps their results. `compare` runs a case under everstep.
+    One that has ended with the kind `passed` is not run again."""
+
+    def __init__(
+        self, path: Path, checkout: Path, compare: Callable[..., Result], passed: str
+    ) -> None:
+        self._compare = compare
         path.mkdir(parents=True, exist_ok=True)
         self._path, self._file = path, path / "results.jsonl"
         self._code = _built_copy(checkout, path / "checkout")
         self._corpus = _write_corpus(path / "corpus")
         lines = map(json.loads, self._file.read_text().splitlines() if self._file.exists() else ())
-        self._passed = {line["digest"] for line in lines if line["kind"] == SAME}
+        self._passed = {
+            line["digest"]: Result(passed, line["reason"])
+            for line in lines
+            if line["kind"] == passed
+        }
 
     def result_of(self, case: Case) -> Result:
+        """How a shrunk case ends."""
         if (digest := _digest(case)) in self._passed:
-            return Result(SAME)
+            return self._passed[digest]
         result = self._run(case, self._path / digest)
         with self._file.open("a") as file:
             print(json.dumps({"name": case.name, "digest": digest, **result._asdict()}), file=file)
@@ -100,8 +114,7 @@ class _Folder:
         stock = runs.stock_run(folder / "stock", *job)
         if isinstance(stock, str):
             return Result(STOCK_FAILS, stock[:200])
-        difference = runs.difference(folder / "everstep", *job, stock)
-        return Result(DIFFERENT, difference) if difference else Result(SAME)
+        return self._compare(folder / "everstep", *job, stock)
 
 
 def _digest(case: Case) -> str:
