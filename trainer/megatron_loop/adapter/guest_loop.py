@@ -86,7 +86,7 @@ class GuestLoop:
         self._given: dict[str, Any] = {}
         around(arguments, "validate_args", _change_arguments)
         around(training, "get_megatron_optimizer", lambda _: None)
-        around(training, "get_optimizer_param_scheduler", lambda _: None)
+        around(training, "get_optimizer_param_scheduler", self._without_scheduler)
         around(training, "setup_model_and_optimizer", self._set_up)
         around(training, "train", self._train)
 
@@ -141,6 +141,11 @@ class GuestLoop:
         )
         counters().consumed_train_samples += batches.get_current_global_batch_size()
         return reports
+
+    def _without_scheduler(self, _: Call) -> None:
+        """Up to 0.20, it is the scheduler that turns --train-samples into iterations."""
+        if hasattr(self._training, "update_train_iters"):
+            self._training.update_train_iters(self._training.get_args())
 
     def _set_up(self, call: Call) -> Any:
         built = call()
