@@ -164,15 +164,20 @@ class Supervisor:
             if isinstance(last, Quiesced):
                 # The rank has paused. Its worker answers, once the GPU is free.
                 messages.pop()
-                rank.kill()
+                self._kill(rank)
             self._send(*messages)
+
+    def _kill(self, rank: Child) -> None:
+        """The worker sends its own heartbeats from now on. If they still showed the start of the
+        rank, the agent would take the whole generation for a start that hangs."""
+        self._show(Activity.AWAITING_PLAN, 0)
+        rank.kill()
 
     def _rank_ended(self, rank: Child) -> None:
         self._rank, code = None, rank.join()
         if not rank.is_killed:
             die_alike(code)
         end_orphans(but=self._standby)
-        self._show(Activity.AWAITING_PLAN, 0)
         self._decide(restarts.RankEnded())
 
     def _decide(self, event: restarts.Event, encoded: bytes = b"") -> None:
@@ -184,7 +189,7 @@ class Supervisor:
                     self._tell_rank(encoded)
                 case restarts.KillRank():
                     assert self._rank is not None
-                    self._rank.kill()
+                    self._kill(self._rank)
                 case Quiesced():
                     self._send(effect)
 

@@ -1,17 +1,21 @@
 """What a rank of Megatron's loop reports of itself, and what its rejected results mean."""
 
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
+from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.protocol.anomalies import AnomalyKind
 from everstep.elastic.protocol.plan import Doubt
 from everstep.elastic.protocol.topology import Member
+from everstep.elastic.worker.restarts import KillRank, StartRank
 from everstep.health.events import DeviceId
 from everstep.health.heartbeat import Activity
 from everstep.trainer.megatron_loop.adapter.rerun import Finding
 from everstep.trainer.megatron_loop.reruns import verdict
 from everstep.trainer.megatron_loop.stand_in import PLACE, StandIn
+from everstep.trainer.megatron_loop.supervisor import Supervisor
 from everstep.trainer.megatron_loop.watch import RankLog
 
 OLD, NEW = (Member(DeviceId(0, 0), 1),), (Member(DeviceId(0, 1), 1),)
@@ -73,3 +77,13 @@ def test_a_worker_speaks_for_a_silent_rank_only_while_that_uses_the_cpu(log):
     where = beat.whereabouts
     assert (where.rank, where.is_waiting, where.stack) == (5, True, (PLACE,))
     assert stand_in.heartbeat(13.0, cpu_seconds=6.01) is None
+
+
+def test_a_worker_whose_killed_rank_takes_long_to_exit_has_no_deadline():
+    worker = Supervisor(Mock(), Mock(member=OLD[0], health=HealthConfig(), faults=()), Mock())
+    worker._fork_standby, worker._restarts, shown = Mock(), Mock(), []
+    for effect in StartRank(Mock(generation=1), Mock()), KillRank():
+        worker._restarts.handle.return_value = [effect]
+        worker._decide(Mock())
+        shown.append(worker._log.heartbeat(0.0).current.activity)
+    assert shown == [Activity.REBUILD, Activity.AWAITING_PLAN]
