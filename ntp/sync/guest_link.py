@@ -3,7 +3,8 @@
 The ranks of a pipeline stage, whole ones and guests, share one NCCL communicator, on which they
 only send and receive. NCCL has no tags, so messages are posted in one planned order:
 
-- A whole rank posts all its messages of a flow in one batch, and continues to train.
+- A whole rank posts all its messages of one direction in one batch, and continues to train. With
+  CUDA_DEVICE_MAX_CONNECTIONS=1, a second batch would wait at the head of the GPU's only queue.
 - A guest's rank handles one message at a time, in ascending order of its peers.
 
 So the lowest whole rank that is not done is always the one that its guests are at, and no cycle of
@@ -14,7 +15,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import timedelta
-from itertools import accumulate
+from itertools import accumulate, chain
+from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 import torch
@@ -36,8 +38,9 @@ class Held(NamedTuple):
 
 
 class Route(NamedTuple):
-    """A message to or from `peer`, by the `views` that it is packed from or unpacked into."""
+    """A message of a `flow` to or from `peer`, with the `views` that it has the values of."""
 
+    flow: str
     peer: int
     views: list[Tensor]
 
@@ -51,6 +54,7 @@ class Route(NamedTuple):
 class Packed(NamedTuple):
     """A route with its buffer: the `message`, and the part of it that goes with each view."""
 
+    flow: str
     message: Message
     pairs: list[tuple[Tensor, Tensor]]
 
@@ -62,7 +66,8 @@ class Packed(NamedTuple):
             buffer[start : start + view.nbytes].view(view.dtype).view(view.shape)
             for start, view in zip(starts, route.views, strict=True)
         )
-        return cls(Message(route.peer, buffer[:size]), list(zip(route.views, parts, strict=True)))
+        message = Message(route.peer, buffer[:size])
+        return cls(route.flow, message, list(zip(route.views, parts, strict=True)))
 
     def pack(self) -> None:
         """Copy the views into the message."""
@@ -70,15 +75,23 @@ class Packed(NamedTuple):
             part.copy_(view)
 
 
-def routes(own: Sequence[Held], peers: Mapping[int, Sequence[Block]], gives: bool) -> list[Route]:
-    """The messages of a rank that `gives` or takes its `own` blocks, in the planned order."""
+def routes(
+    flow: str, own: Sequence[Held], peers: Mapping[int, Sequence[Block]], gives: bool
+) -> list[Route]:
+    """The messages of a rank that `gives` or takes its `own` blocks of a flow."""
     blocks, found = [each.block for each in own], []
-    for peer, theirs in sorted(peers.items()):
+    for peer, theirs in peers.items():
         shared = pieces(blocks, theirs) if gives else pieces(theirs, blocks)
         for message in in_messages(shared, MESSAGE_ELEMENTS):
             held = ((own[each.given if gives else each.taken], each.box) for each in message)
-            found.append(Route(peer, [it.values[box.slices_in(it.block.box)] for it, box in held]))
+            views = [it.values[box.slices_in(it.block.box)] for it, box in held]
+            found.append(Route(flow, peer, views))
     return found
+
+
+def in_planned_order(*flows: Iterable[Route]) -> list[Route]:
+    """The messages of flows that travel together: by peer, and for each peer flow after flow."""
+    return sorted(chain(*flows), key=attrgetter("peer"))
 
 
 class Link:
@@ -88,8 +101,9 @@ class Link:
         options = dist.ProcessGroupNCCL.Options()
         # The health monitor ends a wait that is too long, and knows whom to blame.
         options._timeout = timedelta(days=365)
-        self._group: Any = dist.ProcessGroupNCCL(store, rank, size, options)
-        self._group.allreduce([torch.zeros(1, device="cuda")], dist.AllreduceOptions()).wait()
+        group: Any = dist.ProcessGroupNCCL(store, rank, size, options)
+        self._group = group
+        group.allreduce([torch.zeros(1, device="cuda")], dist.AllreduceOptions()).wait()
         # NCCL blocks the host in the first message between two ranks, so that is sent now.
         peers = sorted(peers)
         sends, receives = ([Message(p, torch.zeros(1, device="cuda")) for p in peers] for _ in "sr")
@@ -102,11 +116,11 @@ class Link:
 
 
 class AllAtOnce:
-    """A flow on a whole rank. Nothing in it makes the host wait."""
+    """Flows that travel together, on a whole rank. Nothing in it makes the host wait."""
 
     def __init__(self, link: Link, all_routes: Sequence[Route]) -> None:
         self._link = link
-        self._packed = [Packed.of(each, _buffer(each.offsets[-1])) for each in all_routes]
+        self._packed = [Packed.of(each, buffer_for([each])) for each in all_routes]
         self._messages = [each.message for each in self._packed]
         self._work: Any = None
 
@@ -121,13 +135,13 @@ class AllAtOnce:
         """Start to receive."""
         self._work = self._link.post(receives=self._messages) if self._messages else None
 
-    def add(self, factor: Tensor | None = None) -> None:
-        """Add what was received, times `factor`, to the values. It can be added again.
+    def add(self, flow: str, factor: Tensor | None = None) -> None:
+        """Add what was received of a flow, times `factor`, to the values. It can be added again.
 
         All copies of an element add the same numbers in the same order, so their bits stay equal.
         """
         self.wait()
-        for view, part in (pair for each in self._packed for pair in each.pairs):
+        for view, part in (pair for it in self._packed if it.flow == flow for pair in it.pairs):
             if factor is None:
                 view.add_(part)
             else:
@@ -141,26 +155,26 @@ class AllAtOnce:
 
 
 class OneByOne:
-    """The flows on a guest's rank, by their names."""
+    """Flows that travel together, on a guest's rank. They share the `buffer` of one message."""
 
-    def __init__(self, link: Link, flows: Mapping[str, Sequence[Route]]) -> None:
-        sizes = (route.offsets[-1] for each in flows.values() for route in each)
-        buffer, self._link = _buffer(max(sizes, default=0)), link
-        self._flows = {name: [Packed.of(r, buffer) for r in each] for name, each in flows.items()}
+    def __init__(self, link: Link, all_routes: Sequence[Route], buffer: Tensor) -> None:
+        self._link, self._packed = link, [Packed.of(each, buffer) for each in all_routes]
 
-    def send(self, flow: str) -> None:
-        """Send the values of a flow."""
-        for each in self._flows[flow]:
+    def send(self) -> None:
+        """Send the values."""
+        for each in self._packed:
             each.pack()
             self._link.post(sends=[each.message]).wait()
 
-    def receive(self, flow: str) -> None:
-        """Overwrite the values of a flow with what arrives."""
-        for each in self._flows[flow]:
+    def receive(self) -> None:
+        """Overwrite the values with what arrives."""
+        for each in self._packed:
             self._link.post(receives=[each.message]).wait()
             for view, part in each.pairs:
                 view.copy_(part)
 
 
-def _buffer(size: int) -> Tensor:
+def buffer_for(all_routes: Iterable[Route]) -> Tensor:
+    """A buffer into which any one of these messages fits."""
+    size = max((each.offsets[-1] for each in all_routes), default=0)
     return torch.zeros(size, dtype=torch.uint8, device="cuda")

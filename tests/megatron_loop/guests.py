@@ -23,8 +23,15 @@ SETTINGS = ("megatron.damaged_replicas=guest", "megatron.network_gbps=1e12")
 def run_with_guests(folder, *flags, settings=(), patches=(), **options):
     """As `run_job`, with Transformer Engine and the script that writes down its samples."""
     options = {"script": SCRIPT, "transformer_engine": True} | options
-    patches = (partial(record_weights, folder), *patches)
+    patches = (partial(record_weights, folder), shorten_messages, *patches)
     return run_job(folder, *flags, settings=(*SETTINGS, *settings), patches=patches, **options)
+
+
+def shorten_messages():
+    """A patch: as in a large model, two ranks need several messages, which must keep their order."""
+    from everstep.ntp.sync import guest_link
+
+    guest_link.MESSAGE_ELEMENTS = 2000
 
 
 def degrees(job):

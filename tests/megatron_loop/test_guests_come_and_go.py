@@ -33,7 +33,8 @@ EP2 = f"{EXPERTS} --expert-model-parallel-size 2"
             marks=pytest.mark.chaos,
         ),
         pytest.param(
-            *(TP2_PP2, 4, 2, (0, 2), [[2, 2, 2], [1, 2, 2], [1, 2, 1]]),
+            # The first loss idles a GPU of the other stage, which is a spare for the second.
+            *(TP2_PP2, 4, 2, (0, 2), [[2, 2, 2], [1, 2, 2], [1, 2, 2]]),
             id="TP2 x PP2 x DP3",
             marks=pytest.mark.chaos,
         ),

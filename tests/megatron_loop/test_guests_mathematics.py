@@ -1,5 +1,6 @@
 """A job with a guest computes what stock Megatron computes, whatever its model and its flags."""
 
+import re
 from typing import NamedTuple
 
 import pytest
@@ -62,7 +63,9 @@ SLOW = {
         6,
         [3, 2],
     ),
-    "packed sequences": Case(f"{TP3} {LLAMA} --documents --micro-batch-size 2", 6, [3, 2]),
+    "packed sequences": Case(
+        f"{TP3} {LLAMA} --documents --micro-batch-size 2 --count-lengths", 6, [3, 2]
+    ),
     "unequal virtual stages": Case(
         f"{TP2} {BUCKETS} --sequence-parallel --pipeline-model-parallel-size 2 --num-layers 5 "
         "--pipeline-model-parallel-layout Et|tt|t|tL --global-batch-size 12",
@@ -81,6 +84,13 @@ SLOW = {
         4,
         [2, 1],
     ),
+    # The guest has no microbatch of the first steps, and Megatron runs each step twice.
+    "a batch that grows, reruns": Case(
+        f"{TP2} {BUCKETS} --step-batch-size-schedule 0:2,64:8 --calculate-per-token-loss "
+        "--rerun-mode report_determinism_stats --samples 200",
+        4,
+        [2, 1],
+    ),
     # Near the limit of float16, other shards may overflow a step sooner or later.
     "a loss scale that grows": Case(
         f"{TP2} {BUCKETS} --fp16 --initial-loss-scale 1024 --loss-scale-window 1",
@@ -91,16 +101,27 @@ SLOW = {
 }
 
 
+def operations(log):
+    """Megatron's count of floating-point operations, which depends on the lengths of documents."""
+    return float(re.findall(r"floating point operations: (\S+)", log)[-1])
+
+
 @pytest.mark.parametrize(
     "case",
     [pytest.param(case, id=name) for name, case in QUICK.items()]
     + [pytest.param(case, id=name, marks=pytest.mark.chaos) for name, case in SLOW.items()],
 )
 def test_a_guest_computes_what_stock_megatron_does(stock, tmp_path, case):
-    flags, replicas = (SHORT, case.flags), case.gpus // (case.degrees[0] * case.stages)
+    has_schedule = "--step-batch-size-schedule" in case.flags
+    flags = (SHORT.replace("--global-batch-size 8", "") if has_schedule else SHORT, case.flags)
+    replicas = case.gpus // (case.degrees[0] * case.stages)
     faults = [kill(1, "forward", replicas - 1)]
     job = run_with_guests(tmp_path, *flags, gpus=case.gpus, faults=faults, script=case.script)
     assert degrees(job)[1:] == [case.degrees], job.run.output
     reference = stock(*flags, ranks=case.gpus, script=case.script, transformer_engine=True)
     check_like_stock(job, reference, tolerance=case.tolerance, stages=case.stages)
     assert len(steps_with_equal_weights(job)) >= 3
+    if case.script == SCRIPT:
+        assert operations(job.run.output) == operations(
+            (reference.folder / "rank-0.log").read_text()
+        )

@@ -8,6 +8,7 @@ weights, runs its microbatches, and sends the gradients to the ranks that own th
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import chain
 from typing import Any, NoReturn
 
 from msgspec.structs import replace
@@ -15,7 +16,7 @@ from msgspec.structs import replace
 from everstep.elastic.protocol.messages import PhaseDone, RecoveryPhase, StepDone
 from everstep.elastic.worker.link import AgentLink
 from everstep.health.heartbeat import Activity
-from everstep.ntp.sync.guest_link import OneByOne
+from everstep.ntp.sync.guest_link import OneByOne, buffer_for
 from everstep.trainer.megatron_loop.adapter.fewer_replicas_batch import Replicas
 from everstep.trainer.megatron_loop.adapter.guest_blocks import Shards
 from everstep.trainer.megatron_loop.adapter.guest_figures import Buffers, Sums
@@ -57,6 +58,10 @@ class GuestRank:
         self._padded = PaddedModel(assignment.degree, width, meeting.vocabulary)
         self._loop = GuestLoop(self, watch.with_faults)
         self._model: list[Any] = []
+        self._buffers: Buffers
+        self._sums: Sums
+        self._weights: OneByOne
+        self._gradients: OneByOne
         self._times: dict[int, tuple[float, Callable[[], float]]] = {}
         """How long each step took here that is not yet reported, and its own seconds."""
         self.has_computed = False
@@ -75,17 +80,7 @@ class GuestRank:
 
     def train(self) -> NoReturn:
         """Compute the steps that rank 0 orders."""
-        shards = Shards(self._model, self._padded.key_copies)
-        buffers, sums = Buffers(self._model), Sums(self._model)
-        flows = {
-            FROZEN: shards.taken(trained=False),
-            WEIGHTS: shards.taken(),
-            BUFFERS: [buffers.held],
-            GRADIENTS: shards.given(of_gradient=True),
-            SUMS: sums.given(),
-        }
-        exchange = OneByOne(*self._meeting.connect(flows))
-        exchange.receive(FROZEN)
+        self._connect()
         self._phase_done(RecoveryPhase.RESUME)
         while True:
             self._watch.show(Activity.AWAITING_STEP)
@@ -95,24 +90,35 @@ class GuestRank:
             if order.progress is None:
                 self._meeting.say_goodbye()
                 raise Paused if order.pauses else Dismissed
-            self._compute(order.progress, exchange, buffers, sums)
+            self._compute(order.progress)
 
-    def _compute(
-        self, progress: Progress, exchange: OneByOne, buffers: Buffers, sums: Sums
-    ) -> None:
-        clock = self._assignment.spec.clock
+    def _connect(self) -> None:
+        shards = Shards(self._model, self._padded.key_copies)
+        self._buffers, self._sums = Buffers(self._model), Sums(self._model)
+        flows = {
+            FROZEN: shards.taken(trained=False),
+            WEIGHTS: shards.taken(),
+            BUFFERS: [self._buffers.held],
+            GRADIENTS: shards.given(of_gradient=True),
+            SUMS: self._sums.given(),
+        }
+        link, routes = self._meeting.connect(flows)
+        buffer = buffer_for(chain(*routes))
+        frozen, self._weights, self._gradients = (OneByOne(link, each, buffer) for each in routes)
+        frozen.receive()
+
+    def _compute(self, progress: Progress) -> None:
+        clock, sums = self._assignment.spec.clock, self._sums
         began = clock.now()
         self._watch.show(Activity.COMPUTING, progress.step)
-        exchange.receive(WEIGHTS)
-        exchange.receive(BUFFERS)
+        self._weights.receive()
         full_count = self._loop.advance_to(progress, self._number)
         sums.clear()
-        loss_scale, added_tokens = buffers.distribute(), self._padded.added_tokens
+        loss_scale, added_tokens = self._buffers.distribute(), self._padded.added_tokens
         reports = self._loop.compute(loss_scale, added_tokens, sums.keep_counts)
         sums.keep_losses(reports, len(self._replicas().share(full_count)))
         self._watch.show(Activity.GRADIENT_SYNC)
-        exchange.send(GRADIENTS)
-        exchange.send(SUMS)
+        self._gradients.send()
         self._times[progress.step] = clock.now() - began, self._watch.own_seconds()
         self.has_computed = True
 

@@ -34,8 +34,8 @@ from everstep.trainer.megatron_loop.guest_meeting import (
 )
 
 
-class WithoutGuests:
-    """A whole rank in a generation that has no guests. It only finds out whether it could have."""
+class GuestCheck:
+    """What every whole rank does about guests: it finds out whether the job can have any."""
 
     def __init__(self, assignment: Assignment, link: AgentLink) -> None:
         self._assignment, self._link = assignment, link
@@ -45,9 +45,9 @@ class WithoutGuests:
         """The model is built, and has its weights."""
         self._state = state
 
-    def training_begins(self, has_step_callbacks: bool) -> None:
-        """The data loaders are built too."""
-        if why := self._why_no_guests(has_step_callbacks):
+    def training_begins(self, callback: str) -> None:
+        """The data loaders are built too. The script may have a `callback` in Megatron's loop."""
+        if why := self._why_no_guests(callback):
             assignment = self._assignment
             self._link.send(GuestsRefused(assignment.plan.generation, assignment.spec.member, why))
 
@@ -60,19 +60,23 @@ class WithoutGuests:
     def dismiss(self, *, pauses: bool) -> None:
         """No step follows in this generation."""
 
-    def _why_no_guests(self, has_step_callbacks: bool) -> str:
+    def _why_no_guests(self, callback: str) -> str:
         """The flags do not show all that a guest needs. One rank of each stage looks."""
         plan, place = self._assignment.plan, self._assignment.place
         is_first = (place.replica, place.slot) == (plan.whole_replicas[0], 0)
         if self._assignment.snapshots.why_no_guests or not is_first:
             return ""
-        if has_step_callbacks:
-            return "the script has an on_train_step_start callback, which no guest would run"
+        if callback and self._assignment.config.megatron.damaged_replicas != "guest":
+            return (
+                f"the script has an {callback} callback, which no guest would run; if it changes "
+                "neither model nor loss, set megatron.damaged_replicas to guest"
+            )
         return why_not_padded(self._state.model)
 
 
-class GuestExchange(WithoutGuests):
-    """The `adapter.guest_steps.Listener` of a whole rank. Make it before the script runs."""
+class GuestExchange(GuestCheck):
+    """The same in a generation with guests, where it is also the `adapter.guest_steps.Listener`.
+    Make it before the script runs."""
 
     def __init__(
         self,
@@ -88,7 +92,8 @@ class GuestExchange(WithoutGuests):
         self._has_indexes = bool(assignment.snapshots.holders)
         self._buffers: Buffers
         self._sums: Sums
-        self._flows: dict[str, AllAtOnce] = {}
+        self._weights: AllAtOnce
+        self._gradients: AllAtOnce
         self._committed: list[StepDone] = []
         self._is_receiving = False
         guest_steps.install(self, replicas)
@@ -101,9 +106,9 @@ class GuestExchange(WithoutGuests):
         if self._has_indexes:
             self._order(state.iteration)
 
-    def training_begins(self, has_step_callbacks: bool) -> None:
+    def training_begins(self, callback: str) -> None:
         """Connect to the guests, and send them what never changes."""
-        if why := self._why_no_guests(has_step_callbacks):
+        if why := self._why_no_guests(callback):
             raise GuestUnfit(why)
         if not self._has_indexes:
             self._order(self._state.iteration)
@@ -117,8 +122,7 @@ class GuestExchange(WithoutGuests):
             SUMS: self._sums.taken(),
         }
         link, routes = self._meeting.connect(flows)
-        self._flows = {flow: AllAtOnce(link, each) for flow, each in routes.items()}
-        frozen = self._flows.pop(FROZEN)
+        frozen, self._weights, self._gradients = (AllAtOnce(link, each) for each in routes)
         frozen.send()
         frozen.wait()
 
@@ -126,26 +130,24 @@ class GuestExchange(WithoutGuests):
         """Order the step. The weights travel while this rank computes."""
         self._order(step)
         self._buffers.collect(self._state.loss_scale)
-        self._flows[WEIGHTS].send()
-        self._flows[BUFFERS].send()
+        self._weights.send()
         self._is_receiving = False
 
     def last_microbatch_begins(self) -> None:
         """The gradients travel beside it. A rerun of the step uses those that have arrived."""
         if not self._is_receiving:
-            self._flows[GRADIENTS].receive()
-            self._flows[SUMS].receive()
+            self._gradients.receive()
             self._is_receiving = True
 
     def counts_are_summed_next(self, tokens: Tensor | None) -> None:
         """Add the guests' tokens to this rank's."""
         self._sums.clear()
-        self._flows[SUMS].add()
+        self._gradients.add(SUMS)
         self._sums.add_counts(tokens)
 
     def gradients_reduced(self, reports: Reports, full_count: int, factor: Tensor | None) -> None:
         """Add the guests' gradients, times `factor`, and their losses."""
-        self._flows[GRADIENTS].add(factor)
+        self._gradients.add(GRADIENTS, factor)
         replicas = self._replicas()
         self._sums.add_losses(reports, len(replicas.share(full_count)), full_count * replicas.full)
 
@@ -158,6 +160,7 @@ class GuestExchange(WithoutGuests):
         if self._gives_orders:
             self._meeting.publish(Order(None, tuple(self._committed), pauses))
             self._meeting.await_goodbyes()
+            self._gives_orders = False
 
     def _order(self, step: int) -> None:
         if self._gives_orders:

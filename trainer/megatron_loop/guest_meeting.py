@@ -7,7 +7,7 @@ evaluation or a save takes, and no whole rank ever waits for the store once trai
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 import torch.distributed as dist
@@ -15,7 +15,7 @@ import torch.distributed as dist
 from everstep.elastic.protocol.messages import StepDone
 from everstep.elastic.protocol.snapshots import Guest
 from everstep.ntp.layout.guest_routes import Block, misfit
-from everstep.ntp.sync.guest_link import Held, Link, Route, routes
+from everstep.ntp.sync.guest_link import Held, Link, Route, in_planned_order, routes
 from everstep.trainer.megatron_loop.adapter.state import Progress
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.errors import GuestUnfit
@@ -40,6 +40,14 @@ class Order(msgspec.Struct, frozen=True):
     progress: Progress | None
     committed: tuple[StepDone, ...] = ()
     pauses: bool = False
+
+
+class Routes(NamedTuple):
+    """A rank's messages: of the first step only, of the start of each step, and of its end."""
+
+    once: list[Route]
+    weights: list[Route]
+    gradients: list[Route]
 
 
 class Meeting:
@@ -78,8 +86,8 @@ class Meeting:
         ranks = range(self._assignment.world_size, len(self._assignment.plan.placement))
         self._store.wait([f"gone {rank}" for rank in ranks])
 
-    def connect(self, flows: Mapping[str, Sequence[Held]]) -> tuple[Link, dict[str, list[Route]]]:
-        """Meet the other ranks of this pipeline stage; returns the routes of each flow.
+    def connect(self, flows: Mapping[str, Sequence[Held]]) -> tuple[Link, Routes]:
+        """Meet the other ranks of this pipeline stage, with what this one holds of each flow.
 
         Raises GuestUnfit unless each element that this rank takes comes exactly once.
         """
@@ -106,6 +114,10 @@ class Meeting:
             peers = {
                 peer: each[flow] for tables in worlds.values() for peer, each in tables.items()
             }
-            found[flow] = routes(held, peers, gives)
+            found[flow] = routes(flow, held, peers, gives)
         linked = {route.peer for each in found.values() for route in each}
-        return Link(store, rank, len(places), linked), found
+        return Link(store, rank, len(places), linked), Routes(
+            in_planned_order(found[FROZEN]),
+            in_planned_order(found[WEIGHTS], found[BUFFERS]),
+            in_planned_order(found[GRADIENTS], found[SUMS]),
+        )

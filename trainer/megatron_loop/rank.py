@@ -38,7 +38,7 @@ from everstep.trainer.megatron_loop.adapter.loop import CheckpointUnusable
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.errors import Dismissed, GuestUnfit, Paused, is_lost_peer
 from everstep.trainer.megatron_loop.guest import GuestRank
-from everstep.trainer.megatron_loop.guest_exchange import GuestExchange, WithoutGuests
+from everstep.trainer.megatron_loop.guest_exchange import GuestCheck, GuestExchange
 from everstep.trainer.megatron_loop.guest_meeting import Meeting
 from everstep.trainer.megatron_loop.reruns import Reruns
 from everstep.trainer.megatron_loop.signals import outlive_managers_signals
@@ -92,7 +92,7 @@ def _prepare(assignment: Assignment) -> None:
 
 
 def _run_whole(assignment: Assignment, link: AgentLink, watch: Watch) -> None:
-    spec, guests = assignment.spec, WithoutGuests(assignment, link)
+    spec, guests = assignment.spec, GuestCheck(assignment, link)
     store = worlds.join(assignment)
     if assignment.world_size < assignment.config.parallel.devices:
         replicas = worlds.share_the_batch(assignment)
@@ -111,7 +111,13 @@ def _run_whole(assignment: Assignment, link: AgentLink, watch: Watch) -> None:
         steps.receive(message)
 
     link.start(receive)
-    _run_script(assignment)
+    try:
+        _run_script(assignment)
+    except torch.OutOfMemoryError as error:
+        if not assignment.plan.guests:
+            raise
+        # The GPU is not to blame, and without the buffers for guests the job may fit.
+        raise GuestUnfit(f"beside guests, a whole replica raised {_told(error)}") from None
     _exit_as_python_does()
     steps.script_ended()
 

@@ -39,7 +39,7 @@ from everstep.trainer.megatron_loop.adapter.state import TrainingState
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.errors import Paused
-from everstep.trainer.megatron_loop.guest_exchange import WithoutGuests
+from everstep.trainer.megatron_loop.guest_exchange import GuestCheck
 from everstep.trainer.megatron_loop.loggers import Loggers
 from everstep.trainer.megatron_loop.restore import Restore
 from everstep.trainer.megatron_loop.snapshots import Small, Snapshots
@@ -65,7 +65,7 @@ class Steps:
         link: AgentLink,
         watch: Watch,
         job_started: float,
-        guests: WithoutGuests,
+        guests: GuestCheck,
     ) -> None:
         self._assignment, self._link, self._watch, self._guests = assignment, link, watch, guests
         self._loggers = Loggers(assignment.logs / "loggers")
@@ -145,7 +145,7 @@ class Steps:
         if assignment.snapshots.restore is not None:
             self._state.load_random_states()
             self.commit_now()
-        self._guests.training_begins(self._loop.has_step_callbacks)
+        self._guests.training_begins(self._loop.training_callback)
         print(mark_of(assignment.rank, assignment.plan.generation, TRAINS))
         self._phase_done(RecoveryPhase.RESUME)
 
@@ -341,6 +341,8 @@ class Steps:
         assignment = self._assignment
         self._watch.show(Activity.SAVING)
         self._count_vote()
+        # Without --save nothing holds the last step, so no guest may fail it once it is reported.
+        self._guests.dismiss(pauses=False)
         self._share_figures("end")
         self._report(self._done, is_saved=self._done in self._unsealed)
         if self._unsealed:

@@ -1,7 +1,8 @@
 """The small tensors that travel between the whole replicas and a guest in every step.
 
 A guest needs the buffers of the model and the loss scale. The whole replicas need what Megatron
-sums over all replicas besides gradients: the tokens, the tokens of each expert, and the losses.
+sums over all replicas besides gradients: the tokens, the tokens of each expert, the lengths of
+packed sequences, and the losses.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from everstep.trainer.megatron_loop.errors import GuestUnfit
 PRIVATE = (
     "megatron.core.transformer.moe.router:TopKRouter._maintain_float32_expert_bias",
     "megatron.core.transformer.moe.router:TopKRouter.local_tokens_per_expert",
+    "megatron.training.training:_seqlen_stats_in_iteration",
 )
 MOST_REPORTED: Final = 256
 """So many values may a loss function report."""
@@ -57,10 +59,10 @@ class Buffers:
         """On a guest's rank, when they have arrived; returns the loss scale."""
         for router in _counting_routers(self._model):
             router._maintain_float32_expert_bias()
-        loss_scale, *parts = self.held.values.split(self._sizes)
+        _, *parts = self.held.values.split(self._sizes)
         for part, (holder, key) in zip(parts, self._places, strict=True):
             holder[key].view(-1).copy_(part)
-        return loss_scale.float()
+        return self.held.values[:1].float()
 
 
 class Sums:
@@ -74,8 +76,9 @@ class Sums:
         self._routers = _counting_routers(model)
         self._sizes = [router.local_tokens_per_expert.numel() for router in self._routers]
         self._experts = _vector("tokens of each expert", sum(self._sizes))
-        self._losses = _vector("tokens and losses", 1 + 2 * MOST_REPORTED)
-        self._tokens, self._reported = self._losses.values[0], self._losses.values[1:].view(-1, 2)
+        self._losses = _vector("tokens and losses", 3 + 2 * MOST_REPORTED)
+        tokens, self._lengths, reported = self._losses.values.tensor_split([1, 3])
+        self._tokens, self._reported = tokens[0], reported.view(-1, 2)
 
     def given(self) -> list[Held]:
         """Those of a guest's rank. Tensor-parallel ranks have equal losses, but other experts."""
@@ -97,6 +100,9 @@ class Sums:
         """On a guest's rank, before Megatron finalizes the gradients and resets the counts."""
         if tokens is not None:
             self._tokens.copy_(tokens)
+        if (lengths := _lengths_of_documents()) is not None:
+            self._lengths.copy_(lengths)
+            lengths.zero_()
         for router, part in zip(
             self._routers, self._experts.values.split(self._sizes), strict=True
         ):
@@ -106,6 +112,8 @@ class Sums:
         """On a whole rank, before Megatron sums them over its replicas."""
         if tokens is not None:
             tokens += self._tokens.to(tokens.dtype)
+        if (lengths := _lengths_of_documents()) is not None:
+            lengths += self._lengths
         for router, part in zip(
             self._routers, self._experts.values.split(self._sizes), strict=True
         ):
@@ -132,6 +140,8 @@ class Sums:
 
     def _by_name(self, reports: Reports) -> list[tuple[str, Tensor]]:
         names = sorted(reports[0]) if reports else []
+        if "_samples_seen" in names:
+            raise GuestUnfit("the loss function counts the samples of a step, in _samples_seen")
         if len(names) > MOST_REPORTED:
             raise GuestUnfit(f"the loss function reports more than {MOST_REPORTED} values")
         return list(zip(names, self._reported, strict=False))
@@ -140,6 +150,14 @@ class Sums:
 def _vector(name: str, size: int) -> Held:
     values = torch.zeros(size, dtype=torch.float64, device="cuda")
     return Held(Block(f"{size} {name}", Box((0,), (size,)), (size,)), values)
+
+
+def _lengths_of_documents() -> Tensor | None:
+    """Their sum and that of their squares, by which Megatron counts the FLOPs of a step."""
+    from megatron.training import training
+
+    lengths: Tensor | None = training._seqlen_stats_in_iteration
+    return lengths
 
 
 def _counting_routers(model: Sequence[nn.Module]) -> list[Any]:

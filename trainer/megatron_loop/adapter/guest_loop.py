@@ -58,7 +58,8 @@ _CHANGED: Final[dict[str, Any]] = {
     "delay_wgrad_compute": False,
     "moe_enable_deepep": False,
 }
-"""The arguments that a guest has in the place of the script's. Not every version has them all."""
+"""The arguments that a guest has in the place of the script's. Not every version has them all.
+Those that it can neither follow nor replace are in guest_limits.py."""
 _SEED_STRIDE: Final = 1_000_003
 """It exceeds all offsets that Megatron adds to a seed for a rank."""
 

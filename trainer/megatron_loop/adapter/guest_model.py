@@ -60,6 +60,9 @@ def _obstacles(chunk: Any) -> Iterator[str]:
     for name, module in chunk.named_modules():
         if not type(module).__module__.startswith(_KNOWN_LAYERS):
             yield f"{name} is a {type(module).__name__}, which padding with zeros might change"
+        mask = getattr(module, "attn_mask_type", None) if name.endswith(".self_attention") else None
+        if mask is not None and "causal" not in mask.name and chunk.config.sequence_parallel:
+            yield f"{name} is not causal, so its tokens would see those that pad a sequence"
     for flag, size in _flags_of(sizes_of(get_args())).items():
         built = getattr(chunk.config, flag.replace("num_experts", "num_moe_experts"))
         if built != size and (size or built):

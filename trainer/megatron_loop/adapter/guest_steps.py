@@ -73,7 +73,11 @@ class _Passes:
                 self._listener.last_microbatch_begins()
             return forward_step_func(*given, **more)
 
-        with patch.object(self._config, "finalize_model_grads_func", self._count_and_finalize):
+        # After each message between stages Megatron would wait for all streams, and so for guests.
+        # That guards against a race in old versions of torch.
+        with patch.multiple(
+            self._config, batch_p2p_sync=False, finalize_model_grads_func=self._count_and_finalize
+        ):
             reports = self._schedule(forward_step_func=forward_step, **named)
         # Megatron has summed the tokens in place, and divided its own gradients by them.
         factor = None if self._tokens is None else 1.0 / self._tokens.clamp(min=1)

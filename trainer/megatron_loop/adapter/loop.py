@@ -184,10 +184,11 @@ class MegatronLoop:
         save(**{name: known[name] for name in inspect.signature(save).parameters if name in known})
 
     @property
-    def has_step_callbacks(self) -> bool:
-        """Whether the script has Megatron call it before each step. 0.19 has no callbacks."""
+    def training_callback(self) -> str:
+        """The first event of training for which the script has a callback. 0.19 has none."""
         callbacks = self._train_arguments.get("callback_manager")
-        return callbacks is not None and bool(callbacks.has_callbacks("on_train_step_start"))
+        events = ("on_train_start", "on_train_step_start", "on_train_step_end")
+        return next((event for event in events if callbacks and callbacks.has_callbacks(event)), "")
 
     @property
     def is_saving(self) -> bool:
