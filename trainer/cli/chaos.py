@@ -95,6 +95,8 @@ class Campaign:
     ended: str = ""
     has_failed: bool = False
     _until: float = field(default=0.0, init=False)
+    _active: int = field(default=0, init=False)
+    """How many slots had a worker before the last fault."""
 
     def run(self, job: RunningJob, faults: float, seconds: float) -> None:
         """Strike so often, or for so long. Raises ValueError if no kind is for this job."""
@@ -132,6 +134,7 @@ class Campaign:
     def _strike(self, job: RunningJob, name: str, rng: Random) -> bool:
         """Returns whether the job is whole again afterwards."""
         entry, devices = _drawn(job, name, rng)
+        self._active = job.figures.active
         heals_at = entry.get("heal_at_step", 0)
         if max(heals_at, entry.get("at_step", job.step)) + 2 * LEARNED >= job.config.train.steps:
             self.ended = "the job has too few steps left; raise train.steps"
@@ -156,11 +159,14 @@ class Campaign:
         return self._await_whole(job, max(heals_at, job.step) + 1)
 
     def _await_whole(self, job: RunningJob, step: int = 0) -> bool:
-        """Wait until it trains behind `step` on all slots, and knows how long a step takes."""
+        """Wait until it trains behind `step` on all slots, and knows how long a step takes. On
+        Megatron's loop as many slots as before will do, so that guests are struck too."""
         figures = job.figures
 
         def is_whole() -> bool:
             is_full = figures.condition is Condition.STEPPING and all(figures.members.values())
+            if job.config.on_megatron_loop and figures.condition is Condition.DEGRADED:
+                is_full = figures.active >= self._active
             since = figures.plan["resume_step"] if figures.plan else 0
             return is_full and job.step > max(step, since + LEARNED + 1)
 
@@ -195,14 +201,23 @@ class Campaign:
         }
 
 
+def _step_seconds(job: RunningJob) -> float:
+    """A job that has never had all its GPUs knows no usual time, so its last step stands in."""
+    figures = job.figures
+    return figures.ledger.usual_seconds or (float(figures.line["seconds"]) if figures.line else 0.0)
+
+
 def _patience(job: RunningJob) -> float:
-    return job.config.health.progress_initial_seconds + 200 * job.figures.ledger.usual_seconds
+    return job.config.health.progress_initial_seconds + 200 * _step_seconds(job)
 
 
 def _drawn(job: RunningJob, name: str, rng: Random) -> tuple[dict[str, Any], frozenset[str]]:
     """A fault as an entry of a file, and the devices that it is meant for."""
     kind, parallel = KINDS[name], job.config.parallel
-    place = Coordinate(*map(rng.randrange, (parallel.replicas, parallel.pipeline, parallel.tensor)))
+    sizes = parallel.replicas, parallel.pipeline, parallel.tensor
+    place = Coordinate(*map(rng.randrange, sizes))
+    while not job.figures.members.get(str(place)):
+        place = Coordinate(*map(rng.randrange, sizes))
     nodes = job.dispensable_nodes() or [0]
     node = nodes[int(rng.random() * len(nodes))]
     target: dict[str, Any] = {} if kind.target in ("slot", "node") else {"component": kind.target}
@@ -223,12 +238,12 @@ def _drawn(job: RunningJob, name: str, rng: Random) -> tuple[dict[str, Any], fro
         entry["phase"] = rng.choice(phases + ["keys"] * (parallel.context > 1))
     if name == "bitflip" and (every := job.config.sdc.every_steps):
         # Until the next comparison it would go into the gradients of all.
-        soon = job.step + 3 + math.ceil(3.0 / job.figures.ledger.usual_seconds)
+        soon = job.step + 3 + math.ceil(3.0 / _step_seconds(job))
         del entry["at_seconds"]
         entry["at_step"] = soon - soon % -every
     if kind.heals is not None:
         seconds, steps = kind.heals
-        steps += math.ceil(seconds / job.figures.ledger.usual_seconds)
+        steps += math.ceil(seconds / _step_seconds(job))
         entry["heal_at_step"] = steps and job.step + steps
     return entry | ({"args": dict(kind.args)} if kind.args else {}), frozenset(devices)
 
