@@ -1,5 +1,6 @@
 """A guest that dies, hangs or is slow costs no committed step, and only the culprit is blamed."""
 
+import asyncio
 import json
 import signal
 from concurrent.futures import ThreadPoolExecutor
@@ -150,6 +151,37 @@ def test_the_node_that_has_only_the_guest_is_lost_during_an_evaluation(check, tm
 
     assert degrees(job) == [[2, 2], [2, 1], [2]]
     assert devices_blamed(job) == [LOST, GUESTS_GPU]
+    check(job, SHORT)
+
+
+def drain(node, step):
+    """A patch: what ``everstep drain`` does, once `step` is committed."""
+    from everstep.elastic.controller.commits import Commits
+    from everstep.elastic.launch import local
+    from everstep.elastic.launch.stored_job import request_drain
+
+    record, strike, is_due = Commits.record_commit, local._strike, asyncio.Event()
+
+    def recording(commits, member, committed):
+        record(commits, member, committed)
+        if committed >= step:
+            is_due.set()
+
+    async def draining(run, store, clock):
+        await is_due.wait()
+        await request_drain(store, run.job, node, "it is to be repaired")
+        await strike(run, store, clock)
+
+    Commits.record_commit, local._strike = recording, draining
+
+
+@pytest.mark.chaos
+def test_the_node_of_a_guest_is_drained_without_redoing_a_step(check, tmp_path):
+    job = run(tmp_path, SHORT, patches=[partial(drain, 1, 1), partial(wait_for_growth, 5)])
+
+    assert degrees(job) == [[2, 2], [2, 1], [2]]
+    assert not job.entries("quiesce")[-1]["urgent"] and not job.entries("plan")[-1]["redone"]
+    assert devices_blamed(job) == [LOST]
     check(job, SHORT)
 
 
