@@ -112,6 +112,9 @@ class Controller:
         )
         self._draining = Draining(self._job)
         self._tuning = Tuning(self._job)
+        self._calibrate = self._tuning.calibrate
+        if isinstance(self._job, MegatronJob):
+            self._calibrate = self._job.guest_calibration.calibrate
 
     @property
     def phase(self) -> Phase:
@@ -272,6 +275,8 @@ class Controller:
                     result += job.slow.add(note, plan, now) if plan else ()
                     if note.is_of_guest(job.plans.get(note.generation)):
                         continue
+                    if isinstance(job, MegatronJob):
+                        job.guest_calibration.record(note)
                     job.skipped.record(note)
                     result += job.anomalies.record_difference(note)
                     for saves in job.tiers.values():
@@ -410,7 +415,7 @@ class Controller:
         job = self._job
         result = self._check_waits(job.commits.behind, now)
         by_choice = self._draining.improve, self._draining.relieve, self._draining.end_before_drain
-        for check in (*by_choice, self._tuning.gather, self._tuning.calibrate, job.save_if_due):
+        for check in (*by_choice, self._tuning.gather, self._calibrate, job.save_if_due):
             result = result if self._job.phases.is_interrupted else result + check(now)
         return result
 

@@ -6,7 +6,8 @@ Pure. It goes through the same phases as any `Job`, and differs in this:
 - **A generation restarts all ranks**, so it is worth waiting for `replacements`.
 - **With too few GPUs** the agents write the snapshot to disk, and the job waits for devices.
 - **Guests** hold no state. If they cannot run, the job drops damaged replicas (`guest_refusal`).
-  Before it halts for a failure that repeats, it tries that too.
+  Before it halts for a failure that repeats, it tries that too. Their pace is measured
+  (`guest_calibration`).
 - **The script ends the job** (`megatron_ending`).
 """
 
@@ -21,6 +22,7 @@ from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.controller.anomalies import describe
 from everstep.elastic.controller.events import Effect, JournalEntry, Send
 from everstep.elastic.controller.generations import Job
+from everstep.elastic.controller.guest_calibration import GuestCalibration
 from everstep.elastic.controller.guest_refusal import GuestRefusal
 from everstep.elastic.controller.journal_entries import EntryId
 from everstep.elastic.controller.megatron_ending import MegatronEnding
@@ -83,6 +85,7 @@ class MegatronJob(Job):
         self._end = MegatronEnding(self, self._states, self._errors, checkpoints)
         self._replacements = Replacements(self)
         self._refusal = GuestRefusal(rules.why_no_guests)
+        self.guest_calibration = GuestCalibration(self)
         self._has_loaded = any(plan.resume_step > rules.first_step for plan in self.plans.values())
         self._restart_for: str | None = None
         """Why the ranks of the newest plan have stopped, if no worker failed."""
@@ -331,7 +334,7 @@ class MegatronJob(Job):
         if self.doubts.open is None and doubt is not None and doubt.step >= plan.resume_step:
             self.doubts.open = doubt
         self._doubt_is_open = self.doubts.open is not None
-        result = super()._publish(plan, now)
+        result = super()._publish(self.guest_calibration.hand_to(plan), now)
         self.saves.take_back(plan.generation, plan.resume_step)
         self._states.committed_before = committed
         self._restart_for = self._states.rollback = None

@@ -3,7 +3,8 @@
 Pure. Times are in microbatches of a whole replica's pipeline stage. Memory is that of weights,
 gradients and optimizer state on the fullest GPU, without activations, as in
 `elastic.planning.memory`. If the job file lacks the model's sizes, a guest's pace follows from its
-degree alone, and transfers and memory count as nothing.
+degree alone, and transfers and memory count as nothing. Both times include
+`MegatronRules.guest_slowdown`, which the controller measures.
 """
 
 from __future__ import annotations
@@ -40,8 +41,10 @@ class GuestSize(NamedTuple):
 
 def pace(shape: JobShape, size: GuestSize) -> float:
     """The time of a guest's microbatch. It is at least 1."""
-    model = rules_of(shape).model
-    return _guest(model, shape.stages, size)[0] if model else shape.tensor / size.degree
+    rules = rules_of(shape)
+    if rules.model is None:
+        return rules.guest_slowdown * shape.tensor / size.degree
+    return rules.guest_slowdown * _guest(rules.model, shape.stages, size)[0]
 
 
 def transfer_time(shape: JobShape, size: GuestSize, whole: int, guests: int) -> float:
@@ -57,7 +60,7 @@ def transfer_time(shape: JobShape, size: GuestSize, whole: int, guests: int) -> 
     tokens = shape.micro_batch_size * model.sequence / rules.context
     # Forward and backward take 6 operations for each multiplication of the forward pass.
     microbatch = 6 * tokens * model.work(model.sizes) / shape.stages / model.flops
-    return max(of_guest, of_whole) / model.network_bytes / microbatch
+    return rules.guest_slowdown * max(of_guest, of_whole) / model.network_bytes / microbatch
 
 
 def whole_bytes(shape: JobShape, whole: int, guests: int = 0) -> int:

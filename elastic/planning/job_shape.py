@@ -87,6 +87,9 @@ class MegatronRules:
     why_no_guests: str = ""
     model: MegatronModel | None = None
     """What pace and memory are estimated from, if it is known."""
+    guest_slowdown: float = 1.0
+    """The measured time of guests over the estimated one, as `JobShape.calibration` is for
+    everstep's loop. It is one factor for all degrees: a step does not show which guest was late."""
 
     @property
     def keeps_every_guest(self) -> bool:

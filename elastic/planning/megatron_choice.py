@@ -24,7 +24,7 @@ from everstep.elastic.planning.guest_costs import (
 )
 from everstep.elastic.planning.guest_places import Allotment, Leftovers, Sharing
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.megatron_step import Step, plan_step
+from everstep.elastic.planning.megatron_step import Step, plan_step, running_step
 from everstep.elastic.planning.placement import Placement, Row
 from everstep.elastic.planning.plan_choice import Choice
 from everstep.elastic.planning.whole_replicas import (
@@ -108,7 +108,8 @@ def is_worth_a_restart(shape: JobShape, choice: MegatronChoice, present: Plan) -
     """Whether all ranks of the `present` plan should restart for `choice`."""
     if rules_of(shape).keeps_every_guest and (choice.guests or present.guests):
         return sum(map(len, choice.placement.rows.values())) > len(present.placement)
-    gain = choice.throughput - present.throughput
+    # The pace of guests may have been corrected since the plan was made.
+    gain = choice.throughput - running_step(shape, present).throughput
     if choice.guests:
         return gain > shape.rules.least_gain / shape.replicas
     # The throughput of a job without guests depends on no estimate.

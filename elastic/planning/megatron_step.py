@@ -17,6 +17,7 @@ from everstep.elastic.planning.guest_costs import GuestSize, pace, transfer_time
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.placement import Row
 from everstep.elastic.planning.whole_replicas import rules_of
+from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.snapshots import Guest
 from everstep.health.events import DeviceId
 
@@ -54,7 +55,23 @@ def plan_step(shape: JobShape, whole: int, guests: Sequence[GuestSize] = ()) -> 
     Guests take no more than that needs, as their pace is only an estimate. One that is not needed
     gets no microbatch, unless the job keeps every guest.
     """
-    rules, total = rules_of(shape), _total(shape)
+    world, runners = _runners(shape, whole, guests)
+    return _timed(shape, world, runners, _guest_counts(shape, world, runners) if guests else [])
+
+
+def running_step(shape: JobShape, plan: Plan) -> Step:
+    """The step of `plan` with the microbatches that it has, at the pace that guests have now."""
+    degrees = {each.replica: each.degree for each in plan.layout.replicas}
+    sizes = [GuestSize(len(each.replicas), degrees[each.replicas[0]]) for each in plan.guests]
+    world, runners = _runners(shape, len(plan.whole_replicas), sizes)
+    return _timed(shape, world, runners, [each.microbatches for each in plan.guests])
+
+
+def _runners(
+    shape: JobShape, whole: int, guests: Sequence[GuestSize]
+) -> tuple[_Runner, list[_Runner]]:
+    """The whole replicas, and each guest."""
+    rules = rules_of(shape)
     bubble = (shape.stages - 1) / shape.chunks
     world = _Runner(whole // rules.context, 1.0, bubble)
     fewest = (rules.microbatch_group or 1) if rules.keeps_every_guest else 0
@@ -67,8 +84,14 @@ def plan_step(shape: JobShape, whole: int, guests: Sequence[GuestSize] = ()) -> 
         )
         for size in set(guests)
     }
-    runners = [by_size[size] for size in guests]
-    counts = _guest_counts(shape, world, runners) if guests else []
+    return world, [by_size[size] for size in guests]
+
+
+def _timed(
+    shape: JobShape, world: _Runner, runners: Sequence[_Runner], counts: Sequence[int]
+) -> Step:
+    """The step in which the guests run these `counts` of microbatches."""
+    rules, total = rules_of(shape), _total(shape)
     left = total - sum(each.streams * count for each, count in zip(runners, counts, strict=True))
     whole_time = world.time(_padded(shape, left, world.streams))
     times = [each.time(count) for each, count in zip(runners, counts, strict=True)]

@@ -70,3 +70,7 @@ class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The replicas outside Megatron's world. They hold no state, and take no snapshots."""
     why_no_guests: str = ""
     """Why damaged replicas are dropped and do not run as guests, as a clause; empty: they may."""
+    guest_slowdown: float = 1.0
+    """The plan takes guests to need so many times their estimated time, as was measured."""
+    full_step_seconds: float = 0.0
+    """What a step takes at full strength, by the generations before; 0: it was not measured."""

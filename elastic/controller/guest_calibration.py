@@ -1,0 +1,193 @@
+"""Corrects the estimated pace of guests by the step times that are measured. Pure.
+
+All replicas wait for a guest that is slower than `elastic.planning.guest_costs` says. No rank
+measures that wait, so a generation with guests is compared with an earlier one without. That is
+done once in each generation, so only a restart can lead to another correction.
+
+Slow data loading or a slow GPU would make the steps longer too. So the restart is also the test:
+if less work for the guests does not shorten the step, the correction is withdrawn.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import deque
+from statistics import median
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from everstep.elastic.controller.events import Effect, JournalEntry
+from everstep.elastic.controller.generations import Job
+from everstep.elastic.controller.tuning import MEASURED_SECONDS, MEASURED_STEPS
+from everstep.elastic.planning.megatron_choice import choose_replicas
+from everstep.elastic.planning.megatron_step import running_step
+from everstep.elastic.planning.pace import NOISE
+from everstep.elastic.planning.whole_replicas import rules_of
+from everstep.elastic.protocol.messages import StepDone
+from everstep.elastic.protocol.plan import NoPlan, Plan
+
+COLD_STEPS = 5
+"""New processes compile kernels and fill caches in their first steps, which are not counted."""
+KEPT_STEPS = 100
+"""The median is that of at most so many of the newest steps."""
+FURTHER_GAIN = 1.01
+"""A first correction must make steps `NOISE` times as fast. Once it has, the guests are known to be
+slow, and this is enough for the next: slow transfers do not shrink with fewer microbatches."""
+
+
+class _Uncorrected(NamedTuple):
+    """The `seconds` of a step and the guests' `slowdown` before a correction. The correction has
+    helped if a step is as long as expected, or shorter than `to_beat`."""
+
+    seconds: float
+    slowdown: float
+    to_beat: float
+
+
+class GuestCalibration:
+    """What `job` has measured. Each plan carries the results, for the next leader."""
+
+    def __init__(self, job: Job) -> None:
+        self._job = job
+        self._seconds: deque[float] = deque(maxlen=KEPT_STEPS)
+        self._newest_step = -1
+        self._judged = 0
+        self._uncorrected: _Uncorrected | None = None
+        self._finding = ""
+        """What the next plan adds to its reason."""
+        self._full_seconds = 0.0
+        """The reference: what a step would take at full strength; 0 if that is not known."""
+        if job.plan is not None and job.plan.snapshots is not None:
+            self._full_seconds = job.plan.snapshots.full_step_seconds
+            self._set_slowdown(job.plan.snapshots.guest_slowdown)
+
+    def record(self, report: StepDone) -> None:
+        """Keep the time of a step, which includes neither evaluations nor saves."""
+        job = self._job
+        if not report.awaited or report.step <= self._newest_step:
+            return
+        if (plan := job.plan) is None or report.generation != plan.generation:
+            return
+        self._newest_step = report.step
+        is_warm = report.step >= plan.resume_step + COLD_STEPS
+        if job.slow.slowness:
+            # The steps before a straggler is named have waited for it too.
+            self._seconds.clear()
+        elif is_warm and report.figures.samples == job.shape.global_batch_size:
+            self._seconds.append(report.compute_seconds)
+
+    def hand_to(self, plan: Plan) -> Plan:
+        """The next `plan`, with what has been measured until now."""
+        before, finding = self._job.plan, self._finding
+        if before is not None and not before.guests and len(self._seconds) >= MEASURED_STEPS:
+            self._full_seconds = median(self._seconds) * before.throughput
+        if len(plan.placement) == self._job.shape.workers:
+            # Guests that are thought too slow never run, and so could never prove that wrong.
+            self._uncorrected = None
+            self._set_slowdown(1.0)
+        self._seconds.clear()
+        self._newest_step, self._finding = -1, ""
+        assert plan.snapshots is not None
+        snapshots = replace(
+            plan.snapshots, guest_slowdown=self._slowdown, full_step_seconds=self._full_seconds
+        )
+        if not finding and self._slowdown > 1:
+            finding = f"guests were measured to take {self._slowdown:.2f} times their estimate"
+        reason = f"{plan.reason}; {finding}" if finding else plan.reason
+        return replace(plan, snapshots=snapshots, reason=reason)
+
+    def calibrate(self, now: float) -> list[Effect]:
+        """Judge the newest plan, once; announce if another one is faster by what that shows."""
+        job, plan = self._job, self._job.plan
+        if (
+            plan is None
+            or not (plan.guests or self._uncorrected)
+            or rules_of(job.shape).keeps_every_guest
+            or self._judged == plan.generation
+            or job.ending
+            or not self._full_seconds
+            or len(self._seconds) < MEASURED_STEPS
+            or now < job.running_since + MEASURED_SECONDS
+        ):
+            return []
+        self._judged = plan.generation
+        seconds, expected = median(self._seconds), self._full_seconds / plan.throughput
+        before, self._uncorrected = self._uncorrected, None
+        if seconds <= expected * NOISE:
+            return []
+        if before is not None and seconds >= before.to_beat:
+            return self._withdraw(plan, seconds, expected, before, now)
+        to_beat = seconds / (FURTHER_GAIN if before else NOISE)
+        before = _Uncorrected(seconds, self._slowdown, to_beat)
+        return self._correct(plan, expected, before, now) if plan.guests else []
+
+    def _correct(
+        self, plan: Plan, expected: float, before: _Uncorrected, now: float
+    ) -> list[Effect]:
+        """Take the slowest guest to need the whole step."""
+        seconds = before.seconds
+        estimated = max(running_step(self._job.shape, plan).guest_times) * self._full_seconds
+        self._set_slowdown(self._slowdown * seconds / estimated)
+        finding = (
+            f"a step with guests took {seconds:.3g} s where {expected:.3g} s were expected, so "
+            f"guests take {self._slowdown:.2f} times their estimate"
+        )
+        entry = self._entry(plan, seconds, expected, finding)
+        if restart := self._restart(plan, seconds, finding, now):
+            self._uncorrected = before
+        return [entry, *restart]
+
+    def _withdraw(
+        self, plan: Plan, seconds: float, expected: float, before: _Uncorrected, now: float
+    ) -> list[Effect]:
+        """The whole replicas have become slower, so they are the new reference."""
+        job = self._job
+        self._full_seconds = seconds * plan.throughput
+        self._set_slowdown(before.slowdown)
+        finding = (
+            f"a step took {before.seconds:.3g} s, and {seconds:.3g} s with less work for guests, "
+            "so the last correction of their pace is withdrawn"
+        )
+        result: list[Effect] = [self._entry(plan, seconds, expected, finding)]
+        if seconds > before.seconds * (1 + job.shape.rules.least_gain):
+            result += self._restart(plan, seconds, finding, now)
+            # The plan that the job returns to has been judged before.
+            self._judged = job.generation
+        return result
+
+    def _restart(self, plan: Plan, seconds: float, finding: str, now: float) -> list[Effect]:
+        """Announce a generation if it gains enough, and more than the last restart has cost."""
+        job, shape = self._job, self._job.shape
+        situation = job.situation(now).with_degraded()
+        refused = situation.guests_refused or situation.guests_paused
+        choice = choose_replicas(shape, plan.rows, situation.admitted, situation.homes, refused)
+        if isinstance(choice, NoPlan):
+            return []
+        present = running_step(shape, plan).throughput
+        left = (shape.steps - 1 - job.step_in_flight()) * seconds
+        saved, cost = left * (1 - present / choice.throughput), job.running_since - job.planned_at
+        is_enough = (choice.throughput - present) * shape.replicas > shape.rules.least_gain
+        if not is_enough or saved <= max(0.0, cost) + seconds:
+            return []
+        self._finding = finding
+        gain = choice.throughput / present - 1
+        return job.announce(f"{finding}; another plan gains {gain:.1%}", False, now)
+
+    def _entry(self, plan: Plan, seconds: float, expected: float, finding: str) -> JournalEntry:
+        fields = {
+            "generation": plan.generation,
+            "paces": {"guests": round(self._slowdown, 3)},
+            "step_seconds": round(seconds, 4),
+            "expected_seconds": round(expected, 4),
+            "reason": finding,
+        }
+        return JournalEntry("calibrated", fields)
+
+    @property
+    def _slowdown(self) -> float:
+        return rules_of(self._job.shape).guest_slowdown
+
+    def _set_slowdown(self, slowdown: float) -> None:
+        rules = dataclasses.replace(rules_of(self._job.shape), guest_slowdown=slowdown)
+        self._job.shape = dataclasses.replace(self._job.shape, megatron=rules)
