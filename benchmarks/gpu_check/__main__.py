@@ -88,7 +88,7 @@ def _restart_on_emulator() -> NoReturn:
 
 
 def _checks() -> dict[str, Check]:
-    from benchmarks.gpu_check import aborts, beside_stock, jobs, precisions
+    from benchmarks.gpu_check import aborts, beside_stock, guests, jobs, precisions
 
     return {
         "one worker": jobs.alone,
@@ -104,6 +104,7 @@ def _checks() -> dict[str, Check]:
         "Megatron's loop": beside_stock.bfloat16,
         "Megatron's loop, delayed scaling": beside_stock.delayed_fp8,
         "Megatron's loop, CUDA graphs": beside_stock.cuda_graphs,
+        "Megatron's loop, guest": guests.beside_dropping,
     }
 
 

@@ -48,9 +48,9 @@ class Launcher:
     packages: Path | None = None
 
 
-def everstep(program: Sequence[str] = common.EVERSTEP) -> Launcher:
+def everstep(program: Sequence[str] = common.EVERSTEP, options: Sequence[str] = ()) -> Launcher:
     """It has no spare. With the burn-in, the GPU of a killed rank would be tested for a minute."""
-    options = "--loop", "megatron", "--set", "health.burn_in='off'"
+    options = "--loop", "megatron", "--set", "health.burn_in='off'", *options
     return Launcher(
         "everstep", lambda folder: (*program, "megatron", *options, f"--run-dir={folder}/run")
     )

@@ -157,6 +157,8 @@ def main() -> None:
     config = pretrain_cfg_container_from_args(args, gpt_config_from_args(args))
     if hasattr(global_vars, "set_run_config"):
         global_vars.set_run_config(config)
+    # Every tensor-parallel rank reads its own microbatches.
+    vars(_datasets)["is_distributed"] = True
     pretrain(config, _datasets, ModelType.encoder_or_decoder, forward_step)
 
 

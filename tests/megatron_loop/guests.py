@@ -28,7 +28,7 @@ def run_with_guests(folder, *flags, settings=(), patches=(), **options):
 
 
 def shorten_messages():
-    """A patch: as in a large model, two ranks need several messages, which must keep their order."""
+    """A patch: as in a large model, two ranks need several messages, in the right order."""
     from everstep.ntp.sync import guest_link
 
     guest_link.MESSAGE_ELEMENTS = 2000

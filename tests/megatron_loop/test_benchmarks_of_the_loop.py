@@ -42,6 +42,8 @@ def test_gpu_check_finds_the_bits_of_torchrun(tmp_path):
     rows = {row["what"]: row for row in json.loads(output.read_text())["rows"]}
     for what in "same bits as under torchrun", "same bits after a kill", "peak memory, torchrun: 1":
         assert rows[what]["verdict"] == "holds"
+    for what in "ends with a guest at TP1", "difference to the losses of torchrun":
+        assert rows[what]["verdict"] == "holds"
     assert rows["everstep: steps redone"]["figure"] < rows["torchrun: steps redone"]["figure"] == 5
 
 
