@@ -3,7 +3,7 @@
 Pure. Each group that is not whole can become one guest. Guests hold no state, so any worker can
 take any place, but workers stay where they are if they can. A tensor-parallel group takes its
 workers from one *pool*: the whole cluster, or one node if `cluster.tensor_across_nodes` is off.
-`allot` only counts workers, so that many choices can be compared; `seat` places those of one.
+`allot` only counts workers, so that many choices can be compared. `place` names those of one.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ class Leftovers:
                 result.append(self._take(group, size, pools))
         return result
 
-    def seat(self, guests: Sequence[Allotment], before: Mapping[int, Row]) -> dict[int, Row]:
+    def place(self, guests: Sequence[Allotment], before: Mapping[int, Row]) -> dict[int, Row]:
         """The workers of each replica of these guests. `before` are the rows of the newest plan."""
         pools = {
             Coordinate(replica, stage, slot): guest.pools[replica, stage]
@@ -90,11 +90,11 @@ class Leftovers:
             )
         }
         survivors = (each for row in self._rows.values() for each in row)
-        seated = {place: m for place, m in survivors if pools.get(place) == self._pool(m)}
-        seated |= dict(self._fill(pools, seated))
+        placed = {place: m for place, m in survivors if pools.get(place) == self._pool(m)}
+        placed |= dict(self._fill(pools, placed))
         rows: defaultdict[int, list[Assignment]] = defaultdict(list)
         for place in pools:
-            rows[place.replica].append(Assignment(place, seated[place]))
+            rows[place.replica].append(Assignment(place, placed[place]))
         return {replica: tuple(row) for replica, row in rows.items()}
 
     def _pool(self, member: Member) -> int:
@@ -132,14 +132,14 @@ class Leftovers:
         return sorted(ranked[:degree])
 
     def _fill(
-        self, pools: Mapping[Coordinate, int], seated: Mapping[Coordinate, Member]
+        self, pools: Mapping[Coordinate, int], placed: Mapping[Coordinate, Member]
     ) -> Iterator[tuple[Coordinate, Member]]:
         """A worker for each vacant place, from a node of its tensor-parallel group if possible."""
         idle: defaultdict[int, list[Member]] = defaultdict(list)
-        for member in sorted(set(self._free).difference(seated.values()), reverse=True):
+        for member in sorted(set(self._free).difference(placed.values()), reverse=True):
             idle[member.device.node].append(member)
-        nodes = {place[:2]: member.device.node for place, member in seated.items()}
-        vacant = [place for place in pools if place not in seated]
+        nodes = {place[:2]: member.device.node for place, member in placed.items()}
+        vacant = [place for place in pools if place not in placed]
         # Groups whose own node has a worker come first, so that no other group takes it.
         for place in sorted(vacant, key=lambda place: not idle.get(nodes.get(place[:2], -1))):
             if not self._shape.rules.tensor_across_nodes:

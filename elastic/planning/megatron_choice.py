@@ -96,7 +96,7 @@ def choose_replicas(
     counts = zip(best.guests, best.step.microbatches, strict=True)
     guests = (Guest(guest.replicas, count) for guest, count in counts)
     return MegatronChoice(
-        _placement(shape, {**best.whole, **best.leftovers.seat(best.guests, before)}),
+        _placement(shape, {**best.whole, **best.leftovers.place(best.guests, before)}),
         tuple(alternatives),
         remark,
         guests=tuple(sorted(guests, key=lambda guest: guest.replicas)),
