@@ -142,6 +142,16 @@ FLEET = Board(
                 {"{{name}}: {{version}}": "max by (name, version) (everstep_info{JOB})"},
                 look=Look.BARS,
             ),
+            Panel(
+                "Guests",
+                "Damaged replicas that still train on Megatron's loop. A job that allows no guests "
+                "drops such replicas, and everstep status says why.",
+                {
+                    "{{job}}: guests": "max by (job) (everstep_guests{JOB})",
+                    "{{job}}: share of samples": "max by (job) (everstep_guest_samples_ratio{JOB})",
+                    "{{job}}: allowed": "max by (job) (everstep_guests_allowed{JOB})",
+                },
+            ),
         )
     },
 )
