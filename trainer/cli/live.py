@@ -280,14 +280,16 @@ class _Panel:
             for (replica, stage), held in shown.items()
         }
         # Numbers for the slots, where there is room for them.
-        room = columns - max(map(len, named), default=0) - len("  TP00" + " guest" * bool(guests))
+        free_columns = (
+            columns - max(map(len, named), default=0) - len("  TP00" + " guest" * bool(guests))
+        )
         grid = Table.grid(padding=(0, 2))
         for name, (held, guest_degree) in named.items():
             cells = [
                 Text(f"{'■' if here else '□'} {slot}", style="green" if here else "bold red")
                 for slot, here in enumerate(held)
             ]
-            if sum(2 + len(cell) for cell in cells) > room:
+            if sum(2 + len(cell) for cell in cells) > free_columns:
                 cells = [Text().join(cell[:1] for cell in cells)]
             degree = Text(f"TP{sum(held)}", style="green" if all(held) else "bold yellow")
             if sum(held) == guest_degree:

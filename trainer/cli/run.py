@@ -35,7 +35,7 @@ def run(
 
     For example: `everstep run job.yaml --set train.steps=200 --run-dir runs/mine`
 
-    With a `--run-dir` that has a run already, the job goes on from its newest checkpoint, however
+    With a `--run-dir` that has a run already, the job resumes from its newest checkpoint, however
     it ended.
 
     Ctrl-C, SIGTERM, SIGUSR1 and SIGUSR2 end the job, but first it finishes the step and saves a

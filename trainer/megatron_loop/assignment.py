@@ -8,7 +8,7 @@ from pathlib import Path
 
 from everstep.elastic.agent.processes import WorkerSpec
 from everstep.elastic.faults.schema import Fault
-from everstep.elastic.protocol.messages import SaveRequested
+from everstep.elastic.protocol.messages import PhaseDone, RecoveryPhase, SaveRequested
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.snapshots import Guest, SnapshotPlan
 from everstep.elastic.protocol.topology import Member
@@ -77,3 +77,7 @@ class Assignment:
     def speaks_for_all(self) -> bool:
         """Whether it reports at once what all ranks know. No single failure takes both that do."""
         return self.rank in (0, self.world_size - 1)
+
+    def phase_done(self, phase: RecoveryPhase) -> PhaseDone:
+        """The report that it has just finished this part of its start."""
+        return PhaseDone(self.plan.generation, self.spec.member, phase, self.spec.clock.now())

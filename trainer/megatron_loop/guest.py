@@ -13,7 +13,7 @@ from typing import Any, NoReturn
 
 from msgspec.structs import replace
 
-from everstep.elastic.protocol.messages import PhaseDone, RecoveryPhase, StepDone
+from everstep.elastic.protocol.messages import RecoveryPhase, StepDone
 from everstep.elastic.worker.link import AgentLink
 from everstep.health.heartbeat import Activity
 from everstep.ntp.sync.guest_link import OneByOne, buffer_for
@@ -69,11 +69,11 @@ class GuestRank:
     def model_built(self, model: list[Any]) -> Progress:
         """Wait until the whole replicas know where they start."""
         self._model = model
-        self._phase_done(RecoveryPhase.REBUILD)
+        self._link.send(self._assignment.phase_done(RecoveryPhase.REBUILD))
         self._watch.time_model(model)
         self._watch.show(Activity.RESHARD)
         # It has nothing to load. From here on it waits for the whole replicas, not they for it.
-        self._phase_done(RecoveryPhase.RESHARD)
+        self._link.send(self._assignment.phase_done(RecoveryPhase.RESHARD))
         progress = self._meeting.next_order().progress
         assert progress is not None, "the first order says where to start"
         return progress
@@ -81,7 +81,7 @@ class GuestRank:
     def train(self) -> NoReturn:
         """Compute the steps that rank 0 orders."""
         self._connect()
-        self._phase_done(RecoveryPhase.RESUME)
+        self._link.send(self._assignment.phase_done(RecoveryPhase.RESUME))
         while True:
             self._watch.show(Activity.AWAITING_STEP)
             order = self._meeting.next_order()
@@ -128,7 +128,3 @@ class GuestRank:
         own = replace(done, compute_seconds=seconds, own_seconds=own_seconds(), awaited=False)
         member, replica = self._assignment.spec.member, self._assignment.place.replica
         self._link.send_later(replace(own, member=member, replica=replica))
-
-    def _phase_done(self, phase: RecoveryPhase) -> None:
-        spec, generation = self._assignment.spec, self._assignment.plan.generation
-        self._link.send(PhaseDone(generation, spec.member, phase, spec.clock.now()))

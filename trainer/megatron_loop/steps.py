@@ -19,7 +19,6 @@ from torch import Tensor
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.protocol.messages import (
-    PhaseDone,
     Quiesce,
     RecoveryPhase,
     SaveRequested,
@@ -111,7 +110,7 @@ class Steps:
     def model_built(self, state: TrainingState) -> None:
         """Load the snapshot, if the plan names one."""
         assignment, self._state = self._assignment, state
-        self._phase_done(RecoveryPhase.REBUILD)
+        self._link.send(self._assignment.phase_done(RecoveryPhase.REBUILD))
         self._watch.time_model(state.model)
         self._watch.show(Activity.RESHARD)
         if assignment.snapshots.restore is None:
@@ -126,7 +125,7 @@ class Steps:
             self._owes_checkpoint = index.owes_checkpoint
         self._done = state.iteration - 1
         self._guests.state_loaded(state)
-        self._phase_done(RecoveryPhase.RESHARD)
+        self._link.send(self._assignment.phase_done(RecoveryPhase.RESHARD))
 
     def training_begins(self) -> None:
         """A restored snapshot may be on one node only, so commit a new one before any step."""
@@ -147,7 +146,7 @@ class Steps:
             self.commit_now()
         self._guests.training_begins(self._loop.training_callback)
         print(mark_of(assignment.rank, assignment.plan.generation, TRAINS))
-        self._phase_done(RecoveryPhase.RESUME)
+        self._link.send(self._assignment.phase_done(RecoveryPhase.RESUME))
 
     def _check_host_memory(self) -> None:
         assignment = self._assignment
@@ -155,12 +154,6 @@ class Steps:
         needed = self._state.optimizer.expected_bytes()
         if problem := host_memory.problem(needed, ranks_here, bool(assignment.snapshots.buddies)):
             raise HostMemoryShort(problem)
-
-    def _phase_done(self, phase: RecoveryPhase) -> None:
-        spec = self._assignment.spec
-        self._link.send(
-            PhaseDone(self._assignment.plan.generation, spec.member, phase, spec.clock.now())
-        )
 
     # A step.
 

@@ -46,10 +46,13 @@ def why_not(args: Namespace) -> str:
     return next(_obstacles(vars(args)), "")
 
 
+def given_flags(args: dict[str, Any], reasons: dict[str, str]) -> Iterator[str]:
+    """The arguments among `reasons` that are set, each as its flag with its reason."""
+    return (f"--{name.replace('_', '-')} {why}" for name, why in reasons.items() if args.get(name))
+
+
 def _obstacles(args: dict[str, Any]) -> Iterator[str]:
-    for name, reason in _FLAGS.items():
-        if args.get(name):
-            yield f"--{name.replace('_', '-')} {reason}"
+    yield from given_flags(args, _FLAGS)
     for use in "save", "load":
         if args.get(f"logits_{use}_dir") or args.get(f"logits_{use}_directory"):
             yield f"--logits-{use}-dir keeps logits by replica and microbatch"

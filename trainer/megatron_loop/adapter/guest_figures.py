@@ -34,7 +34,8 @@ class Buffers:
     """The loss scale and the persistent buffers of the `model`, such as the expert bias."""
 
     def __init__(self, model: Sequence[nn.Module]) -> None:
-        self._model = model
+        self._routers = _counting_routers(model)
+        self._is_giver = _ranks()[:2] == (0, 0)
         self._places: list[tuple[dict[str, Any], str]] = [
             (module._buffers, key)
             for chunk in model
@@ -47,17 +48,19 @@ class Buffers:
 
     def given(self) -> list[Held]:
         """Those of a whole rank. All ranks of a stage have the same, so the first one gives."""
-        return [self.held] if _ranks()[:2] == (0, 0) else []
+        return [self.held] if self._is_giver else []
 
     def collect(self, loss_scale: Tensor) -> None:
         """On a whole rank, before they are sent."""
+        if not self._is_giver:
+            return
         tensors = [loss_scale, *(holder[key] for holder, key in self._places)]
         for part, tensor in zip(self.held.values.split(self._sizes), tensors, strict=True):
             part.copy_(tensor.reshape(-1))
 
     def distribute(self) -> Tensor:
         """On a guest's rank, when they have arrived; returns the loss scale."""
-        for router in _counting_routers(self._model):
+        for router in self._routers:
             router._maintain_float32_expert_bias()
         _, *parts = self.held.values.split(self._sizes)
         for part, (holder, key) in zip(parts, self._places, strict=True):

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from everstep.ntp.layout.padding import Sizes, padded
-from everstep.trainer.megatron_loop.adapter.fewer_replicas_limits import why_not
+from everstep.trainer.megatron_loop.adapter.fewer_replicas_limits import given_flags, why_not
 
 PRIVATE: tuple[str, ...] = ()
 
@@ -69,7 +69,7 @@ def sizes_of(args: Namespace) -> Sizes:
 def why_no_guests(args: Namespace) -> str:
     """Why a damaged replica of this job must be dropped, as a clause; empty if it need not be."""
     flags = vars(args)
-    found = why_not(args) or next(_given(flags, _FLAGS), "")
+    found = why_not(args) or next(given_flags(flags, _FLAGS), "")
     if not found and flags.get("fp8") and flags.get("fp8_recipe") == "delayed":
         # It would begin with scales of 1, at which small gradients become zero.
         return "--fp8-recipe delayed scales by a history of all replicas, which a guest would lack"
@@ -87,20 +87,16 @@ def degrees_of(args: Namespace) -> tuple[list[int], str]:
     return degrees, next(filter(None, reversed(obstacles.values())), "")
 
 
-def _given(args: dict[str, Any], reasons: dict[str, str]) -> Iterator[str]:
-    return (f"--{name.replace('_', '-')} {why}" for name, why in reasons.items() if args.get(name))
-
-
 def _obstacles(args: dict[str, Any], whole: Sizes, degree: int) -> Iterator[str]:
     """Why a guest cannot have this tensor-parallel degree."""
     if degree == whole.tensor:
         return
-    yield from _given(args, _FLAGS_OF_DEGREE)
+    yield from given_flags(args, _FLAGS_OF_DEGREE)
     if whole.experts and "sinkhorn" in args["moe_router_load_balancing_type"]:
         yield "sinkhorn routing depends on the tokens that each rank has"
     if whole.tensor % degree == 0:
         return
-    yield from _given(args, _FLAGS_OF_PADDING)
+    yield from given_flags(args, _FLAGS_OF_PADDING)
     if args["context_parallel_size"] > 1:
         yield "with context parallelism, heads and sequences cannot be padded"
     if args.get("mtp_num_layers") and args["hidden_size"] % degree:

@@ -100,7 +100,7 @@ class GuestLoop:
 
         consumed = counters().consumed_train_samples
         while consumed < progress.counters["consumed_train_samples"]:
-            # The whole replicas have passed over a step for --iterations-to-skip.
+            # The whole replicas have skipped a step for --iterations-to-skip.
             batches.update_num_microbatches(consumed, consistency_check=False)
             self._training.dummy_train_step(self._given["train_data_iterator"])
             consumed += batches.get_current_global_batch_size()
