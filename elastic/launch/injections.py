@@ -1,16 +1,18 @@
-"""The way of faults into a job that runs: from its directory to its store, and from there."""
+"""How faults and requests reach a running job: from its directory to its store."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from pathlib import Path
 
 from everstep.elastic.faults.injection import injected, take
 from everstep.elastic.faults.schema import Fault
+from everstep.elastic.launch import requests
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.protocol.keys import decode, encode, job_prefix, key_of
-from everstep.elastic.protocol.messages import NewFault
+from everstep.elastic.protocol.messages import NewFault, Requested
 from everstep.elastic.run_files.threads import Threads
 from everstep.elastic.store.port import Store
 
@@ -19,15 +21,23 @@ LOOK_SECONDS = 0.5
 
 @asynccontextmanager
 async def relayed(run: RunSpec, store: Store, leads: Callable[[], bool]) -> AsyncIterator[None]:
-    """Within the block, write the faults that wait to the store while this process `leads`."""
+    """Within the block, write what waits to the store while this process `leads`."""
+
+    def look() -> tuple[list[NewFault], list[tuple[Path, Requested]]]:
+        return [*take(run.run_dir)], requests.waiting(run.run_dir)
 
     async def relay() -> None:
         loop = asyncio.get_running_loop()
         while True:
             await asyncio.sleep(LOOK_SECONDS)
-            if leads():
-                for order in await loop.run_in_executor(Threads(), lambda: [*take(run.run_dir)]):
-                    await store.put(key_of(run.job, order), encode(order))
+            if not leads():
+                continue
+            faults, asked = await loop.run_in_executor(Threads(), look)
+            for order in faults:
+                await store.put(key_of(run.job, order), encode(order))
+            for path, request in asked:
+                await store.put(key_of(run.job, request), encode(request))
+                await loop.run_in_executor(Threads(), requests.remove, path)
 
     relaying = asyncio.create_task(relay())
     try:

@@ -1,4 +1,4 @@
-"""A job that runs, for those who make it fail: through the files of its run."""
+"""A running job, as commands reach it through the files of its run."""
 
 from __future__ import annotations
 
@@ -12,7 +12,9 @@ from everstep.elastic.faults.campaign import LACKS
 from everstep.elastic.faults.checks import check_faults
 from everstep.elastic.faults.injection import hand_in
 from everstep.elastic.faults.schema import Component, ComponentTarget, fault_of
+from everstep.elastic.launch import requests
 from everstep.elastic.launch.strikes import launcher_faults
+from everstep.elastic.protocol.messages import Requested
 from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.job_figures import ENDED, JobFigures
 from everstep.elastic.run_files.journal import Listener
@@ -127,9 +129,16 @@ class RunningJob:
         if launcher_faults([fault]) and needs not in self.has():
             raise ValueError(f"this fault {LACKS[needs]}; elsewhere, signal the process yourself")
         waits = hand_in(self.run_dir, fault)
+        self._await_leader(waits, "fault")
+        return int(waits.stem)
+
+    def request(self, request: Requested) -> None:
+        """Give its controller a request. Raises ValueError if none takes it, and OSError."""
+        self._await_leader(requests.hand_in(self.run_dir, request), "request")
+
+    def _await_leader(self, waits: Path, what: str) -> None:
         try:
             if not self.wait(lambda: not waits.exists(), TAKE_SECONDS):
-                raise ValueError(f"no leader took the fault; see everstep status {self.run_dir}")
+                raise ValueError(f"no leader took the {what}; see everstep status {self.run_dir}")
         finally:
             waits.unlink(missing_ok=True)
-        return int(waits.stem)
