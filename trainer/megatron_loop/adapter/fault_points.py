@@ -13,10 +13,10 @@ from typing import Any, Protocol
 from torch import Tensor, nn
 
 from everstep.elastic.faults.schema import FaultPhase, SaveMoment
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+from everstep.trainer.megatron_loop.adapter import library
+from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 PRIVATE = (
-    "megatron.training.async_utils:is_empty_async_queue",
     "megatron.training.checkpointing:maybe_save_dataloader_state",
     "megatron.training.training:checkpoint_and_decide_exit",
     "megatron.training.training:evaluate",
@@ -55,16 +55,15 @@ class FaultPoints:
     """Make it after everstep's other wrappers, so that a step ends with its snapshot under way."""
 
     def __init__(self, striker: Striker, first_step: int) -> None:
-        from megatron.training import checkpointing, training
-
         self._striker, self._step, self._run = striker, first_step, 0
         self._unsealed: int | None = None
-        around(training, "setup_model_and_optimizer", self._set_up)
-        around(training, "train_step", self._train_step)
-        around(training, "evaluate", self._evaluate)
-        around(training, "save_checkpoint", self._save)
-        around(checkpointing, "maybe_save_dataloader_state", self._before_tracker)
-        around(training, "checkpoint_and_decide_exit", self._end_step)
+        self._loop = loop = library.current()
+        loop.around("setup_model_and_optimizer", self._set_up)
+        loop.around("train_step", self._train_step)
+        loop.around("evaluate", self._evaluate)
+        loop.around("save_checkpoint", self._save)
+        loop.around("maybe_save_dataloader_state", self._before_tracker)
+        loop.around("checkpoint_and_decide_exit", self._end_step)
 
     def in_schedule(self, schedule: Callable[..., Any], step: int) -> Callable[..., Any]:
         """The forward and backward passes of `step`, with the faults that strike in them."""
@@ -80,7 +79,7 @@ class FaultPoints:
 
     def _train_step(self, call: Call) -> Any:
         given = call.arguments
-        passes = self.in_schedule(given["forward_backward_func"], given["iteration"])
+        passes = self.in_schedule(given["forward_backward_func"], self._loop.iteration(call))
         if self._striker.is_idle:
             return call()
         self._striker.flip_bit(self._step, partial(_master_weights, given["optimizer"]))
@@ -138,20 +137,16 @@ class FaultPoints:
         return call()
 
     def _save(self, call: Call) -> Any:
-        from megatron.training.async_utils import is_empty_async_queue
-
-        self._unsealed = call.arguments["iteration"] - 1
+        self._unsealed = self._loop.iteration(call) - 1
         self._strike_in_save(SaveMoment.STAGING)
         result = call()
-        if not is_empty_async_queue():
+        if self._loop.is_saving():
             self._strike_in_save(SaveMoment.WRITING, SaveMoment.SEALING)
         self._strike_if_sealed()
         return result
 
     def _before_tracker(self, call: Call) -> Any:
-        from megatron.training import get_args
-
-        if not get_args().async_save:
+        if not self._loop.arguments().async_save:
             self._strike_in_save(SaveMoment.WRITING, SaveMoment.SEALING)
         return call()
 
@@ -162,12 +157,9 @@ class FaultPoints:
         return should_exit
 
     def _strike_if_sealed(self) -> None:
-        if self._unsealed is not None:
-            from megatron.training.async_utils import is_empty_async_queue
-
-            if is_empty_async_queue():
-                self._strike_in_save(SaveMoment.SEALED)
-                self._unsealed = None
+        if self._unsealed is not None and not self._loop.is_saving():
+            self._strike_in_save(SaveMoment.SEALED)
+            self._unsealed = None
 
     def _strike_in_save(self, *moments: SaveMoment) -> None:
         if self._unsealed is not None:

@@ -8,11 +8,12 @@ from importlib import import_module
 PRIVATE = ()
 TORCH = ("torch._dynamo", "torch.distributed.checkpoint")
 MEGATRON = ("megatron.training", "megatron.core.models.gpt")
+BRIDGE = ("megatron.bridge.training.pretrain", "megatron.bridge.training.gpt_step")
 
 
-def import_training() -> None:
-    """Import Megatron's training loop, unless that is done."""
-    _import((*MEGATRON, *TORCH))
+def import_training(*, bridge: bool = False) -> None:
+    """Import Megatron's training loop, and if asked that of Bridge, unless that is done."""
+    _import((*MEGATRON, *TORCH, *BRIDGE * bridge))
 
 
 def import_torch() -> None:

@@ -7,12 +7,11 @@ from contextlib import suppress
 from importlib import import_module
 from typing import Any
 
-from everstep.trainer.megatron_loop.adapter.state import counters
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+from everstep.trainer.megatron_loop.adapter import library
+from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.loggers import Loggers
 
 PRIVATE = (
-    "megatron.training.global_vars:_set_tensorboard_writer",
     "megatron.training.training:checkpoint_and_decide_exit",
     "megatron.training.training:save_checkpoint_and_time",
     "megatron.training.training:train",
@@ -22,31 +21,26 @@ PRIVATE = (
 def install(loggers: Loggers) -> None:
     """Call it in the last rank, before `MegatronLoop` is made: an iteration must be marked before
     its snapshot is taken, and the wrapper that is added last is the outermost."""
-    from megatron.training import global_vars, training
-
-    def set_tensorboard_writer(call: Call) -> None:
-        call()
-        if (writer := global_vars.get_tensorboard_writer()) is not None:
-            loggers.follow_tensorboard(writer)
+    loop = library.current()
 
     def train(call: Call) -> Any:
-        loggers.begin(counters().iteration)
+        loggers.begin(loop.first_iteration())
         return call()
 
     def save(call: Call) -> Any:
         # A checkpoint commits its iteration too.
-        loggers.mark(call.arguments["iteration"])
+        loggers.mark(loop.iteration(call))
         return loggers.once_written(call)
 
     def end_step(call: Call) -> Any:
         exits = call()
-        loggers.mark(call.arguments["iteration"])
+        loggers.mark(loop.iteration(call))
         return exits
 
-    around(global_vars, "_set_tensorboard_writer", set_tensorboard_writer)
-    around(training, "train", train)
-    around(training, "save_checkpoint_and_time", save)
-    around(training, "checkpoint_and_decide_exit", end_step)
+    loop.on_tensorboard(loggers.follow_tensorboard)
+    loop.around("train", train)
+    loop.around("save_checkpoint_and_time", save)
+    loop.around("checkpoint_and_decide_exit", end_step)
     with suppress(ImportError):
         loggers.follow_wandb(import_module("wandb"))
     atexit.register(loggers.close)

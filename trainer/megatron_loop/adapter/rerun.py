@@ -11,6 +11,7 @@ from enum import Enum, auto
 from typing import Any, NamedTuple, Protocol
 
 from everstep.elastic.protocol.anomalies import AnomalyKind
+from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 
 PRIVATE = (
@@ -72,14 +73,13 @@ class RerunMachine:
 
     def __init__(self, judge: Judge, is_recovery: bool, repeated: int | None) -> None:
         from megatron.core import rerun_state_machine as megatron
-        from megatron.training import training
 
         self._judge, self._is_recovery, self._repeated = judge, is_recovery, repeated
         self._megatron = megatron
         self._step: int | None = None
         self._runs = 0
-        around(training, "train_step", self._train_step)
-        around(training, "check_param_hashes_across_dp_replicas", self._check_weights)
+        library.current().around("train_step", self._train_step)
+        library.current().around("check_param_hashes_across_dp_replicas", self._check_weights)
         around(megatron.RerunStateMachine, "should_run_forward_backward", self._count_run)
         around(megatron.RerunStateMachine, "should_checkpoint_and_exit", self._decide_exit)
         if repeated is not None:
@@ -89,7 +89,7 @@ class RerunMachine:
         if self._step is None and self._is_recovery:
             # Megatron checks nothing in the first step of a process, but the job is past its first.
             self._megatron.get_rerun_state_machine().first_iteration_complete = True
-        self._step, self._runs = call.arguments["iteration"], 0
+        self._step, self._runs = library.current().iteration(call), 0
         return call()
 
     def _count_run(self, call: Call) -> Any:
@@ -118,12 +118,10 @@ class RerunMachine:
         return decided
 
     def _check_weights(self, call: Call) -> Any:
-        from megatron.training import get_args
-
         are_same = call()
         # Before the first step they are as they were loaded, and Megatron's error says so.
         if not are_same and self._step is not None:
-            interval = get_args().check_weight_hash_across_dp_replicas_interval
+            interval = library.current().arguments().check_weight_hash_across_dp_replicas_interval
             self._judge.weights_differ(self._step, self._step // interval * interval)
         return are_same
 

@@ -1,0 +1,89 @@
+"""The library whose training loop runs in this process: Megatron-LM, or Megatron Bridge.
+
+The two loops have functions of the same names, but in other modules and with other arguments. Code
+that wraps them in the same way for both goes through `current()`.
+"""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from collections.abc import Callable
+from importlib import import_module
+from typing import Any, ClassVar
+
+from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+
+PRIVATE = (
+    "megatron.training.async_utils:is_empty_async_queue",
+    "megatron.training.global_vars:_set_tensorboard_writer",
+)
+
+
+class Library:
+    """Megatron-LM. `bridge_library.Bridge` is the other one."""
+
+    LOOP: ClassVar[str] = "megatron.training.training"
+    ELSEWHERE: ClassVar[dict[str, str]] = {
+        "maybe_save_dataloader_state": "megatron.training.checkpointing:maybe_save_dataloader_state"
+    }
+    """Where the loop finds the functions that it does not have as globals of module `LOOP`."""
+
+    def around(self, name: str, wrapper: Callable[[Call], Any]) -> None:
+        """Wrap the function that has this name in Megatron-LM."""
+        module, _, name = self.ELSEWHERE.get(name, f"{self.LOOP}:{name}").partition(":")
+        around(import_module(module), name, wrapper)
+
+    def iteration(self, call: Call) -> int:
+        """How many iterations are done at a call of `train_step`, `checkpoint_and_decide_exit`, or
+        a function that saves."""
+        return int(call.arguments["iteration"])
+
+    def arguments(self) -> Namespace:
+        """The job's flags."""
+        from megatron.training import get_args
+
+        args: Namespace = get_args()
+        return args
+
+    def counters(self) -> Any:
+        """The object on which the loop counts iterations and samples."""
+        from megatron.training import global_vars
+
+        state = getattr(global_vars, "get_train_state", global_vars.get_args)()
+        # 0.20.1 has a TrainState already, but it only counts along, and no checkpoint restores it.
+        return state if hasattr(state, "resume_iteration") else global_vars.get_args()
+
+    def first_iteration(self) -> int:
+        """How many iterations are done when the loop begins."""
+        return int(self.counters().iteration)
+
+    def is_saving(self) -> bool:
+        """Whether an asynchronous save is under way. All ranks get the same answer."""
+        from megatron.training.async_utils import is_empty_async_queue
+
+        return not is_empty_async_queue()
+
+    def on_tensorboard(self, follow: Callable[[Any], None]) -> None:
+        """Have `follow` called with TensorBoard's writer as soon as it is made."""
+        from megatron.training import global_vars
+
+        def set_writer(call: Call) -> None:
+            call()
+            if (writer := global_vars.get_tensorboard_writer()) is not None:
+                follow(writer)
+
+        around(global_vars, "_set_tensorboard_writer", set_writer)
+
+
+_current = Library()
+
+
+def current() -> Library:
+    """Megatron-LM, unless `use` was called."""
+    return _current
+
+
+def use(library: Library) -> None:
+    """Call it before anything is wrapped."""
+    global _current
+    _current = library
