@@ -1,0 +1,43 @@
+"""Megatron Bridge for the tests: where it is installed, and how a `Recorder` watches its loop."""
+
+import os
+from contextlib import contextmanager
+from unittest.mock import patch
+
+from tests.emulator.build import ROOT, CannotEmulate
+
+FOLDERS = (ROOT / ".venv-bridge", ROOT / ".venv-conda/optional")
+"""Bridge with its own version of transformers, and the packages that it shares with other tests."""
+PATH = os.pathsep.join(map(str, FOLDERS))
+MODULES = ("megatron.bridge.training.finetune", "megatron.bridge.training.gpt_step")
+
+
+@contextmanager
+def with_bridge():
+    """The jobs that are started within it can import Bridge."""
+    if not (FOLDERS[0] / "megatron/bridge").exists():
+        raise CannotEmulate(f"Megatron Bridge is not in {FOLDERS[0]}. Run `make bridge-install`.")
+    path = os.pathsep.join(filter(None, (PATH, os.environ.get("PYTHONPATH"))))
+    with patch.dict(os.environ, PYTHONPATH=path):
+        yield
+
+
+def is_wanted():
+    return PATH in os.environ.get("PYTHONPATH", "")
+
+
+def watch(wrap, recorder):
+    """Send the calls of Bridge's loop to a recorder, with the arguments of Megatron-LM's."""
+    from megatron.bridge.training import pretrain, train
+
+    def counted(watcher):
+        def watched(call, **given):
+            state = given.get("global_state") or given["state"]
+            return watcher(call, iteration=state.train_state.step, **given)
+
+        return watched
+
+    wrap("train", recorder._train, pretrain)
+    wrap("checkpoint_and_decide_exit", counted(recorder._end_step), train)
+    wrap("train_step", counted(recorder._train_step), train)
+    wrap("training_log", counted(recorder._training_log), train)
