@@ -42,6 +42,7 @@ from everstep.elastic.controller.same_error import ATTEMPTS
 from everstep.elastic.controller.saves import NO_SAVES
 from everstep.elastic.controller.takeover import EMPTY_SNAPSHOT, JobSnapshot, TakeOver, take_over
 from everstep.elastic.controller.tuning import Tuning
+from everstep.elastic.controller.updates import Updates
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.protocol.messages import (
     AgentRecord,
@@ -79,6 +80,7 @@ from everstep.elastic.protocol.messages import (
 )
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
+from everstep.elastic.protocol.updates import UpdateChecked, UpdateRequested
 from everstep.health.events import DeviceId, FaultKind
 from everstep.health.words import duration
 
@@ -113,8 +115,10 @@ class Controller:
         self._draining = Draining(self._job)
         self._tuning = Tuning(self._job)
         self._calibrate = self._tuning.calibrate
+        self._updates: Updates | None = None
         if isinstance(self._job, MegatronJob):
             self._calibrate = self._job.guest_calibration.calibrate
+            self._updates = self._job.updates
 
     @property
     def phase(self) -> Phase:
@@ -171,7 +175,9 @@ class Controller:
 
     def _take_over(self, event: TakeOver, now: float) -> list[Effect]:
         """Go on from what the store says."""
-        result = take_over(self._job, event, now)
+        requests, updates = event.recorded.update_requests, self._updates
+        result = updates.recall(requests, event.journaled) if updates else []
+        result += take_over(self._job, event, now)
         return result + self._draining.improve(now) if self.phase is Phase.RUNNING else result
 
     def _agent_record(self, event: AgentRecord, now: float) -> list[Effect]:
@@ -303,6 +309,7 @@ class Controller:
                     | SnapshotInterval()
                     | SnapshotDamaged()
                     | SnapshotWritten()
+                    | UpdateChecked()
                 ) if isinstance(job, MegatronJob):
                     result += job.record_script_report(note, now)
                 case PhaseDone() if note.generation == job.generation:
@@ -415,9 +422,13 @@ class Controller:
         job = self._job
         result = self._check_waits(job.commits.behind, now)
         by_choice = self._draining.improve, self._draining.relieve, self._draining.end_before_drain
-        for check in (*by_choice, self._tuning.gather, self._calibrate, job.save_if_due):
+        tuning = self._tuning.gather, self._calibrate, self._update
+        for check in (*by_choice, *tuning, job.save_if_due):
             result = result if self._job.phases.is_interrupted else result + check(now)
         return result
+
+    def _update(self, now: float) -> list[Effect]:
+        return self._updates.advance(now) if self._updates else []
 
     def _check_waits(self, awaited: Iterable[Member], now: float) -> list[Effect]:
         job = self._job
@@ -448,6 +459,10 @@ class Controller:
         fields = {"node": event.node, "reason": event.reason}
         return [JournalEntry("drain_requested", fields)]
 
+    def _update_requested(self, event: UpdateRequested, now: float) -> list[Effect]:
+        """On Megatron's loop, record the new arguments or code that the job is to run."""
+        return self._updates.record_request(event) if self._updates else []
+
     def _stop_requested(self, event: StopRequested, now: float) -> list[Effect]:
         """End the job, if asked for it with a checkpoint of the step in flight."""
         if event.save:
@@ -469,6 +484,7 @@ _WHILE_LIVE: _Handlers = {
     Outage: Controller._outage,
     StopRequested: Controller._stop_requested,
     DrainRequested: Controller._drain_requested,
+    UpdateRequested: Controller._update_requested,
 }
 
 _ADOPTING: _Handlers = {

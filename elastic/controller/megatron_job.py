@@ -8,6 +8,7 @@ Pure. It goes through the same phases as any `Job`, and differs in this:
 - **Guests** hold no state. If they cannot run, the job drops damaged replicas (`guest_refusal`).
   Before it halts for a failure that repeats, it tries that too. Their pace is measured
   (`guest_calibration`).
+- **The command may change** while the job runs (`updates`).
 - **The script ends the job** (`megatron_ending`).
 """
 
@@ -30,6 +31,8 @@ from everstep.elastic.controller.megatron_saves import MegatronSaves
 from everstep.elastic.controller.megatron_states import MegatronStates
 from everstep.elastic.controller.replacements import Replacements
 from everstep.elastic.controller.script_errors import ScriptErrors
+from everstep.elastic.controller.updates import Updates
+from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron_planner import (
     Restart,
     State,
@@ -58,6 +61,7 @@ from everstep.elastic.protocol.messages import (
 from everstep.elastic.protocol.plan import Doubt, NoPlan, Plan
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.protocol.topology import Member
+from everstep.elastic.protocol.updates import UpdateChecked
 from everstep.health.events import FaultKind
 from everstep.health.hangs import Cause
 from everstep.health.words import duration
@@ -73,6 +77,7 @@ class MegatronJob(Job):
     saves: MegatronSaves
 
     def _prepare(self, checkpoints: CheckpointConfig, now: float) -> None:
+        self.updates = Updates(self, self._plan_with)
         self._rules = rules = rules_of(self.shape)
         # Ranks are awaited until the script has ended, which may be long after its last step.
         self._last_step = sys.maxsize
@@ -109,6 +114,12 @@ class MegatronJob(Job):
         match note:
             case ScriptEnded() if is_current:
                 self._end.record_script_end(note, now)
+            case UpdateChecked():
+                return self.updates.record_check(note)
+            case ScriptRaised() if self.updates.is_on_trial(note.generation):
+                self._fail_trial(f"{note.member.device} raised {note.error}", note.traceback)
+            case GuestsRefused() if self.updates.is_on_trial(note.generation) and self._has_guests:
+                self._fail_trial(f"guests cannot run: {note.reason}")
             case GuestsRefused():
                 return self._refusal.record(note)
             case ScriptRaised():
@@ -125,6 +136,15 @@ class MegatronJob(Job):
                 self._states.writes.record(note)
         return []
 
+    def _fail_trial(self, reason: str, traceback: str = "") -> None:
+        """The update is to blame, so neither a GPU nor the old command is."""
+        self.updates.record_failure(reason, traceback)
+        self._restart_for = self._restart_for or reason
+
+    @property
+    def _has_guests(self) -> bool:
+        return self.plan is not None and bool(self.plan.guests)
+
     def record_phase(self, done: PhaseDone) -> list[Effect]:
         """A rank finished a part of its start."""
         if done.phase is not RecoveryPhase.REBUILD and not self._is_guest(done.member):
@@ -140,6 +160,9 @@ class MegatronJob(Job):
         It counts even if a failure has announced the next generation meanwhile, as no rank is left
         that would remember it.
         """
+        if anomaly.needs_controller and self.updates.is_on_trial(anomaly.generation):
+            self._fail_trial(f"{describe(anomaly)}: {anomaly.reason}")
+            return []
         result = self.anomalies.record(anomaly)
         if not result or anomaly.generation != max(self.plans):
             return result
@@ -202,7 +225,7 @@ class MegatronJob(Job):
         result = self._judge_suspects() + self.end_if_saved(now)
         if self._announced or self.phases.is_interrupted:
             return result
-        if self._refusal.reason and self.plan and self.plan.guests:
+        if self._refusal.reason and self._has_guests:
             self._forget_fruitless()
             return result + self.announce(f"guests cannot run: {self._refusal.reason}", True, now)
         if self._restart_for is None:
@@ -267,7 +290,9 @@ class MegatronJob(Job):
     def nodes_in_use(self) -> frozenset[int]:
         """The nodes with ranks and, until these run, the nodes that hold what they load."""
         plan, nodes = self.plan, super().nodes_in_use()
-        if plan is None or plan.snapshots is None or plan.generation == self.ran:
+        if plan is None or plan.snapshots is None:
+            return nodes
+        if plan.generation == self.ran and not self.updates.is_on_trial(plan.generation):
             return nodes
         return nodes.union(plan.snapshots.servers)
 
@@ -296,10 +321,11 @@ class MegatronJob(Job):
         return is_needed and waited < self.limits.quiesce_timeout_seconds
 
     def _plan_now(self, now: float) -> list[Effect]:
+        result = self.updates.record_commit(self.committed)
         if ends := self._end.if_script_ended():
-            return ends
+            return result + ends
         holding = self.quiescence.snapshots.keys() & self.members.agents.keys()
-        result = self.saves.seal_last(now) + self._states.writes.check(holding, now)
+        result += self.saves.seal_last(now) + self._states.writes.check(holding, now)
         if self._states.writes.is_under_way:
             # New ranks could reuse the memory that is being written.
             return result
@@ -308,7 +334,9 @@ class MegatronJob(Job):
             if self.ending is None:
                 self._end.begin("halted", self.with_first_failure(state.reason))
             return result + self._end.finish(None)
+        result += self.updates.record_commit(state.step)
         result += self._judge_errors(state, now) + self._judge_recoveries()
+        self.updates.prepare_plan()
         if self.ending is not None and (ends := self._end.without_ranks(state, now)):
             return result + ends
         restart, situation = self._restart(state), self.situation(now)
@@ -320,6 +348,10 @@ class MegatronJob(Job):
         if self.ending is not None:
             return result + self._end.by_writing(state, plan.reason, now)
         return result + self._await_devices(state, plan.reason, now)
+
+    def _plan_with(self, shape: JobShape, now: float) -> Plan | NoPlan:
+        restart = Restart(State(self.committed), self.committed, self.members.agents)
+        return plan_restart(shape, self.situation(now), restart)
 
     def _restart(self, state: State) -> Restart:
         has_run = bool(self.plans) and self.ran == max(self.plans)
@@ -334,7 +366,9 @@ class MegatronJob(Job):
         if self.doubts.open is None and doubt is not None and doubt.step >= plan.resume_step:
             self.doubts.open = doubt
         self._doubt_is_open = self.doubts.open is not None
-        result = super()._publish(self.guest_calibration.hand_to(plan), now)
+        cause = self._announced.reason.rpartition(": ")[0] if self._announced else ""
+        plan, reverted = self.updates.hand_to(plan, self.with_first_failure(cause))
+        result = super()._publish(self.guest_calibration.hand_to(plan), now) + reverted
         self.saves.take_back(plan.generation, plan.resume_step)
         self._states.committed_before = committed
         self._restart_for = self._states.rollback = None
@@ -419,4 +453,5 @@ class MegatronJob(Job):
 
     def end_if_saved(self, now: float) -> list[Effect]:
         """End the job if its script has ended; bring it closer to its end if it is to end."""
-        return self._end.advance(now)
+        # The run must know of an update before it ends with a checkpoint of the new command.
+        return self.updates.record_commit(self.committed) + self._end.advance(now)

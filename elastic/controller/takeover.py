@@ -57,6 +57,7 @@ from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import generation_of, newest_return, rebuilt
 from everstep.elastic.protocol.topology import Member
+from everstep.elastic.protocol.updates import UpdateRequested
 from everstep.health.liveness import Stalled
 from everstep.ntp.layout.atoms import AtomSizes
 
@@ -94,6 +95,7 @@ class JobSnapshot:
     drain_requests: tuple[DrainRequested, ...] = ()
     save_requests: Mapping[Tier, SaveRequested] = field(default_factory=dict)
     seals: Mapping[Tier, Seal] = field(default_factory=dict)
+    update_requests: tuple[UpdateRequested, ...] = ()
 
     @property
     def generation(self) -> int:
@@ -155,6 +157,7 @@ def read_snapshot(messages: Iterable[StoreMessage]) -> JobSnapshot:
         drain_requests=tuple(sorted(every(DrainRequested), key=lambda request: request.node)),
         save_requests={request.tier: request for request in every(SaveRequested)},
         seals={seal.tier: seal for seal in every(Seal)},
+        update_requests=tuple(sorted(every(UpdateRequested), key=lambda request: request.id)),
     )
 
 

@@ -12,6 +12,7 @@ from enum import StrEnum
 from everstep.elastic.checkpoint.manifest import CheckpointId, Unsettled
 from everstep.elastic.planning.megatron_model import MegatronModel
 from everstep.elastic.protocol.snapshots import SnapshotId
+from everstep.elastic.protocol.updates import Update
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import AtomCounts, AtomSizes
 from everstep.ntp.layout.groups import Coordinate
@@ -90,6 +91,8 @@ class MegatronRules:
     guest_slowdown: float = 1.0
     """The measured time of guests over the estimated one, as `JobShape.calibration` is for
     everstep's loop. It is one factor for all degrees: a step does not show which guest was late."""
+    update: Update | None = None
+    """The update of an earlier start of the run, with which this one begins."""
 
     @property
     def keeps_every_guest(self) -> bool:

@@ -39,6 +39,7 @@ from everstep.elastic.protocol.messages import (
     WriteSnapshot,
 )
 from everstep.elastic.protocol.plan_delta import PlanChange
+from everstep.elastic.protocol.updates import CheckUpdate, UpdateRequested
 
 AGENTS = "agents/"
 _PATHS: Mapping[type[StoreMessage], str] = {
@@ -52,9 +53,11 @@ _PATHS: Mapping[type[StoreMessage], str] = {
     Seal: "commands/seal/{0.tier}",
     RemoveOld: "commands/remove",
     WriteSnapshot: "commands/write-snapshot",
+    CheckUpdate: "commands/check-update",
     Stop: "commands/stop",
     StopRequested: "requests/stop",
     DrainRequested: "requests/drain/{0.node}",
+    UpdateRequested: "requests/update/{0.id}",
     Struck: "commands/struck/{0.fault}",
     NewFault: "commands/inject/{0.fault}",
     AgentRecord: AGENTS + "{0.node}",

@@ -30,6 +30,7 @@ from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.session import Standing
 from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId
 from everstep.elastic.protocol.topology import Member
+from everstep.elastic.protocol.updates import CheckUpdate, UpdateChecked, UpdateRequested
 from everstep.health.events import DeviceId, FailureEvent, FaultKind
 from everstep.health.hangs import Hang
 from everstep.health.heartbeat import Activity, Heartbeat
@@ -464,7 +465,7 @@ class GuestsRefused(msgspec.Struct, frozen=True, tag=True, array_like=True):
     reason: str
 
 
-ScriptReport = ScriptEnded | ScriptRaised | SnapshotInterval | GuestsRefused
+ScriptReport = ScriptEnded | ScriptRaised | SnapshotInterval | GuestsRefused | UpdateChecked
 """What only workers of Megatron's loop report."""
 
 
@@ -743,7 +744,9 @@ WorkerMessage = (
     | UserCodeSlow
     | ScriptReport
 )
-AgentMessage = Quiesce | Adopt | PlanChange | SaveRequested | Seal | Stop | Struck | NewFault
+AgentMessage = (
+    Quiesce | Adopt | PlanChange | SaveRequested | Seal | Stop | Struck | NewFault | CheckUpdate
+)
 Order = (
     Quiesce
     | Adopt
@@ -755,11 +758,12 @@ Order = (
     | Seal
     | RemoveOld
     | WriteSnapshot
+    | CheckUpdate
     | Stop
 )
 """What the controller writes."""
 Reported = AgentRecord | Failed | ComponentFault | NodeAlive | NodeReport | NodeProgress
 """What the controller reads, and the run's files are made of."""
-Requested = StopRequested | DrainRequested
+Requested = StopRequested | DrainRequested | UpdateRequested
 """What others ask of the controller."""
 StoreMessage = Order | Struck | NewFault | Requested | Reported

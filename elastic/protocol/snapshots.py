@@ -11,6 +11,8 @@ from typing import NamedTuple
 
 import msgspec
 
+from everstep.elastic.protocol.updates import Update
+
 
 class SnapshotId(NamedTuple):
     """The state after `step`, as the ranks of `generation` divided it. Newer ones are greater."""
@@ -74,3 +76,17 @@ class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The plan takes guests to need so many times their estimated time, as was measured."""
     full_step_seconds: float = 0.0
     """What a step takes at full strength, by the generations before; 0: it was not measured."""
+    update: Update | None = None
+    """The newest update that was applied; None: the job has the command that it started with."""
+    trial: Update | None = None
+    """An update that this generation tries. If it commits no step, the next returns to `update`."""
+
+    @property
+    def command(self) -> Update | None:
+        """The update that the ranks run."""
+        return self.trial or self.update
+
+    @property
+    def changed_files(self) -> bytes:
+        """How their code differs from the code that the job started with."""
+        return self.command.files if self.command else b""

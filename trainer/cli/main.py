@@ -29,6 +29,7 @@ from everstep.trainer.cli.megatron import megatron
 from everstep.trainer.cli.options import TORCHRUN, ConfigFile, Overrides, load_job, refusing
 from everstep.trainer.cli.run import run
 from everstep.trainer.cli.torchrun_options import InPlaceOfTorchrun
+from everstep.trainer.cli.update import update
 from everstep.trainer.cli.weights import export, sample
 
 if TYPE_CHECKING:
@@ -323,7 +324,16 @@ def check_model(config: ConfigFile, overrides: Overrides = None) -> None:
             typer.echo(f"the script's data: {tried(loaded, checked=True).data}")
 
 
-for command in (hosts.controller, hosts.agent, hosts.stop, hosts.drain, inject, chaos, sample):
+for command in (
+    hosts.controller,
+    hosts.agent,
+    hosts.stop,
+    hosts.drain,
+    update,
+    inject,
+    chaos,
+    sample,
+):
     app.command()(command)
 app.command(context_settings={"ignore_unknown_options": True})(hosts.slurm)
 checkpoint.command()(export)

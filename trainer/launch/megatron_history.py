@@ -21,18 +21,24 @@ class History:
     """The history of the run in `run_dir`, or of a new run. Raises OSError.
 
     `checkpoints` has the generation that saved each iteration last. `generation` is the newest one,
-    and `first_iteration` the iteration after which the run first started.
+    and `first_iteration` the iteration after which the run first started. `update` has the id and
+    the settings of the update that the run had last, if it had one.
     """
 
     def __init__(self, run_dir: Path | None = None) -> None:
         ids: set[EntryId] = set()
         starts: list[int] = []
+        self.update: dict[str, Any] | None = None
         lines = read_lines(run_dir / JOURNAL, dict[str, Any], lambda _: None) if run_dir else ()
         for _, entry in lines:
             if identity := entry_id(entry.get("event", ""), entry):
                 ids.add(identity)
             if entry.get("event") == "plan":
                 starts.append(entry["resume_step"])
+            elif entry.get("event") == "update_applied":
+                self.update = {"id": entry["id"], "settings": entry["settings"]}
+            elif entry.get("event") == "restart":
+                self.update = entry.get("update")
         self.checkpoints = {each.step + 1: each.generation for each in journaled_checkpoints(ids)}
         generations = (each[1] for each in ids if each[0] in ("plan", "taken_back"))
         self.generation: int = max(generations, default=0)

@@ -75,12 +75,17 @@ def job_settings(script: Script, flags: Flags, health: dict[str, Any]) -> dict[s
     }
 
 
-def check_against_flags(config: RunConfig, script: Script, flags: Flags) -> None:
-    """Raises ModelRefused if settings differ from the flags, which alone Megatron follows."""
+def config_of_flags(script: Script, flags: Flags) -> RunConfig:
+    """The job that the flags alone amount to."""
     settings = job_settings(script, flags, {})
     # Any cluster with as many devices will do.
     settings["cluster"] = {"nodes": settings["script"]["world_size"], "devices_per_node": 1}
-    if problems := list(disagreements(config, RunConfig.model_validate(settings))):
+    return RunConfig.model_validate(settings)
+
+
+def check_against_flags(config: RunConfig, script: Script, flags: Flags) -> None:
+    """Raises ModelRefused if settings differ from the flags, which alone Megatron follows."""
+    if problems := list(disagreements(config, config_of_flags(script, flags))):
         raise ModelRefused("\n".join(problems))
 
 

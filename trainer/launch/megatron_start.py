@@ -2,11 +2,13 @@
 
 Once a run has saved a checkpoint, the same command resumes from that, whatever --load, --finetune
 and --ckpt-step say: these were meant for its first start. Megatron, not everstep, judges flags that
-have changed since.
+have changed since. The same command also keeps what `everstep update` has changed, as Slurm and
+Kubernetes start a job again with the command that it was submitted with.
 """
 
 from __future__ import annotations
 
+import json
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -19,16 +21,21 @@ from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.checkpoint.megatron_tracker import latest_iteration
 from everstep.elastic.launch.code import Code
 from everstep.elastic.launch.restart import Restart
+from everstep.elastic.planning.command_shape import command_shape
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.protocol.snapshots import SnapshotId
+from everstep.elastic.protocol.updates import Update
 from everstep.elastic.run_files.earlier_run import EarlierRun, read_config, read_earlier
 from everstep.elastic.run_files.run_dir import STEPS
 from everstep.elastic.snapshots.files import newest_on_disk
 from everstep.health.words import counted
 from everstep.trainer.config.megatron import LoadConfig
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.config.updated import updated, value_of, with_settings
 from everstep.trainer.launch.megatron_history import History
-from everstep.trainer.launch.resume import Resumable, Unreadable, earlier_run
+from everstep.trainer.launch.resume import NotResumable, Resumable, Unreadable, earlier_run
+from everstep.trainer.model.job_shape import job_shape
+from everstep.trainer.script.command_line import differences
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +53,8 @@ class MegatronStart(Resumable):
     is_own_save: bool = False
     """Whether the run in the directory has saved what is in `save`."""
     notes: tuple[str, ...] = ()
+    update: Update | None = None
+    """The update that the run keeps."""
 
     @property
     def newest(self) -> CheckpointId | None:
@@ -64,8 +73,13 @@ class MegatronStart(Resumable):
             first_step=self.iteration,
             saved=self.checkpoint,
             snapshot_on_disk=self.snapshot_on_disk,
+            update=self.update,
         )
         return replace(shape, megatron=rules)
+
+    def is_done(self, config: RunConfig) -> bool:
+        """Whether the run has all steps that its updated command asks for."""
+        return Resumable.is_done(self, updated(config, self.update))
 
     def restart(self, now: Mapping[str, Any], code: Code | None = None) -> Restart | None:
         """How the run continues, with Megatron's name of the checkpoint."""
@@ -73,7 +87,10 @@ class MegatronStart(Resumable):
             return None
         name = f"iter_{self.iteration:07}" if self.checkpoint else None
         name = self.snapshot_on_disk.folder if self.snapshot_on_disk else name
-        return replace(restart, fields={**restart.fields, "checkpoint": name})
+        fields = {**restart.fields, "checkpoint": name}
+        if self.update is not None:
+            fields["update"] = {"id": self.update.id, "settings": json.loads(self.update.settings)}
+        return replace(restart, fields=fields)
 
     def describe(self, run_dir: Path) -> str | None:
         """What was found, and after which iteration the job starts; None: nothing was."""
@@ -127,7 +144,36 @@ def _start(config: RunConfig, run_dir: Path, earlier: EarlierRun | None) -> Mega
         found = replace(found, iteration=written.step + 1, source=source, snapshot_on_disk=written)
     if found.checkpoint or found.snapshot_on_disk:
         found = replace(found, notes=(*found.notes, *_non_persistent(found, load)))
+    if earlier is not None and history.update is not None:
+        found = _with_update(found, config, earlier.config, history.update)
     return found
+
+
+def _with_update(
+    found: MegatronStart, config: RunConfig, before: Mapping[str, Any], last: Mapping[str, Any]
+) -> MegatronStart:
+    """The start of a run that was last started with the settings `before`, and then got an update.
+    What the user has changed since counts more than that. Raises NotResumable."""
+
+    def is_as_before(name: str) -> bool:
+        section, setting = name.split(".")
+        return bool(before.get(section, {}).get(setting) == value_of(config, name))
+
+    if not (is_as_before("script.path") and is_as_before("script.arguments")):
+        note = f"it runs this command as it is, and not update {last['id']} of another one"
+        return replace(found, notes=(*found.notes, note))
+    settings = {name: value for name, value in last["settings"].items() if is_as_before(name)}
+    try:
+        new = with_settings(config, settings)
+    except ValueError as error:
+        raise NotResumable(
+            f"the run's update {last['id']} does not fit this job; start it with the script's "
+            f"updated arguments instead: {error}"
+        ) from None
+    update = Update(last["id"], json.dumps(settings), command_shape(job_shape(new)))
+    changes = ", ".join(differences(config.script.arguments, new.script.arguments))
+    note = f"it keeps update {update.id}" + f" ({changes})" * bool(changes)
+    return replace(found, update=update, notes=(*found.notes, note))
 
 
 def _resumed(found: MegatronStart, saved: int, history: History, load: LoadConfig) -> MegatronStart:

@@ -63,11 +63,11 @@ class Child:
         return os.waitstatus_to_exitcode(status)
 
 
-def end_orphans(but: Child | None) -> None:
+def end_orphans(but: Collection[Child]) -> None:
     """End the data loaders and checkpoint writers of a rank that is gone. The kernel has made them
     children of this process, which asked for that with `adopt_orphans`."""
-    spared = but.pid if but is not None else None
-    while orphans := [each.pid for each in psutil.Process().children() if each.pid != spared]:
+    spared = {child.pid for child in but}
+    while orphans := [each.pid for each in psutil.Process().children() if each.pid not in spared]:
         for pid in orphans:
             os.kill(pid, signal.SIGKILL)
             os.waitpid(pid, 0)

@@ -33,7 +33,12 @@ from everstep.elastic.snapshots.client import SnapshotLost
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.heartbeat import Activity
 from everstep.trainer.megatron_loop import worlds
-from everstep.trainer.megatron_loop.adapter import arguments, data_indexes, workarounds
+from everstep.trainer.megatron_loop.adapter import (
+    arguments,
+    data_indexes,
+    hyperparameters,
+    workarounds,
+)
 from everstep.trainer.megatron_loop.adapter.loop import CheckpointUnusable
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.errors import Dismissed, GuestUnfit, Paused, is_lost_peer
@@ -89,6 +94,8 @@ def _prepare(assignment: Assignment) -> None:
     workarounds.install()
     data_indexes.install()
     arguments.install()
+    if assignment.snapshots.command is not None:
+        hyperparameters.follow_the_command()
 
 
 def _run_whole(assignment: Assignment, link: AgentLink, watch: Watch) -> None:

@@ -26,6 +26,7 @@ from everstep.elastic.protocol.messages import (
     Sealed,
     SnapshotInterval,
 )
+from everstep.elastic.protocol.updates import TRIAL_STEPS
 from everstep.elastic.run_files.script_output import TRAINS, mark_of
 from everstep.elastic.snapshots import files, host_memory
 from everstep.elastic.snapshots.client import SnapshotReader, SnapshotWriter
@@ -81,6 +82,8 @@ class Steps:
         self.step_began = self._evaluation_began = 0.0
         self._done = assignment.plan.resume_step - 1
         """The newest step that is done."""
+        self._first_to_commit = self._done + TRIAL_STEPS * bool(assignment.snapshots.trial)
+        """With an update on trial, the snapshot of the old command stays the newest until then."""
         self._has_snapshot: list[bool] = []
         self._interval = 1.0
         # The link's thread sets these two.
@@ -143,7 +146,8 @@ class Steps:
         self._snapshots = Snapshots(self._state.optimizer, memory)
         if assignment.snapshots.restore is not None:
             self._state.load_random_states()
-            self.commit_now()
+            if assignment.snapshots.trial is None:
+                self.commit_now()
         self._guests.training_begins(self._loop.training_callback)
         print(mark_of(assignment.rank, assignment.plan.generation, TRAINS))
         self._link.send(self._assignment.phase_done(RecoveryPhase.RESUME))
@@ -228,7 +232,8 @@ class Steps:
             self.leave(pauses=True)
             raise Paused
         self._cast_ballot()
-        self._note_interval(step, self._take_snapshot())
+        if step >= self._first_to_commit:
+            self._note_interval(step, self._take_snapshot())
         return False
 
     # Snapshots and votes.

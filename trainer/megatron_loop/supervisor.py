@@ -2,6 +2,7 @@
 
 It performs what `elastic.worker.restarts` decides. It has no thread and never starts CUDA, so it
 can fork. It keeps a *standby* process ready, which has imported Megatron and becomes the next rank.
+Another child checks an update of the job's command, if the controller asks for that.
 
 While there is a rank, the worker passes messages between it and the agent, heartbeats too: a rank
 that hangs makes its worker look hung. A rank that dies takes its worker with it, in the same way,
@@ -14,7 +15,6 @@ import os
 import select
 import signal
 import time
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from multiprocessing.connection import Connection
 
@@ -45,15 +45,18 @@ from everstep.elastic.protocol.messages import (
 )
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import PlanHistory
+from everstep.elastic.protocol.updates import CheckUpdate
 from everstep.elastic.worker import restarts
 from everstep.health.heartbeat import Activity, ActivityLog
 from everstep.trainer.burn_in.admission import accelerator_name, find_defect, in_training
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.megatron_loop.adapter.imports import import_training
+from everstep.trainer.config.updated import updated
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.children import Child, die_alike, end_orphans
-from everstep.trainer.megatron_loop.rank import run_rank
 from everstep.trainer.megatron_loop.stand_in import StandIn
+from everstep.trainer.megatron_loop.standby import Standby
+from everstep.trainer.megatron_loop.update_checker import UpdateChecker
+from everstep.trainer.script import snapshot
 from everstep.trainer.step.accelerators import accelerator_of
 from everstep.trainer.step.worker_entry import recording_errors
 
@@ -72,6 +75,7 @@ class Supervisor:
         self._save_request: SaveRequested | None = None
         self._rank: Child | None = None
         self._standby: Child | None = None
+        self._checker: UpdateChecker | None = None
         self._is_rank_beating = False
         self._stand_in = StandIn(spec.health.heartbeat_seconds)
         self._log = ActivityLog(*spec.member, time.monotonic())
@@ -110,7 +114,12 @@ class Supervisor:
             ready.register(rank.sentinel, select.POLLIN)
             if not rank.connection.closed:
                 ready.register(rank.connection, select.POLLIN)
+        if self._checker is not None:
+            ready.register(self._checker.child.connection, select.POLLIN)
         readable = {descriptor for descriptor, _ in ready.poll(1000 * timeout)}
+        if self._checker is not None and self._checker.child.connection.fileno() in readable:
+            self._send(self._checker.result())
+            self._checker = None
         if rank is not None:
             self._read_rank(rank)
             if rank.sentinel in readable:
@@ -133,6 +142,10 @@ class Supervisor:
                 plan = self._plans.newest()
                 assert plan is not None, "a plan was just added"
                 self._decide(Adopt(plan))
+                return True
+            case CheckUpdate():
+                if message.member == self._spec.member:
+                    self._check_update(message)
                 return True
             case SaveRequested():
                 self._save_request = message
@@ -177,7 +190,7 @@ class Supervisor:
         self._rank, code = None, rank.join()
         if not rank.is_killed:
             die_alike(code)
-        end_orphans(but=self._standby)
+        end_orphans(but=self._children)
         self._decide(restarts.RankEnded())
 
     def _decide(self, event: restarts.Event, encoded: bytes = b"") -> None:
@@ -202,26 +215,37 @@ class Supervisor:
         self._stand_in = StandIn(self._spec.health.heartbeat_seconds)
         self._show(Activity.REBUILD, start.plan.generation)
         kept = tuple(self._faults), self._save_request, self._lasting_faults
-        assignment = Assignment(self._spec, self._config, start.plan, start.place, self._gpu, *kept)
+        assert start.plan.snapshots is not None
+        config = updated(self._config, start.plan.snapshots.command)
+        assignment = Assignment(self._spec, config, start.plan, start.place, self._gpu, *kept)
         with suppress(OSError):
             rank.connection.send(assignment)
 
     def _fork_standby(self) -> Child:
         """The standby process; a new one, if there is none."""
-        spec = self._spec
-
-        def main(connection: Connection) -> None:
-            with recording_errors(spec):
-                setproctitle(f"everstep {self._config.job} {spec.member} standby")
-                # A large plan does not fit into the socket, and the worker must not wait for it.
-                assignment = ThreadPoolExecutor(1).submit(connection.recv)
-                import_training()
-                run_rank(connection, assignment.result())
-
         if self._standby is None:
-            others = [self._rank.connection] if self._rank is not None else []
-            self._standby = Child(main, [self._agent, *others])
+            plan = self._plans.newest()
+            files = plan.snapshots.changed_files if plan and plan.snapshots else b""
+            standby = Standby(self._config.job, self._spec, snapshot.current(), files)
+            self._standby = Child(standby.run, self._connections)
         return self._standby
+
+    def _check_update(self, order: CheckUpdate) -> None:
+        if self._checker is not None:
+            self._checker.end()
+            self._checker = None
+        seconds = self._spec.health.spawn_timeout_seconds
+        self._checker = UpdateChecker(self._config, order, seconds, self._connections)
+
+    @property
+    def _children(self) -> list[Child]:
+        checker = self._checker.child if self._checker else None
+        return [child for child in (self._rank, self._standby, checker) if child is not None]
+
+    @property
+    def _connections(self) -> list[Connection]:
+        """Those that a new child must close."""
+        return [self._agent, *(child.connection for child in self._children)]
 
     def _show(self, activity: Activity, generation: int) -> None:
         """What the worker's own heartbeats say, while no rank sends any."""

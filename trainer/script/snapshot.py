@@ -123,6 +123,14 @@ def hold(snapshot: Snapshot) -> str:
     return _Process.path
 
 
+def switch_to(snapshot: Snapshot) -> None:
+    """Import from another snapshot from now on, in this process alone."""
+    _Process.snapshot = snapshot
+    # The finders of the old one see its folders.
+    sys.path_importer_cache.clear()
+    install()
+
+
 def release() -> None:
     """Forget the snapshot, so that the next job of this process reads the files again."""
     if _Process.descriptor is not None:

@@ -1,0 +1,221 @@
+"""Updates of the arguments or the code of a job on Megatron's own loop.
+
+Pure. One update is under way at a time, and goes through these stages:
+
+1. A worker checks it, while the job trains.
+2. The ranks pause after their step. The next plan has the update as its `trial`.
+3. It is applied once a step of that generation is committed. The ranks delay that by
+   `elastic.protocol.updates.TRIAL_STEPS`.
+4. If the generation ends sooner, for whatever reason, the next one has the old command again.
+
+So a trial is exactly one generation, and a new leader finds its outcome in the plans.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable
+from itertools import pairwise
+
+import msgspec
+from msgspec.structs import replace
+
+from everstep.elastic.controller.events import Effect, JournalEntry, Send
+from everstep.elastic.controller.generations import Job
+from everstep.elastic.controller.journal_entries import EntryId
+from everstep.elastic.planning.command_shape import command_shape, with_command
+from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.whole_replicas import rules_of
+from everstep.elastic.protocol.plan import NoPlan, Plan
+from everstep.elastic.protocol.topology import Member
+from everstep.elastic.protocol.updates import CheckUpdate, Update, UpdateChecked, UpdateRequested
+
+OUTCOMES = ("update_applied", "update_reverted", "update_refused", "update_skipped")
+"""The journal has one of these entries for each request that has come to an end."""
+
+
+class Updates:
+    """The updates of `job`. `plan_with` makes a plan for another shape of it, as a test."""
+
+    def __init__(self, job: Job, plan_with: Callable[[JobShape, float], Plan | NoPlan]) -> None:
+        self._job, self._plan_with = job, plan_with
+        self._first_shape = command_shape(job.shape)
+        self._current = rules_of(job.shape).update
+        """The command that the job returns to; None: the one that it was started with."""
+        self._known: set[str] = set()
+        self._request: UpdateRequested | None = None
+        """The request that is under way, until a plan has it."""
+        self._checker: Member | None = None
+        self._checked: Update | None = None
+        self._paused_in = 0
+        """The generation that was announced for the checked update."""
+        self._trial: Plan | None = None
+        """The plan that tries an update, until its outcome is known."""
+        self._failure: tuple[str, str] | None = None
+        """What went wrong first in that trial, with a traceback if there is one."""
+        self._shaped_for: Update | None = None
+        self._use(self._current)
+
+    # The check.
+
+    def record_request(self, request: UpdateRequested) -> list[Effect]:
+        """A user asks for an update. `advance` acts on it."""
+        if request.id in self._known:
+            return []
+        self._known.add(request.id)
+        asked = JournalEntry("update_requested", msgspec.to_builtins(request))
+        if self._request or self._trial:
+            reason = "another update is under way; ask again when that has ended"
+            return [asked, _entry("update_refused", request.id, reason=reason)]
+        self._request = request
+        return [asked]
+
+    def record_check(self, checked: UpdateChecked) -> list[Effect]:
+        """A worker has checked a request."""
+        request = self._request
+        if request is None or request.id != checked.id or self._checked is not None:
+            return []
+        if checked.update is None:
+            return self._drop("update_refused", checked.problem)
+        shown = _entry("update_checked", request.id, changes=checked.changes, diff=checked.diff)
+        if not checked.changes:
+            return [shown, *self._drop("update_skipped", "nothing differs from the running job")]
+        if request.is_dry_run:
+            return [shown, *self._drop("update_skipped", "it was a dry run")]
+        self._checked = checked.update
+        return [shown]
+
+    def advance(self, now: float) -> list[Effect]:
+        """While the job trains: have the request checked, and then pause the ranks for it."""
+        job, request = self._job, self._request
+        if request is None:
+            return []
+        if job.ending is not None:
+            return self._drop("update_refused", "the job is ending")
+        if self._checked is not None:
+            if problem := self._misfit(self._checked, now):
+                return self._drop("update_refused", problem)
+            self._paused_in = job.generation + 1
+            return job.announce(f"update {request.id} is to be tried", False, now)
+        workers = set(job.members.workers().values())
+        if self._checker in workers or not workers:
+            return []
+        # The check takes CPU time, which a spare has left.
+        self._checker = max(workers - job.placed or workers)
+        return [Send(CheckUpdate(self._checker, request, self._current))]
+
+    def _misfit(self, update: Update, now: float) -> str:
+        """Why the job cannot take an update as it is now; empty if it can."""
+        job = self._job
+        shape = with_command(job.shape, update.shape)
+        if shape.steps <= job.step_in_flight():
+            return (
+                f"the new command ends after iteration {shape.steps}, and the job has done "
+                f"{job.step_in_flight()}; give it more iterations, or stop the job"
+            )
+        if isinstance(plan := self._plan_with(shape, now), NoPlan):
+            return f"the new command cannot run on the job's present GPUs: {plan.reason}"
+        return ""
+
+    def _drop(self, outcome: str, reason: str) -> list[Effect]:
+        assert self._request is not None
+        entry = _entry(outcome, self._request.id, reason=reason)
+        self._request = self._checker = self._checked = None
+        return [entry]
+
+    # The trial.
+
+    def is_on_trial(self, generation: int) -> bool:
+        """Whether a generation runs a command that has not committed a step yet."""
+        return self._trial is not None and self._trial.generation == generation
+
+    def record_failure(self, reason: str, traceback: str = "") -> None:
+        """The ranks of the trial have stopped."""
+        self._failure = self._failure or (reason, traceback)
+
+    def record_commit(self, step: int) -> list[Effect]:
+        """The job has the state after `step`, which may end the trial."""
+        plan = self._trial
+        if plan is None or step < plan.resume_step:
+            return []
+        self._current, self._trial, self._failure = _trial_of(plan), None, None
+        return [self._applied(plan)]
+
+    def prepare_plan(self) -> None:
+        """Give the job the shape of the command that the announced generation is to run."""
+        self._use(self._next_trial or self._current)
+
+    def hand_to(self, plan: Plan, cause: str) -> tuple[Plan, list[Effect]]:
+        """The plan with its command, and the end of a trial that `cause` has interrupted."""
+        assert plan.snapshots is not None
+        entries: list[Effect] = []
+        if self._trial is not None:
+            entries.append(_reverted(self._trial, *(self._failure or (cause, ""))))
+        trial = self._next_trial
+        plan = replace(plan, snapshots=replace(plan.snapshots, update=self._current, trial=trial))
+        self._trial = self._failure = None
+        if trial is not None:
+            self._trial = plan = replace(plan, reason=f"{plan.reason}; it tries update {trial.id}")
+            self._request = self._checker = self._checked = None
+        return plan, entries
+
+    @property
+    def _next_trial(self) -> Update | None:
+        """After a failure the state may be on one node only, and must be committed again first."""
+        job = self._job
+        is_clean = self._paused_in == job.generation and job.ending is None
+        return self._checked if is_clean else None
+
+    def _use(self, update: Update | None) -> None:
+        if update != self._shaped_for:
+            self._shaped_for = update
+            shape = update.shape if update else self._first_shape
+            self._job.shape = with_command(self._job.shape, shape)
+
+    def _applied(self, plan: Plan) -> JournalEntry:
+        update = _trial_of(plan)
+        assert update is not None
+        return _entry(
+            "update_applied",
+            update.id,
+            generation=plan.generation,
+            step=plan.resume_step,
+            settings=msgspec.json.decode(update.settings),
+        )
+
+    # A new leader.
+
+    def recall(
+        self, requests: Iterable[UpdateRequested], journaled: Collection[EntryId]
+    ) -> list[Effect]:
+        """Learn what an earlier leader knew; returns the entries that it may not have written."""
+        plans = list(self._job.plans.values())
+        self._known = {each[1] for each in journaled if each[0] in OUTCOMES}
+        self._known |= {update.id for plan in plans if (update := _trial_of(plan))}
+        entries: list[Effect] = []
+        for plan, following in pairwise(plans):
+            if (tried := _trial_of(plan)) is not None:
+                assert following.snapshots is not None
+                is_applied = following.snapshots.update == tried
+                reason = "the job was interrupted while its controller changed"
+                entries.append(self._applied(plan) if is_applied else _reverted(plan, reason))
+        if plans and (newest := plans[-1].snapshots) is not None:
+            self._current, self._trial = newest.update, plans[-1] if newest.trial else None
+            self._use(newest.command)
+            if newest.trial and ("update_applied", newest.trial.id) in journaled:
+                self._current, self._trial = newest.trial, None
+        return entries + [entry for each in requests for entry in self.record_request(each)]
+
+
+def _trial_of(plan: Plan) -> Update | None:
+    return plan.snapshots.trial if plan.snapshots else None
+
+
+def _reverted(plan: Plan, reason: str, traceback: str = "") -> JournalEntry:
+    update = _trial_of(plan)
+    assert update is not None
+    fields = {"generation": plan.generation, "step": plan.resume_step}
+    return _entry("update_reverted", update.id, **fields, reason=reason, traceback=traceback)
+
+
+def _entry(event: str, id: str, **fields: object) -> JournalEntry:
+    return JournalEntry(event, {"id": id, **fields})

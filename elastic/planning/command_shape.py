@@ -1,0 +1,48 @@
+"""The part of a job's shape that an update of its command may change. Pure."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+import msgspec
+
+from everstep.elastic.planning.job_shape import JobShape, MegatronRules
+from everstep.elastic.planning.whole_replicas import rules_of
+
+
+@dataclass(frozen=True, slots=True)
+class _Part:
+    steps: int
+    global_batch_size: int
+    micro_batch_size: int
+    ramp: tuple[int, int]
+    rules: MegatronRules
+
+
+def command_shape(shape: JobShape) -> bytes:
+    """That part of a shape, for `Update.shape`."""
+    rules = replace(rules_of(shape), update=None)
+    part = _Part(shape.steps, shape.global_batch_size, shape.micro_batch_size, shape.ramp, rules)
+    return msgspec.msgpack.encode(part)
+
+
+def with_command(shape: JobShape, encoded: bytes) -> JobShape:
+    """The shape with the part that `command_shape` has taken of another."""
+    part, own = msgspec.msgpack.decode(encoded, type=_Part), rules_of(shape)
+    # These are facts of this start of the job, and follow from no command.
+    rules = replace(
+        part.rules,
+        first_step=own.first_step,
+        saved=own.saved,
+        snapshot_on_disk=own.snapshot_on_disk,
+        guest_slowdown=own.guest_slowdown,
+        update=own.update,
+    )
+    return replace(
+        shape,
+        steps=part.steps,
+        global_batch_size=part.global_batch_size,
+        micro_batch_size=part.micro_batch_size,
+        ramp=part.ramp,
+        megatron=rules,
+    )

@@ -1,0 +1,150 @@
+"""Checks a request for an update, in a process that a worker has forked for that alone.
+
+So the new command is read with the job's own Python, environment, working directory and files.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+from typing import Final
+
+from everstep.elastic.planning.command_shape import command_shape
+from everstep.elastic.protocol.updates import CheckUpdate, Update, UpdateChecked, UpdateRequested
+from everstep.trainer.config.file import load_settings
+from everstep.trainer.config.megatron_checks import FROM_FLAGS
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.config.updated import (
+    BY_FLAGS,
+    BY_USER,
+    changed_settings,
+    updated,
+    value_of,
+    with_settings,
+)
+from everstep.trainer.launch.megatron_job import config_of_flags, read_flags
+from everstep.trainer.launch.script_job import open_script
+from everstep.trainer.model.job_shape import job_shape
+from everstep.trainer.script import code_changes, command_line, snapshot, user_files
+from everstep.trainer.script.snapshot import Snapshot
+
+MOST_CODE_BYTES: Final = 400_000
+"""A plan may have two updates, and etcd takes 1.5 MB."""
+RESTART: Final = "stop the job, which saves a checkpoint, and start it with the new command"
+_OF_SCHEDULE: Final = re.compile(r"--(lr|min-lr|decoupled|adam|(\w+-)?weight-decay)")
+_SCHEDULE_OF_CHECKPOINT: Final = re.compile(r"--use-checkpoint-opt.param-scheduler")
+_SHAPES_NO_WEIGHT: Final = ("experts_per_token", "sequence_parallel", "gradient_bytes")
+"""The fields of `ModelSizesConfig` that may change."""
+
+
+def check_update(started_with: RunConfig, order: CheckUpdate) -> UpdateChecked:
+    """What a request amounts to. This replaces the snapshot of the user's code in this process."""
+    try:
+        return _checked(started_with, order)
+    except (ValueError, OSError) as error:
+        return UpdateChecked(order.request.id, problem=str(error))
+
+
+def _checked(started_with: RunConfig, order: CheckUpdate) -> UpdateChecked:
+    request, first_code = order.request, snapshot.current()
+    assert first_code is not None, "every script has a snapshot"
+    config = updated(started_with, order.current)
+    code = code_changes.with_changes(first_code, order.current.files if order.current else b"")
+    asked = _as_asked(config, request)
+    new_config, new_code = _read(asked, code if request.keeps_code else None)
+    _check_files(code, new_code)
+
+    files = code_changes.encoded_changes(first_code, new_code)
+    if len(files) > MOST_CODE_BYTES:
+        raise ValueError(
+            f"the files that changed since the job started take {len(files) // 1000} kB when "
+            f"compressed, and an update takes {MOST_CODE_BYTES // 1000} kB; {RESTART}"
+        )
+    settings = json.dumps(changed_settings(started_with, new_config))
+    update = Update(request.id, settings, command_shape(job_shape(new_config)), files)
+    changes = (
+        *command_line.differences(config.script.arguments, asked.script.arguments),
+        *(
+            f"{name}: {value_of(config, name)} -> {value}"
+            for name, value in changed_settings(config, asked).items()
+            if name in BY_USER
+        ),
+        *(f"the code of {name}" for name in code_changes.changed_imports(code, new_code)),
+    )
+    return UpdateChecked(request.id, update, changes, code_changes.unified_diff(code, new_code))
+
+
+def _as_asked(config: RunConfig, request: UpdateRequested) -> RunConfig:
+    """The configuration with the request's arguments and settings, but not yet what follows from
+    these. Raises ValueError."""
+    for override in request.overrides:
+        if (name := override.partition("=")[0].strip()) not in BY_USER:
+            source = FROM_FLAGS.get(name)
+            remedy = f"it follows from {source}" if source else f"for any other, {RESTART}"
+            raise ValueError(
+                f"--set {name}: a running job can only be given {', '.join(BY_USER)}; {remedy}"
+            )
+    before = config.script.arguments
+    arguments = request.arguments
+    if not request.replaces_all:
+        arguments = command_line.amended(before, request.arguments)
+    if any(map(_SCHEDULE_OF_CHECKPOINT.fullmatch, arguments)):
+        for change in filter(_OF_SCHEDULE.match, command_line.differences(before, arguments)):
+            raise ValueError(
+                f"{change} would have no effect with --use-checkpoint-opt-param-scheduler; give "
+                "--replace and all arguments but that one"
+            )
+    tree = with_settings(config, {"script.arguments": arguments}).model_dump(mode="json")
+    asked = load_settings(tree, "the update", request.overrides)
+    if request.keeps_code and asked.script.path != config.script.path:
+        raise ValueError("--set script.path is new code; leave out --keep-code")
+    return asked
+
+
+def _read(asked: RunConfig, kept: Snapshot | None) -> tuple[RunConfig, Snapshot]:
+    """Run the script up to its call of `pretrain`, with the `kept` code or else with the files on
+    the disk. Returns the configuration and the code of the new command. Raises ValueError."""
+    script = asked.script.called
+    assert script is not None
+    snapshot.release()
+    # These finders see the folders as they were when the job started.
+    sys.path_importer_cache.clear()
+    if kept is not None:
+        snapshot.hold(kept)
+    open_script(script.path)
+    flags = read_flags(script)
+    meant = config_of_flags(script, flags)
+    _check_state_fits(asked, meant)
+    config = with_settings(asked, {name: value_of(meant, name) for name in BY_FLAGS})
+    on_disk = snapshot.current()
+    assert on_disk is not None
+    return config, kept or user_files.completed(on_disk, flags.files, flags.search_path)
+
+
+def _check_state_fits(running: RunConfig, meant: RunConfig) -> None:
+    """Raises ValueError if the job that the new flags amount to cannot load the snapshot."""
+    # --load and its like say only how a new run starts.
+    for name in (name for name in FROM_FLAGS if name not in (*BY_FLAGS, "megatron.load")):
+        if (before := value_of(running, name)) != (after := value_of(meant, name)):
+            raise ValueError(
+                f"{name} would change from {before} to {after}, by {FROM_FLAGS[name]}, which a "
+                f"running job cannot change; {RESTART}"
+            )
+    old, new = (value_of(each, "megatron.guests")["model"] or {} for each in (running, meant))
+    for name in sorted(old.keys() & new.keys() - {*_SHAPES_NO_WEIGHT}):
+        if old[name] != new[name]:
+            raise ValueError(
+                f"the new flags change the model or its optimizer ({name}: {old[name]} -> "
+                f"{new[name]}), so the job's state would not fit; leave these flags as they are"
+            )
+
+
+def _check_files(code: Snapshot, new_code: Snapshot) -> None:
+    """Raises ValueError for a syntax error in a file that may first be imported days later."""
+    for name in code_changes.changed_imports(code, new_code):
+        if (path := new_code.imported.get(name)) is not None:
+            try:
+                compile(new_code.files[path], path, "exec", dont_inherit=True)
+            except SyntaxError as error:
+                raise ValueError(f"{path}, line {error.lineno}: SyntaxError: {error.msg}") from None

@@ -1,0 +1,85 @@
+"""The standby process of a worker: it imports Megatron, waits for a plan, and becomes a rank.
+
+An update may change files that the process has imported already, as in a checkout of Megatron.
+Python cannot import those anew, so the process then replaces itself with a new interpreter.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from multiprocessing.connection import Connection
+from typing import NoReturn
+
+from setproctitle import setproctitle
+
+from everstep.elastic.agent.processes import WorkerSpec
+from everstep.elastic.linux.system_calls import memfd_create
+from everstep.trainer.megatron_loop.adapter.imports import import_training
+from everstep.trainer.megatron_loop.assignment import Assignment
+from everstep.trainer.megatron_loop.rank import run_rank
+from everstep.trainer.script import code_changes, snapshot
+from everstep.trainer.step.worker_entry import recording_errors
+
+
+@dataclass(frozen=True, slots=True)
+class Standby:
+    """What the process starts with. The job's code is the snapshot `first_code`, with the changes
+    `files`. `assignment` is set if the process has got it before it replaced itself."""
+
+    job: str
+    spec: WorkerSpec
+    first_code: snapshot.Snapshot | None
+    files: bytes
+    assignment: Assignment | None = None
+
+    def run(self, connection: Connection) -> NoReturn:
+        """Become the next rank. The worker is at the other end of `connection`."""
+        with recording_errors(self.spec):
+            setproctitle(f"everstep {self.job} {self.spec.member} standby")
+            if self.files:
+                self._use_code(connection)
+            # A large plan does not fit into the socket, and the worker must not wait for it.
+            coming = ThreadPoolExecutor(1).submit(lambda: self.assignment or connection.recv())
+            import_training()
+            assignment: Assignment = coming.result()
+            if (files := assignment.snapshots.changed_files) != self.files:
+                replace(self, files=files, assignment=assignment)._use_code(connection)
+            run_rank(connection, assignment)
+
+    def _use_code(self, connection: Connection) -> None:
+        assert self.first_code is not None
+        before, code = snapshot.current(), code_changes.with_changes(self.first_code, self.files)
+        # Asking a lazy module for an attribute may import it.
+        paths = (getattr(each, "__dict__", {}).get("__file__") for each in [*sys.modules.values()])
+        imported = {snapshot.absolute(path) for path in paths if isinstance(path, str)}
+        assert before is not None
+        if imported & code_changes.changed_paths(before, code):
+            self._start_anew(connection)
+        snapshot.switch_to(code)
+
+    def _start_anew(self, connection: Connection) -> NoReturn:
+        # The process keeps its id, its parent and its descriptors, so the worker notices nothing.
+        kept = Connection(memfd_create("standby"))
+        kept.send(self)
+        os.lseek(kept.fileno(), 0, os.SEEK_SET)
+        for each in kept, connection:
+            os.set_inheritable(each.fileno(), True)
+        program = (
+            f"import sys; sys.path[:] = {sys.path!r}; from {__name__} import resume; "
+            f"resume({kept.fileno()}, {connection.fileno()})"
+        )
+        sys.stdout.flush()
+        os.execv(sys.executable, [sys.executable, "-c", program])
+
+
+def resume(kept: int, worker: int) -> NoReturn:
+    """Continue in the new interpreter, with these descriptors."""
+    os.set_inheritable(worker, False)
+    with Connection(kept) as file:
+        standby: Standby = file.recv()
+    assert standby.first_code is not None
+    snapshot.switch_to(code_changes.with_changes(standby.first_code, standby.files))
+    standby.run(Connection(worker))

@@ -1,0 +1,72 @@
+"""The difference between two snapshots of the user's code, which an update sends to all workers."""
+
+from __future__ import annotations
+
+import difflib
+import zlib
+from collections.abc import Iterator
+from itertools import islice
+
+import msgspec
+from msgspec.structs import replace
+
+from everstep.trainer.script.snapshot import Snapshot
+
+MOST_DIFF_LINES, LINE_CHARACTERS = 200, 200
+
+
+class _Changes(msgspec.Struct, frozen=True):
+    """`new` has only the files that are new or changed."""
+
+    new: Snapshot
+    removed: tuple[str, ...]
+
+
+def encoded_changes(old: Snapshot, new: Snapshot) -> bytes:
+    """What `with_changes` needs to make `new` of `old`; empty if they have the same files."""
+    paths = changed_paths(old, new)
+    if not paths and old.entry == new.entry:
+        return b""
+    files = {path: new.files[path] for path in paths if path in new.files}
+    changes = _Changes(replace(new, files=files), tuple(sorted(paths - files.keys())))
+    return zlib.compress(msgspec.msgpack.encode(changes))
+
+
+def with_changes(old: Snapshot, encoded: bytes) -> Snapshot:
+    """The snapshot of which `encoded_changes` were taken."""
+    if not encoded:
+        return old
+    changes = msgspec.msgpack.decode(zlib.decompress(encoded), type=_Changes)
+    kept = {path: old.files[path] for path in old.files.keys() - changes.removed}
+    return replace(changes.new, files=kept | changes.new.files)
+
+
+def changed_paths(old: Snapshot, new: Snapshot) -> set[str]:
+    """The files that differ, and those that only one of the two has."""
+    return {path for path in old.files | new.files if old.files.get(path) != new.files.get(path)}
+
+
+def changed_imports(old: Snapshot, new: Snapshot) -> list[str]:
+    """The names of the files that one of the two imports, and that differ."""
+    before, now = _imported(old), _imported(new)
+    return [name for name in now | before if before.get(name) != now.get(name)]
+
+
+def unified_diff(old: Snapshot, new: Snapshot) -> str:
+    """The beginning of the diff of these files."""
+    before, now = _imported(old), _imported(new)
+
+    def lines() -> Iterator[str]:
+        for name in changed_imports(old, new):
+            texts = (each.get(name, b"").decode(errors="replace") for each in (before, now))
+            first, second = map(str.splitlines, texts)
+            yield from difflib.unified_diff(first, second, name, name, n=1, lineterm="")
+
+    shown = [line[:LINE_CHARACTERS] for line in islice(lines(), MOST_DIFF_LINES + 1)]
+    if len(shown) > MOST_DIFF_LINES:
+        shown[-1] = f"(only the first {MOST_DIFF_LINES} lines of the diff are shown)"
+    return "\n".join(shown)
+
+
+def _imported(snapshot: Snapshot) -> dict[str, bytes]:
+    return {name: snapshot.files[path] for name, path in snapshot.imported.items()}
