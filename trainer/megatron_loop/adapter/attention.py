@@ -29,18 +29,25 @@ def around_core_attention(chunks: Iterable[nn.Module], wrapper: Wrapper) -> None
     ]
     for module in {modules[(len(modules) - 1) // 2], modules[-1]} if modules else ():
         # Hooks would be around the hooks in which Megatron waits for parameters.
-        module.forward = _wrapped(module.forward, wrapper)
+        module.forward = _wrapped(module, wrapper)
 
 
 def _shares_sequences(config: Any) -> bool:
     return config.context_parallel_size > 1 or any(getattr(config, n, False) for n in _SHARING)
 
 
-def _wrapped(forward: Callable[..., Any], wrapper: Wrapper) -> Callable[..., Any]:
+def _wrapped(module: nn.Module, wrapper: Wrapper) -> Callable[..., Any]:
+    forward, shapes = module.forward, set[Any]()
+    skips_padding = type(module).__name__ == "TEDotProductAttention"
+
     @wraps(forward)
     def wrapped(*given: Any, **named: Any) -> Any:
         call = partial(forward, *given, **named)
-        # The work on packed sequences depends on their lengths.
-        return call() if named.get("packed_seq_params") is not None else wrapper(call)
+        if module.training and len(shapes) < 2:
+            shapes.add(given[0].shape if given else None)
+        # With any of these, the work depends on the lengths of the samples.
+        is_packed = named.get("packed_seq_params") is not None
+        is_padded = skips_padding and "padding" in str(named.get("attn_mask_type"))
+        return call() if is_packed or is_padded or len(shapes) > 1 else wrapper(call)
 
     return wrapped

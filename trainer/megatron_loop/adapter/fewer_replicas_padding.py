@@ -28,6 +28,7 @@ PRIVATE = (
     "megatron.core.transformer.multi_token_prediction:MTPLossAutoScaler.backward",
     "megatron.core.transformer.multi_token_prediction:MTPLossAutoScaler.forward",
     "megatron.core.transformer.multi_token_prediction:MTPLossLoggingHelper.save_metrics_to_tracker",
+    "megatron.training.global_vars:_GLOBAL_ARGS",
     "megatron.training.training:get_forward_backward_func",
     "megatron.training.training:update_seqlen_stats_from_cu_seqlens",
     "megatron.training.utils:average_losses_across_data_parallel_group",
@@ -58,6 +59,11 @@ class _Step:
         """The same for values that are logged as means, to which guests add nothing here."""
         share = max(1, len(self.replicas.share(self.full_count)))
         return self.replicas.remaining * self.full_count / share
+
+    @property
+    def padded_ratio(self) -> float:
+        """The same for means over all microbatches that run, in which padding counts as 0."""
+        return self.logged_ratio * self.replicas.padded_count(self.full_count) / self.full_count
 
 
 class Padding:
@@ -114,6 +120,8 @@ class Padding:
             return results[: replicas.own_count(num_microbatches)]
         if not named.get("forward_only"):
             _correct_gradient(step, named["model"])
+        elif _evaluates_means_of_microbatches():
+            return [_weighted(report, step.padded_ratio) for report in results]
         return results
 
 
@@ -135,6 +143,20 @@ def _padding_loss(loss_function: Callable[..., Any], output: Any, **named: Any) 
     # Megatron sums pairs of a loss and its tokens. For single values, see `_average_losses`.
     sums = [name for name, value in report.items() if name == "_samples_seen" or value.numel() == 2]
     return *(each * 0 for each in loss_and_tokens), report | {key: report[key] * 0 for key in sums}
+
+
+def _evaluates_means_of_microbatches() -> bool:
+    """With --sft, older versions do that. Newer ones divide sums, to which padding adds nothing."""
+    from megatron.training import global_vars
+
+    args = global_vars._GLOBAL_ARGS
+    return getattr(args, "sft", False) and not hasattr(args, "sft_loss_log_mode")
+
+
+def _weighted(report: dict[str, Any], weight: float) -> dict[str, Any]:
+    """The report with each loss times `weight`, if it is a pair of a loss and its tokens."""
+    pairs = {name: value.view(-1) for name, value in report.items() if value.numel() == 2}
+    return report | {name: torch.stack([it[0] * weight, it[1]]) for name, it in pairs.items()}
 
 
 def _end_forward(step: _Step, call: Call) -> Any:
@@ -199,7 +221,6 @@ def _log_mtp_loss(step: _Step, call: Call) -> Any:
 def _average_losses(step: _Step, call: Call) -> Any:
     """Scripts such as BERT's report this average for each microbatch. Megatron logs the mean of
     those reports, in which each replica's padding has a share."""
-    padded = step.replicas.padded_count(step.full_count)
-    weight = 0 if step.is_padding else step.logged_ratio * padded / step.full_count
+    weight = 0 if step.is_padding else step.padded_ratio
     call.arguments["losses"] = [loss.detach().float() * weight for loss in call.arguments["losses"]]
     return call()
