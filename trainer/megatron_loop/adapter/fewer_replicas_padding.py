@@ -73,13 +73,15 @@ class Padding:
         self._replicas = replicas
         self._step: _Step | None = None
 
-    def install(self) -> None:
+    def install(self, *loops: object) -> None:
+        """`loops` are the modules that call the schedule, if not Megatron-LM's `training`."""
         from megatron.core.pipeline_parallel import schedules
         from megatron.core.transformer import multi_token_prediction as mtp
         from megatron.core.transformer.moe import moe_logging, moe_utils, router
         from megatron.training import training, utils
 
-        around(training, "get_forward_backward_func", lambda get: partial(self._run_step, get()))
+        for loop in loops or (training,):
+            around(loop, "get_forward_backward_func", lambda get: partial(self._run_step, get()))
         self._within_steps(schedules, "forward_step_calc_loss", _end_forward)
         self._within_steps(schedules, "backward_step", _backward)
         for scaler in moe_utils.MoEAuxLossAutoScaler, mtp.MTPLossAutoScaler:
