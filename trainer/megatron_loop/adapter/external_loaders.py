@@ -1,0 +1,169 @@
+"""Keeps the position of external data loaders, such as Energon's, in the snapshots.
+
+Megatron's own loaders start at the number of consumed samples. An external one has a state, which
+also accounts for what it has read ahead. Asking for that may wait for its workers, so it is asked
+only every `READS_PER_STATE` microbatches. A recovery restores the last state, and then reads and
+drops the microbatches that followed it. A rerun replays Megatron's own copies, and reads nothing.
+"""
+
+from __future__ import annotations
+
+import inspect
+import io
+import random
+from collections.abc import Callable, Iterator
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from everstep.trainer.megatron_loop.plain_values import put_together, taken_apart
+
+PRIVATE = ("megatron.core.rerun_state_machine:RerunDataIterator.iterable",)
+
+READS_PER_STATE: Final = 64
+"""After a restore, Energon's state is wrong until each of its workers has given a microbatch. So
+this must exceed their number."""
+_METHODS: Final = (
+    ("save_state", "restore_state"),
+    ("save_state", "load_state"),
+    ("state_dict", "load_state_dict"),
+)
+_INNER_METHODS: Final = (("save_state_rank", "restore_state_rank"), _METHODS[-1])
+"""Those of Energon's loader and of torchdata's, which a script must wrap in an iterator."""
+_CONSEQUENCE: Final = (
+    "After a recovery it starts wherever the script puts it, as after a resume under torchrun, so "
+    "samples may be repeated or left out."
+)
+
+Position = tuple[Tensor | None, int]
+"""A loader's state as `torch.save` writes it, and the microbatches that it has given since."""
+
+
+class _Methods(NamedTuple):
+    save: Callable[[], Any]
+    restore: Callable[[Any], Any]
+
+
+class ExternalLoaders:
+    """The loaders of this rank that have a state, in the order in which they were built."""
+
+    def __init__(self) -> None:
+        self._tracked: dict[int, _Tracked] = {}
+        self._loaded: list[Position] = []
+
+    def positions(self) -> dict[str, Any]:
+        """What a snapshot keeps. It costs nothing to ask."""
+        positions = [each.position for each in self._tracked.values()]
+        return {"ranks": torch.distributed.get_world_size(), "positions": positions}
+
+    def load(self, saved: dict[str, Any]) -> None:
+        """Have the loaders that are built next continue at these `positions`."""
+        if saved["ranks"] == torch.distributed.get_world_size():
+            self._loaded = list(saved["positions"])
+        elif saved["positions"]:
+            _warn(f"the data loader's state is that of {saved['ranks']} ranks. {_CONSEQUENCE}")
+
+    def track(self, iterators: Any, *, is_external: bool) -> None:
+        """Follow Megatron's training, validation and test `iterators`, which are not yet read."""
+        for iterator in _flat(iterators):
+            iterable = iterator.iterable
+            if id(iterable) not in self._tracked and (methods := _methods_of(iterable)):
+                self._tracked[id(iterable)] = tracked = _Tracked(iterable, methods)
+                if self._loaded:
+                    tracked.restore(*self._loaded.pop(0))
+            iterator.iterable = self._tracked.get(id(iterable), iterable)
+        has_state = all(isinstance(each.iterable, _Tracked) for each in _flat(iterators[0]))
+        if is_external and not has_state and torch.distributed.get_rank() == 0:
+            _warn(
+                "the external data loader has no state that everstep can restore; give its "
+                f"iterator the methods save_state() and restore_state(state). {_CONSEQUENCE}"
+            )
+
+
+class _Tracked:
+    """Takes the place of a script's iterator, and counts what it gives."""
+
+    def __init__(self, iterable: Any, methods: _Methods) -> None:
+        self.__wrapped__ = iterable
+        self._methods: _Methods | None = methods
+        self.position: Position = (None, 0)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.__wrapped__, name)
+
+    def __iter__(self) -> _Tracked:
+        return self
+
+    def __next__(self) -> Any:
+        state, reads = self.position
+        if state is None or reads >= READS_PER_STATE:
+            state, reads = self._state(), 0
+        batch = next(self.__wrapped__)
+        # Energon has no state before its first microbatch.
+        self.position = (self._state(), 0) if state is None else (state, reads + 1)
+        return batch
+
+    def restore(self, state: Tensor | None, reads: int) -> None:
+        if state is None or self._methods is None:
+            return
+        saved = torch.load(io.BytesIO(state.numpy().tobytes()), weights_only=True)
+        own, python, numpy, of_torch = put_together(saved)
+        self._methods.restore(own)
+        # A loader without workers may shuffle with the generators of the process.
+        random.setstate(python)
+        np.random.set_state(numpy)
+        torch.set_rng_state(of_torch)
+        for _ in range(reads):
+            next(self.__wrapped__)
+        self.position = state, reads
+
+    def _state(self) -> Tensor | None:
+        try:
+            if self._methods is None or (own := self._methods.save()) is None:
+                return None
+            plain = taken_apart(
+                [own, random.getstate(), np.random.get_state(), torch.get_rng_state()]
+            )
+        # Under torchrun nobody would have asked, and the job would train.
+        except Exception as error:
+            _warn(f"the data loader's state cannot be saved: {error!r}. {_CONSEQUENCE}")
+            self._methods = None
+            return None
+        torch.save(plain, file := io.BytesIO())
+        return torch.frombuffer(file.getbuffer(), dtype=torch.uint8)
+
+
+def _methods_of(iterable: Any) -> _Methods | None:
+    """Megatron defines only `save_state`. Its scripts restore the loader in `_dataloader`."""
+    for save, restore in _METHODS:
+        if hasattr(iterable, save) and hasattr(iterable, restore):
+            return _Methods(getattr(iterable, save), getattr(iterable, restore))
+    inner = [getattr(iterable, "_dataloader", None)]
+    if inspect.isgenerator(iterable) and inspect.getgeneratorstate(iterable) == "GEN_CREATED":
+        inner = list(inspect.getgeneratorlocals(iterable).values())
+    found = [
+        _Methods(getattr(iterable, "save_state", getattr(loader, save)), getattr(loader, restore))
+        for loader in inner
+        for save, restore in _INNER_METHODS
+        if hasattr(loader, restore) and not _has_started(loader)
+    ]
+    # A generator that mixes several loaders has a state of its own.
+    return found[0] if len(found) == 1 else None
+
+
+def _has_started(loader: Any) -> bool:
+    """Energon and torchdata restore only the iterators that are made afterwards."""
+    return getattr(loader, "_has_workers", False) or getattr(loader, "_iterator", None) is not None
+
+
+def _flat(iterators: Any) -> Iterator[Any]:
+    if isinstance(iterators, list | tuple):
+        yield from (iterator for each in iterators for iterator in _flat(each))
+    elif iterators is not None:
+        yield iterators
+
+
+def _warn(text: str) -> None:
+    print(f"WARNING: {text}", flush=True)

@@ -1,0 +1,22 @@
+"""Counts the tokens of a step. --seq-length is not the length of a sample in every job."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from collections.abc import Sequence
+from typing import Any
+
+PRIVATE: tuple[str, ...] = ()
+
+
+def tokens_of(samples: int, packed: float | None, args: Namespace, model: Sequence[Any]) -> int:
+    """`packed` is what Megatron has counted of packed sequences, if the step had any."""
+    from megatron.core.utils import unwrap_model
+
+    if packed:
+        return round(packed)
+    encoder, decoder = args.seq_length or 0, getattr(args, "decoder_seq_length", None)
+    if decoder and any(kind.__name__ == "T5Model" for kind in type(unwrap_model(model[0])).__mro__):
+        return int(samples * (encoder + decoder))
+    # In a vision-language model, the decoder's length includes the tokens of the images.
+    return int(samples * (decoder or encoder))
