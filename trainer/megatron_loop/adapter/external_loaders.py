@@ -52,6 +52,7 @@ class ExternalLoaders:
     def __init__(self) -> None:
         self._tracked: dict[int, _Tracked] = {}
         self._loaded: list[Position] = []
+        self._loaded_ranks = 0
 
     def positions(self) -> dict[str, Any]:
         """What a snapshot keeps. It costs nothing to ask."""
@@ -60,10 +61,7 @@ class ExternalLoaders:
 
     def load(self, saved: dict[str, Any]) -> None:
         """Have the loaders that are built next continue at these `positions`."""
-        if saved["ranks"] == torch.distributed.get_world_size():
-            self._loaded = list(saved["positions"])
-        elif saved["positions"]:
-            _warn(f"the data loader's state is that of {saved['ranks']} ranks. {_CONSEQUENCE}")
+        self._loaded, self._loaded_ranks = list(saved["positions"]), saved["ranks"]
 
     def track(self, iterators: Any, *, is_external: bool) -> None:
         """Follow Megatron's training, validation and test `iterators`, which are not yet read."""
@@ -72,7 +70,7 @@ class ExternalLoaders:
             if id(iterable) not in self._tracked and (methods := _methods_of(iterable)):
                 self._tracked[id(iterable)] = tracked = _Tracked(iterable, methods)
                 if self._loaded:
-                    tracked.restore(*self._loaded.pop(0))
+                    self._restore(tracked, self._loaded.pop(0))
             iterator.iterable = self._tracked.get(id(iterable), iterable)
         has_state = all(isinstance(each.iterable, _Tracked) for each in _flat(iterators[0]))
         if is_external and not has_state and torch.distributed.get_rank() == 0:
@@ -80,6 +78,13 @@ class ExternalLoaders:
                 "the external data loader has no state that everstep can restore; give its "
                 f"iterator the methods save_state() and restore_state(state). {_CONSEQUENCE}"
             )
+
+    def _restore(self, tracked: _Tracked, position: Position) -> None:
+        is_own = self._loaded_ranks == torch.distributed.get_world_size()
+        if is_own or getattr(tracked, "is_save_state_rank_independent", False):
+            tracked.restore(*position)
+        else:
+            _warn(f"the data loader's state is that of {self._loaded_ranks} ranks. {_CONSEQUENCE}")
 
 
 class _Tracked:
