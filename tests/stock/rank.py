@@ -6,6 +6,8 @@ import sys
 from importlib import import_module
 from pathlib import Path, PosixPath
 
+from tests.stock import bridge
+
 WITH_EVERSTEP = "STOCK_RANK_WITH_EVERSTEP"
 PRELOAD = (
     "megatron.training",
@@ -26,6 +28,8 @@ def prepare():
     for name in PRELOAD:
         import_module(name)
     _work_around_megatron()
+    for name in bridge.MODULES if bridge.is_wanted() else ():
+        import_module(name)
 
 
 def _work_around_megatron():

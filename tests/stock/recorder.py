@@ -14,6 +14,7 @@ from megatron.core.utils import unwrap_model
 from megatron.training import training
 
 from tests.emulator.trace import traced
+from tests.stock import bridge
 from tests.stock.results import NO_TRACES, Rank, Step
 
 
@@ -28,6 +29,8 @@ class Recorder:
         _wrap("checkpoint_and_decide_exit", self._end_step)
         _wrap("train_step", self._train_step)
         _wrap("training_log", self._training_log)
+        if bridge.is_wanted():
+            bridge.watch(_wrap, self)
 
     def result(self):
         steps = {
@@ -78,16 +81,16 @@ class Recorder:
         self._optimizer_state = _on_host(_optimizer_tensors(optimizer, tensors))
 
 
-def _wrap(name, watcher):
+def _wrap(name, watcher, module=training):
     """Megatron's calls of `name` go to `watcher(call, **arguments)`, which must `call()`."""
-    plain = getattr(training, name)
+    plain = getattr(module, name)
     signature = inspect.signature(plain)
 
     @wraps(plain)
     def watched(*given, **named):
         return watcher(lambda: plain(*given, **named), **signature.bind(*given, **named).arguments)
 
-    setattr(training, name, watched)
+    setattr(module, name, watched)
 
 
 def _named_tensors(model):

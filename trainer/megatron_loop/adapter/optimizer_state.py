@@ -31,6 +31,8 @@ PRIVATE = (
 OFFLOADED = "offloaded weight"
 CLIPPED = "clipped weight"
 SCALE = "scale of "
+IS_RELOADED = "everstep_is_reloaded"
+"""An attribute of the frozen parameters that every start loads from a checkpoint."""
 
 
 class Source(Protocol):
@@ -220,7 +222,8 @@ def _shards(
                 clipped = clipped.view_as(weight)
             yield _Shard(name, weight, leaf.optimizer, state, start, copy, copies, clipped)
     for parameter, (name, owners) in names.items():
-        if not parameter.requires_grad and parameter.is_contiguous():
+        is_frozen = not parameter.requires_grad and not hasattr(parameter, IS_RELOADED)
+        if is_frozen and parameter.is_contiguous():
             yield _Shard(name, parameter, None, {}, 0, owners.rank, owners.size)
 
 
