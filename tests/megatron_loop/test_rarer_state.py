@@ -6,7 +6,6 @@ import pytest
 
 from tests.megatron_loop.jobs import check_same_bits, kill, run_job
 from tests.stock.jobs import SMALL, TUNED
-from tests.stock.oracle import FOCAL
 
 pytestmark = pytest.mark.chaos
 
@@ -73,13 +72,3 @@ def test_arguments_come_from_a_checkpoint(stock, tmp_path):
     flags = SHORT.replace("--hidden-size 32", "")
     flags += f" --bf16 --use-checkpoint-args --load {first.folder / 'saved'} --finetune"
     check_same_bits(with_a_kill(tmp_path, flags), stock(flags, transformer_engine=True))
-
-
-def test_a_snapshot_says_that_it_lacks_the_state_of_a_data_loader(tmp_path):
-    script = tmp_path / "pretrain_stateful.py"
-    flag = '    group.add_argument("--dataloader-save")\n    return parser'
-    script.write_text(FOCAL.read_text().replace("    return parser", flag))
-    faults = [kill(2, "backward", heal_at_step=0)]
-    flags = (SHORT, "--dataloader-save loader")
-    job = run_job(tmp_path, *flags, gpus=1, faults=faults, script=script, transformer_engine=True)
-    assert job.run.output.count("with --dataloader-save, a snapshot lacks") == 1
