@@ -50,6 +50,12 @@ def _train(args: Namespace, notes: list[str]) -> dict[str, Any]:
     if getattr(args, "train_full_dataset", False):
         notes.append("--train-full-dataset: the number of steps is not known in advance")
         steps = MOST_STEPS
+    if phases := getattr(args, "phase_transition_iterations", None):
+        notes.append(
+            f"--phase-transition-iterations: the job ends as saved after iteration "
+            f"{', '.join(map(str, phases))}; start it again with the next blend, as a requeue "
+            "with the same one would read that from its first sample"
+        )
     train = {
         # With --skip-train there may be none.
         "steps": min(max(steps, 1), MOST_STEPS),

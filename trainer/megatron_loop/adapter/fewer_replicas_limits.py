@@ -27,7 +27,6 @@ _FLAGS = {
     "data_parallel_random_init": "gives each replica random states of its own",
     "use_megatron_fsdp": _SHARDS,
     "use_torch_fsdp2": _SHARDS,
-    "sft": "logs means over microbatches, which would include those that pad a step",
     "moe_expert_rank_capacity_factor": _PADDING,
     "moe_paged_stash": "plans its buffers for a fixed number of microbatches",
     "moe_enable_routing_replay": _PADDING,

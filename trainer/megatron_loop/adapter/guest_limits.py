@@ -21,6 +21,8 @@ _INTERLEAVED = "interleaves the columns of an MLP, which a guest would divide wr
 # An argument that stands in the way whenever it is set, and why. Not every version has them all.
 _FLAGS = {
     "hybrid_layer_pattern": "makes a model that is no GPTModel",
+    "decoder_seq_length": "is for T5 and vision-language models, which are no GPTModel",
+    "sft": "pads conversations by the parallel sizes, so a guest might get other samples",
     "fp8_param_gather": _QUANTIZED,
     "fp4_param_gather": _QUANTIZED,
     "qk_clip": "would miss the attention logits of a guest's samples",
@@ -70,6 +72,8 @@ def why_no_guests(args: Namespace) -> str:
     """Why a damaged replica of this job must be dropped, as a clause; empty if it need not be."""
     flags = vars(args)
     found = why_not(args) or next(given_flags(flags, _FLAGS), "")
+    if not found and (tokenizer := flags.get("tokenizer_type") or "").startswith("Bert"):
+        return f"--tokenizer-type {tokenizer} is for BERT and T5, which are no GPTModel"
     if not found and flags.get("fp8") and flags.get("fp8_recipe") == "delayed":
         # It would begin with scales of 1, at which small gradients become zero.
         return "--fp8-recipe delayed scales by a history of all replicas, which a guest would lack"

@@ -17,12 +17,14 @@ from torch import Tensor
 
 from everstep.elastic.checkpoint.megatron_tracker import latest_iteration
 from everstep.trainer.megatron_loop.adapter.state import TrainingState, counters
+from everstep.trainer.megatron_loop.adapter.tokens import tokens_of
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around, edit_arguments
 from everstep.trainer.megatron_loop.errors import is_lost_peer
 from everstep.trainer.script.tracebacks import is_device_error
 
 PRIVATE = (
     "megatron.training.training:_TRAIN_START_TIME",
+    "megatron.training.training:build_train_valid_test_data_iterators",
     "megatron.training.training:checkpoint_and_decide_exit",
     "megatron.training.training:evaluate",
     "megatron.training.training:load_checkpoint",
@@ -35,11 +37,6 @@ PRIVATE = (
     "megatron.training.async_utils:is_empty_async_queue",
     "megatron.training.async_utils:maybe_finalize_async_save",
 )
-LOADER_STATE = {
-    "dataloader_save": "the data loader's own state, so samples may now be repeated or left out",
-    "fim_data": "the data set's random state, as a checkpoint does, so other spans are now filled",
-}
-"""Flags with which the data depend on more than the number of consumed samples."""
 
 
 class CheckpointUnusable(RuntimeError):
@@ -105,6 +102,7 @@ class MegatronLoop:
         self._train_arguments: dict[str, Any] = {}
         self._consumed = 0
         around(training, "setup_model_and_optimizer", self._set_up)
+        around(training, "build_train_valid_test_data_iterators", self._build_iterators)
         around(training, "train", self._train)
         around(training, "train_step", self._train_step)
         around(training, "training_log", self._log)
@@ -117,11 +115,12 @@ class MegatronLoop:
 
         def edit(args: Namespace) -> None:
             args.moe_use_upcycling = False
-            if args.rank == 0:
-                for flag, lost in LOADER_STATE.items():
-                    if getattr(args, flag, None):
-                        name = flag.replace("_", "-")
-                        print(f"WARNING: with --{name}, a snapshot lacks {lost}.", flush=True)
+            if args.rank == 0 and getattr(args, "fim_data", None):
+                print(
+                    "WARNING: with --fim-data, a snapshot lacks the data set's random state, as a "
+                    "checkpoint does, so other spans are now filled.",
+                    flush=True,
+                )
 
         edit_arguments(edit)
         around(self._training, "load_checkpoint", lambda _: (0, 0))
@@ -211,6 +210,11 @@ class MegatronLoop:
         self._listener.model_built(state)
         return built
 
+    def _build_iterators(self, call: Call) -> Any:
+        is_external = self._training.get_args().dataloader_type == "external"
+        self._state.loaders.track(iterators := call(), is_external=is_external)
+        return iterators
+
     def _train(self, call: Call) -> Any:
         self._train_arguments = dict(call.arguments)
         # A restart is no new job for the time limit.
@@ -248,7 +252,9 @@ class MegatronLoop:
             given["learning_rate"],
             given["loss_scale"] if args.fp16 else None,
             samples,
-            len(samples) * (args.seq_length or 0),
+            tokens_of(
+                len(samples), given.get("total_real_tokens_in_batch"), args, self._state.model
+            ),
         )
         self._listener.step_logged(given["iteration"] - 1, logged)
         return call()

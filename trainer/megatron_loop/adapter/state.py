@@ -19,6 +19,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from everstep.trainer.megatron_loop.adapter.external_loaders import ExternalLoaders
 from everstep.trainer.megatron_loop.adapter.optimizer_state import OptimizerState, Owners, leaves
 from everstep.trainer.megatron_loop.adapter.rerun import load_spike_history, spike_history
 
@@ -78,6 +79,7 @@ class TrainingState:
         self.position, dense, experts = _place_in_the_job(model)
         self.optimizer = OptimizerState(model, optimizer, dense, experts)
         self.model, self.iteration, self.flops = model, 0, 0.0
+        self.loaders = ExternalLoaders()
         self._modules = {
             f"chunk {number} {name}": module
             for number, chunk in enumerate(model)
@@ -125,6 +127,7 @@ class TrainingState:
             "extra state": copy.deepcopy(extra) | self._fp8_recipes,
             "random": _random_states(),
             "spikes": spike_history(),
+            "loaders": self.loaders.positions(),
         }
 
     def load(self, values: dict[str, Any], tensors: dict[str, Tensor]) -> None:
@@ -156,6 +159,7 @@ class TrainingState:
         self._load_tensors(tensors)
         self._random = values["random"]
         load_spike_history(*values["spikes"])
+        self.loaders.load(values["loaders"])
 
     def load_random_states(self) -> None:
         """Restore these too. That comes last, as building data loaders may draw numbers."""
