@@ -18,10 +18,12 @@ from unittest.mock import patch
 import numpy as np
 import torch
 from torch import Tensor, nn
+from xxhash import xxh3_64_hexdigest
 
 from everstep.trainer.megatron_loop.adapter.external_loaders import ExternalLoaders
 from everstep.trainer.megatron_loop.adapter.optimizer_state import OptimizerState, Owners, leaves
 from everstep.trainer.megatron_loop.adapter.rerun import load_spike_history, spike_history
+from everstep.trainer.megatron_loop.restore import SnapshotMisfit
 
 PRIVATE = (
     "megatron.core.tensor_parallel.random:convert_cuda_rng_state",
@@ -86,7 +88,7 @@ class TrainingState:
             for name, module in chunk.named_modules()
         }
         self._leaves, self._scheduler = list(leaves(optimizer)), scheduler
-        self._outermost = optimizer
+        self._outermost, self._shapes = optimizer, _shapes_of(model)
         self._places: dict[str, _Place] | None = None
         self._with_extra_state: dict[str, nn.Module] = {}
         self._fp8_recipes: dict[str, Any] = {}
@@ -118,6 +120,7 @@ class TrainingState:
         counted |= {"iteration": self.iteration, "num_floating_point_operations_so_far": self.flops}
         extra = {name: module.get_extra_state() for name, module in self._with_extra_state.items()}
         return {
+            "shapes": self._shapes,
             "counters": counted,
             "batch size": get_current_global_batch_size(),
             "scheduler": self._scheduler and self._scheduler.state_dict(),
@@ -134,6 +137,12 @@ class TrainingState:
         """Restore `values` and `tensors`, but for the random states."""
         from megatron.core.num_microbatches_calculator import update_num_microbatches
 
+        if values["shapes"] != self._shapes:
+            # Regions are flat, so a smaller model would find all that it looks for.
+            raise SnapshotMisfit(
+                f"the snapshot has {values['shapes']} at this rank, and the script's model "
+                f"{self._shapes}; the script must build the same model as the one that was saved"
+            )
         counted = values["counters"]
         vars(counters()).update(counted)
         self.iteration = counted["iteration"]
@@ -281,6 +290,13 @@ def _place_in_the_job(model: list[Any]) -> tuple[str, Owners, Owners]:
         Owners(dense, replicas.rank(), replicas.size()),
         Owners(experts, expert_replicas.rank(), expert_replicas.size()),
     )
+
+
+def _shapes_of(model: list[Any]) -> str:
+    """The names and shapes of the parameters, in a few words."""
+    shapes = [(name, each.shape) for chunk in model for name, each in chunk.named_parameters()]
+    elements, digest = sum(s.numel() for _, s in shapes), xxh3_64_hexdigest(repr(shapes).encode())
+    return f"{len(shapes)} tensors with {elements:,} parameters (shapes {digest[:8]})"
 
 
 def _delayed_scaling(module: nn.Module) -> Iterator[tuple[str, Any]]:
