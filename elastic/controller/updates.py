@@ -17,7 +17,7 @@ from collections.abc import Callable, Collection, Iterable
 from itertools import pairwise
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from everstep.elastic.controller.events import Effect, JournalEntry, Send
 from everstep.elastic.controller.generations import Job
@@ -62,7 +62,7 @@ class Updates:
         if request.id in self._known:
             return []
         self._known.add(request.id)
-        asked = JournalEntry("update_requested", msgspec.to_builtins(request))
+        asked = JournalEntry("update_requested", asdict(request))
         if self._request or self._trial:
             reason = "another update is under way; ask again when that has ended"
             return [asked, _entry("update_refused", request.id, reason=reason)]

@@ -52,8 +52,7 @@ def _checked(started_with: RunConfig, order: CheckUpdate) -> UpdateChecked:
     config = updated(started_with, order.current)
     code = code_changes.with_changes(first_code, order.current.files if order.current else b"")
     asked = _as_asked(config, request)
-    new_config, new_code = _read(asked, code if request.keeps_code else None)
-    _check_files(code, new_code)
+    new_config, new_code = _read(asked, code, keeps_code=request.keeps_code)
 
     files = code_changes.encoded_changes(first_code, new_code)
     if len(files) > MOST_CODE_BYTES:
@@ -102,24 +101,27 @@ def _as_asked(config: RunConfig, request: UpdateRequested) -> RunConfig:
     return asked
 
 
-def _read(asked: RunConfig, kept: Snapshot | None) -> tuple[RunConfig, Snapshot]:
-    """Run the script up to its call of `pretrain`, with the `kept` code or else with the files on
+def _read(asked: RunConfig, code: Snapshot, *, keeps_code: bool) -> tuple[RunConfig, Snapshot]:
+    """Run the script up to its call of `pretrain`, with the job's `code` or with the files on
     the disk. Returns the configuration and the code of the new command. Raises ValueError."""
     script = asked.script.called
     assert script is not None
     snapshot.release()
     # These finders see the folders as they were when the job started.
     sys.path_importer_cache.clear()
-    if kept is not None:
-        snapshot.hold(kept)
+    if keeps_code:
+        snapshot.hold(code)
     open_script(script.path)
+    new_code = snapshot.current()
+    assert new_code is not None
+    _check_syntax(code, new_code)
     flags = read_flags(script)
     meant = config_of_flags(script, flags)
     _check_state_fits(asked, meant)
     config = with_settings(asked, {name: value_of(meant, name) for name in BY_FLAGS})
-    on_disk = snapshot.current()
-    assert on_disk is not None
-    return config, kept or user_files.completed(on_disk, flags.files, flags.search_path)
+    if not keeps_code:
+        new_code = user_files.completed(new_code, flags.files, flags.search_path)
+    return config, new_code
 
 
 def _check_state_fits(running: RunConfig, meant: RunConfig) -> None:
@@ -140,8 +142,8 @@ def _check_state_fits(running: RunConfig, meant: RunConfig) -> None:
             )
 
 
-def _check_files(code: Snapshot, new_code: Snapshot) -> None:
-    """Raises ValueError for a syntax error in a file that may first be imported days later."""
+def _check_syntax(code: Snapshot, new_code: Snapshot) -> None:
+    """Raises ValueError for a syntax error, also in a file that is first imported days later."""
     for name in code_changes.changed_imports(code, new_code):
         if (path := new_code.imported.get(name)) is not None:
             try:
