@@ -98,6 +98,7 @@ from everstep.elastic.protocol.messages import (
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import PlanHistory, generation_of, history_of
 from everstep.elastic.protocol.topology import INCARNATIONS_PER_LIFE, Member
+from everstep.elastic.protocol.updates import CheckUpdate, UpdateChecked, UpdateRequested
 from everstep.health.classify import Fenced, Signal, classify
 from everstep.health.events import DeviceId, FailureEvent, FaultKind, Scope, Severity
 from everstep.health.hardware import Cleared, Dropped, HardwareHealth
@@ -320,7 +321,7 @@ class AgentMachine:
                 self._exclude_fault(event)
                 # Processes that are about to be ready were started with it too.
                 return [events.SendToWorkers(event, tuple(each.member for each in self._workers()))]
-            case SaveRequested() | Seal():
+            case SaveRequested() | Seal() | CheckUpdate():
                 return [self._send_to_ready(event)]
             case RemoveOld():
                 return [events.LookAtDisk(event)]
@@ -367,7 +368,7 @@ class AgentMachine:
                 return self._timer_expired(timer)
             case WholePlan() | StopRequested() | DrainRequested() | ComponentFault() | NewFault():
                 return []
-            case AgentRecord() | Failed() | NodeAlive() | NodeReport():
+            case AgentRecord() | Failed() | NodeAlive() | NodeReport() | UpdateRequested():
                 return []
         assert_never(event)
 
@@ -586,6 +587,8 @@ class AgentMachine:
             case PhaseDone() | ConnectionLost() | StepDone() | Anomaly() | UserCodeSlow():
                 return self._add_report(member, message)
             case ScriptEnded() | ScriptRaised() | SnapshotInterval() | GuestsRefused():
+                return self._add_report(member, message)
+            case UpdateChecked():
                 return self._add_report(member, message)
             case Sealed(tier=Tier.LOCAL):
                 return [events.LookAtDisk()]

@@ -34,6 +34,7 @@ _NAMES = """
     callback_output user_code_returned user_code_slow
     replacement_awaited script_error snapshot_damaged snapshot_interval snapshot_not_written
     snapshot_written steps_corrupt waiting_for_devices guests_refused
+    update_requested update_checked update_applied update_reverted update_refused update_skipped
 """
 EVENTS = frozenset(_NAMES.split())
 """What a journal of this version may tell of."""
@@ -119,6 +120,8 @@ class JobFigures:
     """The newest one since the job was started last."""
     why_no_guests: str | None = None
     """Why damaged replicas are dropped under Megatron's loop; None: they may run as guests."""
+    updated: Entry = field(default_factory=dict)
+    """The settings that `everstep update` has changed, by their dotted names."""
     waits_until: float = 0.0
     """Until when the job waits for devices, if it does."""
     unknown: Counter[str] = field(default_factory=Counter)
@@ -191,6 +194,8 @@ class JobFigures:
                 self.snapshot_interval = fields["steps"]
             case "script_error":
                 self.script_error = fields
+            case "update_applied":
+                self.updated = fields["settings"]
             case "guests_refused":
                 self.why_no_guests = fields["reason"]
             case "waiting_for_devices":
@@ -233,6 +238,7 @@ class JobFigures:
         self.job = fields.get("job", self.job)
         self.loop = fields.get("loop", "everstep")
         self.script_error = self.why_no_guests = None
+        self.updated = fields.get("update", {}).get("settings", {})
         self.workers = fields.get("workers", self.workers)
         self.started_at = fields["at"]
         for known in (

@@ -89,7 +89,7 @@ def job_status(figures: JobFigures, now: float, steps: int | None = None) -> Job
     saved = max(figures.saved.values(), key=itemgetter("at"), default=None)
     seconds = figures.ledger.seconds(now)
     placed = set(figures.members.values())
-    progress = figures.recent.progress(steps)
+    progress = figures.recent.progress(figures.updated.get("train.steps", steps))
     if progress is not None and condition in ENDED:
         progress = msgspec.structs.replace(progress, seconds_left=None)
     slowest = f"replica {progress and progress.slowest_replica} "

@@ -38,6 +38,7 @@ from everstep.trainer.cli.progress_words import (
     no_guests,
     snapshots_of,
 )
+from everstep.trainer.cli.update_words import sentence_of
 
 PLAIN_EVERY_STEPS = 10
 WAITING_LINES = 10_000
@@ -110,6 +111,7 @@ def view(
     def listen(event: str, fields: Mapping[str, Any]) -> None:
         # The panel has one line for an event. These have several, and are printed above it.
         is_long = event in ("callback_output", "anomaly", "script_error")
+        is_long |= event in ("update_checked", "update_refused", "update_reverted")
         (lines if is_long else panel).listen(event, fields)
 
     with Live(panel, console=console, refresh_per_second=8, transient=False), lines.writing():
@@ -205,6 +207,8 @@ class _Panel:
                 self._decision = f"{fields['action']}: {fields['reason']}"
                 self._snapshot_copies, self._snapshot_interval = fields.get("snapshot_copies"), 1.0
                 self._guests = fields.get("guests", ())
+            case "update_applied":
+                self._steps = fields["settings"].get("train.steps", self._steps)
             case "snapshot_interval":
                 self._snapshot_interval = fields["steps"]
             case "failure":
@@ -357,6 +361,8 @@ def describe(event: str, fields: Mapping[str, Any], loop: str = "everstep") -> s
             return "a snapshot is taken of every step again"
         case "guests_refused":
             return f"from now on {no_guests(fields['reason'])}"
+        case _ if event.startswith("update_"):
+            return sentence_of(event, fields)
         case "replacement_awaited":
             devices = ", ".join(fields["devices"])
             return f"waiting up to {fields['seconds']:.0f} s for new workers on {devices}"
