@@ -111,7 +111,8 @@ class MegatronEnding:
             return self.finish(None, "that took too long")
         if job.is_announced:
             return self.store(now)
-        if self._is_short_of_time(now) and not self._states.is_saved(None):
+        can_write = self._states.takes_snapshots
+        if can_write and self._is_short_of_time(now) and not self._states.is_saved(None):
             return self.store(now) + job.announce(ending.reason, True, now)
         if plan.snapshots.saves_first:
             seconds = job.limits.progress_initial_seconds + self._checkpoints.timeout_seconds

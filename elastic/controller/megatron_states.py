@@ -10,11 +10,13 @@ import sys
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.config.checkpoint import CheckpointConfig
+from everstep.elastic.controller.events import Effect, JournalEntry
 from everstep.elastic.controller.generations import Job
 from everstep.elastic.controller.megatron_saves import MegatronSaves
 from everstep.elastic.controller.snapshot_writes import SnapshotWrites
 from everstep.elastic.planning.megatron_planner import State, newest_state, states_in_memory
 from everstep.elastic.planning.whole_replicas import rules_of
+from everstep.elastic.protocol.messages import SnapshotInterval
 from everstep.elastic.protocol.plan import NoPlan
 from everstep.elastic.protocol.snapshots import SnapshotId
 
@@ -32,12 +34,22 @@ class MegatronStates:
         """The last committed step that is known from earlier generations or leaders."""
         self.rollback: tuple[int, str] | None = None
         """The first step whose state is not sound, and why."""
+        self.takes_snapshots = True
+        """False once a rank has said that the job takes none."""
 
     @property
     def committed(self) -> int:
         """The last step of the present history that a rank reported."""
         commits = self._job.commits
         return max(self.committed_before, commits.newest if commits.steps else -1)
+
+    def record_interval(self, report: SnapshotInterval) -> list[Effect]:
+        """A rank says how often snapshots are taken, or why none are. Many may say the latter."""
+        if not report.why_none:
+            return [JournalEntry("snapshot_interval", {"step": report.step, "steps": report.steps})]
+        is_news, self.takes_snapshots = self.takes_snapshots, False
+        fields = {"generation": report.generation, "reason": report.why_none}
+        return [JournalEntry("no_snapshots", fields | {"saves": self._saves.is_on})] * is_news
 
     def loadable(self) -> list[State]:
         """All that new ranks could load."""

@@ -59,7 +59,8 @@ def shortage(needed: int, root: Path = Path("/")) -> str | None:
     return (
         f"They need {_size(needed)} more of host memory and a reserve of {_size(RESERVE_BYTES)}, "
         f"but only {_size(max(least.bytes, 0))} are available ({least.source}). {least.remedy}, or "
-        "run the job on more nodes, which makes each rank's share smaller."
+        "run the job on more nodes, which makes each rank's share smaller. With --set "
+        "megatron.snapshots=false it takes none, and recovers from Megatron's checkpoints."
     )
 
 

@@ -4,6 +4,9 @@ The training thread only launches the copies of the few tensors that the next fo
 One background thread copies the optimizer's state into the agent's shared memory, on a CUDA stream
 of its own. The next update waits for that on the GPU, where it is normally long done. Another
 thread checks the weights and hands the share to the agent, which copies it to the buddy node.
+
+If the state has something that a snapshot cannot hold, the ranks agree to turn snapshots off. A
+step then counts as committed once all ranks have done it, and a recovery loads a checkpoint.
 """
 
 from __future__ import annotations
@@ -12,8 +15,9 @@ import io
 import math
 import mmap
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -32,6 +36,7 @@ from everstep.trainer.megatron_loop.regions import (
     lay_out,
     view_of,
 )
+from everstep.trainer.megatron_loop.state_entries import StateUnsupported
 
 PIECE_SECONDS = 0.001
 """How often the copier looks whether a piece has arrived."""
@@ -54,7 +59,10 @@ class Described(Protocol):
         """Changes whenever `regions` does."""
 
     def regions(self) -> list[Region]:
-        """This rank's share."""
+        """This rank's share. Like `addresses`, it raises StateUnsupported."""
+
+    def weights(self) -> Iterator[tuple[str, Tensor]]:
+        """The weights that this rank updates, each with the name of its parameter."""
 
 
 class Memory(Protocol):
@@ -91,9 +99,14 @@ class _Slot:
 
 
 class Snapshots:
-    """The snapshots of this rank. Only the training thread calls the methods."""
+    """The snapshots of this rank. Only the training thread calls the methods.
 
-    def __init__(self, state: Described, memory: Memory) -> None:
+    `problem` is why this rank's state does not fit into a snapshot, once `is_complete` has found
+    that. All ranks then set `are_on` to False.
+    """
+
+    def __init__(self, state: Described, memory: Memory, *, are_on: bool = True) -> None:
+        self.are_on, self.problem = are_on, ""
         self._state, self._memory = state, memory
         self._stream, self._small_stream = torch.cuda.Stream(), torch.cuda.Stream()
         on_this_gpu = (torch.cuda.set_device, (torch.cuda.current_device(),))
@@ -123,40 +136,52 @@ class Snapshots:
 
     def check_weights(self, step: int) -> None:
         """Raise WeightsNotFinite now, and not beside the next step. This waits for the GPU."""
-        weights = [each for each in self._state.regions() if _is_weight(each.kind, each.values)]
-        sums = [_sum(each.values).cuda() for each in weights]
-        for each, total in zip(weights, torch.stack(sums).tolist() if sums else (), strict=True):
+        weights = self._state.weights()
+        sums = {name: _sum(each).cuda() for name, each in weights if _is_weight(WEIGHT, each)}
+        totals = torch.stack([*sums.values()]).tolist() if sums else ()
+        for name, total in zip(sums, totals, strict=True):
             if not math.isfinite(total):
-                raise WeightsNotFinite(step, each.parameter)
+                raise WeightsNotFinite(step, name)
 
     def before_update(self) -> None:
         """Make the kernels that are launched from now on wait for the copy."""
         if self._launched is not None:
             self._is_awaited.set()
-            current_stream().wait_event(self._launched.result())
+            with suppress(StateUnsupported):
+                current_stream().wait_event(self._launched.result())
             self._launched = None
 
     def wait_for_gpu(self) -> None:
         """Wait until the background threads leave the GPU alone."""
         self._is_awaited.set()
         if self._arrived is not None:
-            self._arrived.result()
+            with suppress(StateUnsupported):
+                self._arrived.result()
 
     def is_complete(self, step: int) -> bool:
-        """Whether this rank's share of a snapshot is on two nodes. Raises if it never will be."""
-        return self._sent[step].done() and self._sent[step].result() is None
+        """Whether this rank's share of a snapshot is on two nodes, or none is needed. Raises what
+        has failed in the background."""
+        if not self.are_on:
+            return True
+        try:
+            return self._sent[step].done() and self._sent[step].result() is None
+        except StateUnsupported as error:
+            self.problem = str(error)
+            return False
 
     def wait(self) -> None:
         """Wait until all are."""
         self._is_awaited.set()
         for each in self._sent.values():
-            each.result()
+            with suppress(StateUnsupported):
+                each.result()
 
     def release(self, committed: int) -> None:
         """The snapshot of this step is committed."""
         self._sent = {step: each for step, each in self._sent.items() if step > committed}
-        # If the agent or its buddy is gone, the next snapshot finds out.
-        self._sender.submit(self._memory.release, committed)
+        if self.are_on:
+            # If the agent or its buddy is gone, the next snapshot finds out.
+            self._sender.submit(self._memory.release, committed)
 
     def _launch(self, number: int, updated: torch.cuda.Event) -> torch.cuda.Event:
         if (addresses := self._state.addresses()) != self._addresses or not self._size:
@@ -216,21 +241,32 @@ class Snapshots:
         for entry, view in placed:
             if _is_weight(entry.kind, view) and not math.isfinite(_sum(view).item()):
                 raise WeightsNotFinite(step, entry.parameter)
-        values = io.BytesIO()
-        torch.save((small.values, tensors), values)
-        if not self._was_read_back:
-            # What cannot be loaded is better found now than in the first recovery.
-            torch.load(io.BytesIO(values.getvalue()), weights_only=True)
-            self._was_read_back = True
+        values = _encoded(small.values, tensors, read_back=not self._was_read_back)
+        self._was_read_back = True
         unreported = tuple(each.result() for each in small.unreported)
         index = Index(
             small.position,
             msgspec.Raw(entries),
-            values.getvalue(),
+            values,
             unreported,
             small.owes_checkpoint,
         )
         self._memory.seal(slot, step, msgspec.msgpack.encode(index))
+
+
+def _encoded(values: dict[str, Any], tensors: dict[str, Tensor], *, read_back: bool) -> bytes:
+    """The small part of the state. What cannot be loaded is better found now than in a recovery."""
+    file = io.BytesIO()
+    torch.save((values, tensors), file)
+    if read_back:
+        try:
+            torch.load(io.BytesIO(file.getvalue()), weights_only=True)
+        except Exception as error:
+            raise StateUnsupported(
+                "the extra state of a module, or the state of the scheduler or of a data loader, "
+                "has objects that torch.load does not accept with weights_only"
+            ) from error
+    return file.getvalue()
 
 
 def _is_weight(kind: str, values: Tensor) -> bool:

@@ -16,8 +16,12 @@ _ITEM = re.compile(r"(.*)\[(\d+)\]")
 _NUMBER = " as a number"
 
 
+class StateUnsupported(TypeError):
+    """A snapshot cannot hold some of the state. The message is a clause that says what."""
+
+
 def as_tensors(key: str, value: Any) -> dict[str, Tensor]:
-    """One entry, by the names of its tensors. Raises TypeError if it would not be restored."""
+    """One entry, by the names of its tensors. Raises StateUnsupported for other types."""
     if type(value) in (Tensor, nn.Parameter, DTensor):
         return {key: value}
     if value is None:
@@ -27,10 +31,9 @@ def as_tensors(key: str, value: Any) -> dict[str, Tensor]:
         return {key + _NUMBER: torch.tensor(value, dtype=dtype, device="cpu")}
     if isinstance(value, list) and all(type(each) is Tensor for each in value):
         return {f"{key}[{place}]": each for place, each in enumerate(value)}
-    raise TypeError(
-        f"the optimizer's state {key!r} is a {type(value).__name__}, and a snapshot takes only "
-        "plain tensors, lists of them and numbers; keep that state in another type, such as "
-        "bfloat16 in the place of FP8"
+    raise StateUnsupported(
+        f"the optimizer's state {key!r} is a {type(value).__name__}, and a snapshot holds only "
+        "plain tensors, lists of them and numbers"
     )
 
 

@@ -26,7 +26,8 @@ def test_a_buddy_doubles_what_is_needed(tmp_path: Path) -> None:
         "Snapshots take 2.0 GiB per rank x 8 ranks on this node x 3 slots x 2 for the copies from "
         "another node. They need 96.0 GiB more of host memory and a reserve of 512.0 MiB, but only "
         "90.0 GiB are available (MemAvailable in /proc/meminfo). Free some memory on the node, or "
-        "run the job on more nodes, which makes each rank's share smaller."
+        "run the job on more nodes, which makes each rank's share smaller. With --set "
+        "megatron.snapshots=false it takes none, and recovers from Megatron's checkpoints."
     )
 
 

@@ -155,6 +155,10 @@ class OptimizerState:
             for region in shard.regions(own)
         ]
 
+    def weights(self) -> Iterator[tuple[str, Tensor]]:
+        """The weights that this rank updates, each with the name of its parameter."""
+        return ((shard.name, _local(shard.weight).detach()) for shard in self._trained)
+
     def expected_bytes(self) -> int:
         """The size of that share once the optimizer has its state: as Adam's, in float32."""
         moments = sum(2 * 4 * shard.size // shard.copies for shard in self._trained)

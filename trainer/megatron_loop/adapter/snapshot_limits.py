@@ -1,0 +1,20 @@
+"""Which jobs have state that a snapshot cannot hold. This file only reads Megatron's flags.
+
+Such a job still runs, and a recovery loads Megatron's newest checkpoint.
+"""
+
+from __future__ import annotations
+
+from argparse import Namespace
+
+PRIVATE: tuple[str, ...] = ()
+
+
+def why_no_snapshots(args: Namespace) -> str:
+    """Why the job with Megatron's validated `args` takes no snapshots, as a clause for a message.
+    It is empty if the job takes them."""
+    flags = vars(args)
+    for state in "exp_avg", "exp_avg_sq":
+        if str(flags.get(f"{state}_dtype")) in ("fp8", "torch.uint8"):
+            return f"--{state.replace('_', '-')}-dtype fp8 keeps optimizer state in FP8 tensors"
+    return ""
