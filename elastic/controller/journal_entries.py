@@ -64,6 +64,7 @@ _IDENTIFYING_FIELDS: Mapping[str, tuple[str, ...]] = {
     "update_reverted": ("id",),
     "update_refused": ("id",),
     "update_skipped": ("id",),
+    "no_snapshots": ("generation",),
     "snapshot_written": ("generation", "step"),
     "steps_corrupt": ("generation", "step", "last_step"),
     "drained": ("node", "life"),

@@ -126,8 +126,8 @@ class MegatronJob(Job):
                 if is_current and self._restart_for is None:
                     self._restart_for = f"{note.member.device} raised {note.error}"
                 return self._errors.record(note)
-            case SnapshotInterval(_, _, step, steps):
-                return [JournalEntry("snapshot_interval", {"step": step, "steps": steps})]
+            case SnapshotInterval():
+                return self._states.record_interval(note)
             case SnapshotDamaged(node, snapshot, rank):
                 self.quiescence.forget_share(node, snapshot, rank)
                 fields = {"node": node, "step": snapshot.step, "rank": rank}
@@ -204,6 +204,8 @@ class MegatronJob(Job):
         for event, *fields in journaled:
             if event == "snapshot_written" and fields[1] >= self._rules.first_step:
                 self._states.writes.written.add(SnapshotId(*fields))
+            elif event == "no_snapshots" and fields[0] >= min(self.plans):
+                self._states.takes_snapshots = False
         result = self._refusal.recall(self.plans, statuses, journaled)
         for status in statuses:
             if RecoveryPhase.RESHARD in status.phases and not self._is_guest(status.member):

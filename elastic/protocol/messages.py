@@ -444,12 +444,16 @@ class ScriptRaised(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 class SnapshotInterval(msgspec.Struct, frozen=True, tag=True, array_like=True):
     """First rank of Megatron's loop: as of `step`, a snapshot is taken every so many `steps` on
-    average. Above 1, the copies to the buddy nodes do not keep up. Sent when that changes."""
+    average. Above 1, the copies to the buddy nodes do not keep up. Sent when that changes.
+
+    Any rank sends it with `why_none`, a clause, if the job takes no snapshots at all.
+    """
 
     generation: int
     member: Member
     step: int
     steps: float
+    why_none: str = ""
 
 
 class GuestsRefused(msgspec.Struct, frozen=True, tag=True, array_like=True):

@@ -106,10 +106,13 @@ class GuestsConfig(Settings):
 
 
 class MegatronConfig(Settings):
-    """For script.loop megatron. You may set min_replicas, damaged_replicas and network_gbps. The
-    rest follows from the script's flags, and is written by `everstep megatron --dry-run`
-    (docs/megatron-loop.md)."""
+    """For script.loop megatron. You may set snapshots, min_replicas, damaged_replicas and
+    network_gbps. The rest follows from the script's flags, and is written by `everstep megatron
+    --dry-run` (docs/megatron-loop.md)."""
 
+    snapshots: bool = True
+    """Whether the state is copied to host memory after every step. Without that, a recovery loads
+    Megatron's newest checkpoint, and a planned restart saves one first."""
     min_replicas: int = Field(default=1, ge=1, le=MOST_DEVICES)
     """The job never shrinks below so many whole replicas (DP x CP); it saves and waits instead.
     With the distributed optimizer, fewer replicas need more memory on each GPU."""
@@ -133,6 +136,8 @@ class MegatronConfig(Settings):
     """The microbatches that a virtual pipeline stage runs in a row; 0 without virtual stages."""
     why_not_fewer: Text | None = None
     """Why the job cannot run on fewer replicas; null: it can."""
+    why_no_snapshots: Text | None = None
+    """Why a snapshot cannot hold the job's state; null: it can, as far as the flags show."""
     state_bytes: int = Field(default=0, ge=0, le=10**16, json_schema_extra={"unit": "bytes"})
     """A low estimate of the size of a snapshot, over all ranks, with which host memory is checked
     before anything starts; 0: only the ranks check it, exactly, before the first step."""
@@ -140,3 +145,8 @@ class MegatronConfig(Settings):
     """Whether damaged replicas can run as guests, and the sizes of the model."""
     load: LoadConfig = Field(default_factory=LoadConfig)
     """Where a new run starts."""
+
+    @property
+    def without_snapshots(self) -> str:
+        """Why the job takes no snapshots, as a clause; empty if it takes them."""
+        return (self.why_no_snapshots or "") if self.snapshots else "megatron.snapshots is false"

@@ -28,6 +28,7 @@ FROM_FLAGS: Final = {
     "megatron.virtual_stages": "the script's flags for virtual pipeline stages",
     "megatron.microbatch_group": "--microbatch-group-size-per-virtual-pipeline-stage",
     "megatron.why_not_fewer": "the script's flags",
+    "megatron.why_no_snapshots": "the script's flags",
     "megatron.load": "--load, the flags that go with it, and the working directory",
 }
 """The settings that repeat what the script's flags say, each with its source."""

@@ -15,6 +15,7 @@ from everstep.trainer.examination.megatron_sizes import expert_layers, model_siz
 from everstep.trainer.launch.megatron_job import Flags
 from everstep.trainer.megatron_loop.adapter import guest_limits, installation, names, reading
 from everstep.trainer.megatron_loop.adapter.fewer_replicas_limits import why_not
+from everstep.trainer.megatron_loop.adapter.snapshot_limits import why_no_snapshots
 
 
 def read(question: bytes) -> Flags:
@@ -91,6 +92,7 @@ def _megatron(args: Namespace) -> dict[str, Any]:
         "virtual_stages": chunks,
         "microbatch_group": group if chunks else None,
         "why_not_fewer": why_not(args) or None,
+        "why_no_snapshots": why_no_snapshots(args) or None,
         "state_bytes": _state_bytes(args) or None,
         "guests": _guests(args),
         "load": _load(args) or None,

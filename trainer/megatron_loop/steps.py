@@ -48,6 +48,7 @@ from everstep.trainer.megatron_loop.votes import Result, Votes
 from everstep.trainer.megatron_loop.watch import Watch
 
 SAVE, EXIT, PAUSE = "save", "exit", "pause"
+NO_SNAPSHOTS = "no snapshots"
 INTERVAL_STEPS = 20
 """The interval between snapshots is averaged over so many steps."""
 
@@ -100,6 +101,9 @@ class Steps:
         elif assignment.config.megatron.load.folder == assignment.config.checkpoint.location:
             self._loop.load_as_at_first(assignment.plan.resume_step)
         around(torch.cuda.CUDAGraph, "capture_begin", self._capture_graph)
+        self._why_no_snapshots = assignment.config.megatron.without_snapshots
+        if self._why_no_snapshots and assignment.rank == 0:
+            self._report_no_snapshots(self._why_no_snapshots)
 
     def receive(self, message: Received) -> None:
         """Take a message of the agent, in the link's thread."""
@@ -143,7 +147,9 @@ class Steps:
         )
         # What a step has logged is on the disk before its snapshot counts.
         around(memory, "seal", self._loggers.once_written)
-        self._snapshots = Snapshots(self._state.optimizer, memory)
+        self._snapshots = Snapshots(
+            self._state.optimizer, memory, are_on=not self._why_no_snapshots
+        )
         if assignment.snapshots.restore is not None:
             self._state.load_random_states()
             if assignment.snapshots.trial is None:
@@ -153,6 +159,8 @@ class Steps:
         self._link.send(self._assignment.phase_done(RecoveryPhase.RESUME))
 
     def _check_host_memory(self) -> None:
+        if self._why_no_snapshots:
+            return
         assignment = self._assignment
         ranks_here = sum(member.device.node == assignment.node for member in assignment.world)
         needed = self._state.optimizer.expected_bytes()
@@ -211,13 +219,11 @@ class Steps:
 
     def step_ends(self, step: int, is_last: bool) -> bool:
         """Act on the last vote, cast the next ballot, and take a snapshot."""
+        assert self._snapshots is not None
         self._watch.show(Activity.VOTE)
         agreed = self._count_vote()
-        if (
-            agreed & {SAVE, EXIT}
-            and self._saved < step
-            and self._assignment.config.checkpoint.is_on
-        ):
+        is_due = agreed & {SAVE, EXIT} or (PAUSE in agreed and not self._snapshots.are_on)
+        if is_due and self._saved < step and self._assignment.config.checkpoint.is_on:
             self._loop.save()
         if is_last or EXIT in agreed:
             # The job ends with this step, or it is redone: its final save and tests belong to it.
@@ -255,7 +261,7 @@ class Steps:
     def _take_snapshot(self) -> bool:
         assert self._snapshots is not None
         state, slot = self._state, self._commits.take_slot(self._done)
-        if slot is not None:
+        if slot is not None and self._snapshots.are_on:
             owes = self._owes_checkpoint or bool(self._unsealed)
             tensors = state.tensors()
             small = Small(state.position, tensors, state.values(), self._reports.unreported, owes)
@@ -269,8 +275,11 @@ class Steps:
         if request is not None and request.generation == self._assignment.plan.generation:
             words += [EXIT] if request.last else [SAVE] * (self._saved <= request.after)
         words += [PAUSE] * self._wants_pause
+        if self._snapshots.are_on and self._snapshots.problem:
+            self._report_no_snapshots(self._snapshots.problem)
+            words.append(NO_SNAPSHOTS)
         self._votes_cast += 1
-        choices = [*map(str, under_way), SAVE, EXIT, PAUSE]
+        choices = [*map(str, under_way), SAVE, EXIT, PAUSE, NO_SNAPSHOTS]
         self._vote = self.votes.cast(
             f"vote {self._votes_cast}", choices, words, self._reports.news()
         )
@@ -281,6 +290,8 @@ class Steps:
         assert self._snapshots is not None
         (words, news), self._vote = self._vote.result(), None
         self._reports.hear(news)
+        if NO_SNAPSHOTS in words:
+            self._snapshots.are_on = False
         committed = self._commits.count([int(word) for word in words if word.isdigit()])
         if committed is not None:
             self._snapshots.release(committed)
@@ -291,8 +302,13 @@ class Steps:
         reported = self._reports.report(committed, is_saved=is_saved)
         self._guests.steps_reported(reported)
 
+    def _report_no_snapshots(self, why: str) -> None:
+        spec, generation = self._assignment.spec, self._assignment.plan.generation
+        self._link.send(SnapshotInterval(generation, spec.member, self._done, 1.0, why))
+
     def _note_interval(self, step: int, has_snapshot: bool) -> None:
-        self._has_snapshot.append(has_snapshot)
+        assert self._snapshots is not None
+        self._has_snapshot.append(has_snapshot or not self._snapshots.are_on)
         if len(self._has_snapshot) < INTERVAL_STEPS:
             return
         interval = round(INTERVAL_STEPS / max(1, sum(self._has_snapshot)), 1)
