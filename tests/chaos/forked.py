@@ -28,16 +28,18 @@ from everstep.trainer.cli.main import app
 from everstep.trainer.examination.model import reply
 from everstep.trainer.model import apart
 from tests.emulator.environment import ENGINE, GPUS, TRANSFORMER_ENGINE
+from tests.stock import bridge
 
 
 def server() -> spawn.ForkServer:
     """Forks processes that have all that a job imports, and emulated GPUs if the environment asks
     for them at this moment. It ends with this process."""
-    return _server(GPUS in os.environ, bool(os.environ.get(TRANSFORMER_ENGINE)))
+    has_engine = bool(os.environ.get(TRANSFORMER_ENGINE))
+    return _server(GPUS in os.environ, has_engine, bridge.is_wanted())
 
 
 @cache
-def _server(is_emulated: bool, has_engine: bool) -> spawn.ForkServer:
+def _server(is_emulated: bool, has_engine: bool, has_bridge: bool) -> spawn.ForkServer:
     preload = ("everstep.trainer.step.preload", "everstep.trainer.cli.launch", __name__)
     preload += ("everstep.trainer.step.script_preload",)
     if is_emulated and find_spec("megatron.training"):
@@ -45,8 +47,11 @@ def _server(is_emulated: bool, has_engine: bool) -> spawn.ForkServer:
     if is_emulated:
         # Ranks that run a function of a test would each take a second to import the last two.
         preload = ("tests.emulator.preload", *preload, "pytest", "hypothesis.strategies")
+    if has_bridge:
+        preload = (*bridge.MODULES, *preload)
     # A fork server takes the path of this process, and not PYTHONPATH.
-    with patch.object(sys, "path", [*sys.path, *[str(ENGINE)] * has_engine]):
+    path = [*bridge.FOLDERS * has_bridge, *sys.path, *[ENGINE] * has_engine]
+    with patch.object(sys, "path", [*map(str, path)]):
         return spawn.ForkServer(preload, Path(tempfile.mkdtemp()) / "fork_server.log")
 
 

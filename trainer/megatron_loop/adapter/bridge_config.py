@@ -1,0 +1,151 @@
+"""Reads the ConfigContainer of a script that calls Megatron Bridge's `pretrain` or `finetune`.
+
+Most of its fields have the names of Megatron-LM's flags. The rest of everstep gets them in that
+form, as a Namespace with `bridge` set.
+"""
+
+from __future__ import annotations
+
+import sys
+from argparse import ArgumentParser, Namespace
+from collections.abc import Callable, Iterator
+from dataclasses import fields
+from importlib.util import find_spec
+from pathlib import Path
+from types import ModuleType, SimpleNamespace
+from typing import Any, Final, NoReturn
+
+from everstep.trainer.config.run import MOST_STEPS
+from everstep.trainer.megatron_loop.adapter import arguments, names
+from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+
+PRIVATE = ("megatron.bridge.training.pretrain:runtime_config_update",)
+
+PRETRAIN: Final = "megatron.bridge.training.pretrain"
+_SECTIONS: Final = ("rng", "dist", "optimizer", "ddp", "train", "validation", "checkpoint")
+"""If several have a field, the last one counts."""
+_RENAMED: Final = {
+    "num_experts": "num_moe_experts",
+    "swiglu": "gated_linear_unit",
+    "accumulate_allreduce_grads_in_fp32": "grad_reduce_in_fp32",
+}
+_RESTARTS: Final = {
+    "ft": "enable_ft_package",
+    "inprocess_restart": "enabled",
+    "nvrx_straggler": "enabled",
+}
+"""The sections that do everstep's job, each with the field that switches it on."""
+
+
+class Configured(BaseException):
+    """Ends a script that is being read, with its `flags`."""
+
+    def __init__(self, flags: Namespace) -> None:
+        self.flags = flags
+
+
+def intercept(set_world_size: Callable[[Namespace], None], notes: list[str]) -> None:
+    """Have Bridge's `pretrain` validate its configuration, and then raise `Configured`. Importing
+    Bridge takes long, so that is left to the script."""
+
+    def read(call: Call) -> NoReturn:
+        names.check_bridge()
+        config = call.arguments["cfg"]
+        notes.extend(switch_off(config))
+        before = flags_of(config)
+        set_world_size(before)
+        call()
+        flags = flags_of(config)
+        flags.world_size = before.world_size
+        if config.train.num_epochs is not None:
+            notes.append("train.num_epochs: the number of steps is not known in advance")
+            flags.train_iters = MOST_STEPS
+        raise Configured(flags)
+
+    _once_imported(PRETRAIN, lambda module: around(module, "runtime_config_update", read))
+
+
+def switch_off(config: Any) -> list[str]:
+    """Switch off what works against everstep's recovery; returns a note for each thing."""
+    notes = []
+    for name, switch in _RESTARTS.items():
+        if getattr(getattr(config, name), switch, False):
+            setattr(config, name, None)
+            reason = "everstep detects failures and slow GPUs, and restarts the ranks"
+            notes.append(f"config.{name}: switched off, as {reason}")
+    checkpoint = config.checkpoint
+    if off := [name for name in ("save_optim", "save_rng") if not getattr(checkpoint, name)]:
+        vars(checkpoint).update(dict.fromkeys(off, True))
+        spelled = ", ".join(f"checkpoint.{name}" for name in off)
+        notes.append(f"{spelled}: switched on, as a recovery from a checkpoint needs all the state")
+    for section in "train", "checkpoint":
+        notes += arguments.switch_off(getattr(config, section), f"{section}.{{}}".format)
+    return notes
+
+
+def flags_of(config: Any) -> Namespace:
+    """Megatron-LM's flags for the same job. What Bridge has no field for keeps its default."""
+    from megatron.training.arguments import add_megatron_arguments
+
+    flags = vars(add_megatron_arguments(ArgumentParser()).parse_args([]))
+    model = getattr(config.model, "transformer", config.model)
+    for part in (*(getattr(config, name) for name in _SECTIONS), model, config.model):
+        flags |= {each.name: getattr(part, each.name, None) for each in fields(part)}
+    flags |= {flag: flags[name] for flag, name in _RENAMED.items() if name in flags}
+    flags |= {
+        "bridge": True,
+        "peft": config.peft is not None,
+        "group_query_attention": True,
+        "no_persist_layer_norm": not flags.get("persist_layer_norm"),
+        "dataloader_type": getattr(config.dataset, "dataloader_type", None),
+        # Bridge has this field, and ignores it.
+        "step_batch_size_schedule": None,
+        "why_not_fewer": next(_obstacles(config), ""),
+        **_start(config),
+    }
+    return Namespace(**flags)
+
+
+def _start(config: Any) -> dict[str, Any]:
+    """The flags with which Megatron-LM would start at the same iteration."""
+    checkpoint = config.checkpoint
+    # Adapters always resume from `load`, as the weights to start from are the pretrained ones.
+    flags = {"finetune": checkpoint.finetune and config.peft is None}
+    load = Path(checkpoint.load or "")
+    if load.name.startswith("iter_") and load.name.removeprefix("iter_").isdecimal():
+        flags |= {"load": str(load.parent), "ckpt_step": int(load.name.removeprefix("iter_"))}
+    return flags
+
+
+def _obstacles(config: Any) -> Iterator[str]:
+    """Why the job cannot run on fewer replicas, beyond what its flags say."""
+    if config.dist.use_decentralized_pg:
+        yield "with dist.use_decentralized_pg, a snapshot fits only the same number of ranks"
+    if config.dist.eval_context_parallel_size is not None:
+        yield "dist.eval_context_parallel_size gives evaluations replicas of their own"
+    if config.dpo is not None:
+        yield "everstep does not know which samples the data loader of DPO gives to each replica"
+    is_by_microbatch = getattr(config.dataset, "dataloader_type", None) != "batch"
+    if is_by_microbatch and not getattr(config.dataset, "drop_last", True):
+        yield "without dataset.drop_last, the last batch depends on the number of replicas"
+
+
+def _once_imported(name: str, change: Callable[[ModuleType], None]) -> None:
+    if name in sys.modules:
+        change(sys.modules[name])
+        return
+
+    def execute(call: Call) -> None:
+        call()
+        change(call.arguments["module"])
+
+    def find(wanted: str, *_: Any) -> Any:
+        if wanted != name:
+            return None
+        sys.meta_path.remove(finder)
+        if spec := find_spec(name):
+            around(spec.loader, "exec_module", execute)
+        return spec
+
+    finder: Any = SimpleNamespace(find_spec=find)
+    sys.meta_path.insert(0, finder)

@@ -1,0 +1,164 @@
+"""Megatron Bridge's loop on fewer data-parallel replicas, with the same global batch and samples.
+
+It works as `fewer_replicas` does: whatever counts samples sees the full job's data-parallel size,
+and the data loaders and the schedule make up the difference.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from copy import copy
+from itertools import chain, islice, repeat
+from types import SimpleNamespace
+from typing import Any
+
+from everstep.trainer.megatron_loop.adapter.bridge_library import bridge
+from everstep.trainer.megatron_loop.adapter.fewer_replicas_batch import Replicas
+from everstep.trainer.megatron_loop.adapter.fewer_replicas_padding import Padding
+from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+
+PRIVATE = (
+    "megatron.bridge.data.batch_utils:prepare_finetuning_batch",
+    "megatron.bridge.data.loaders:build_pretraining_data_loader",
+    "megatron.bridge.training.eval:get_data_distribution_group",
+    "megatron.bridge.training.eval:get_forward_backward_func",
+    "megatron.bridge.training.eval:prepare_finetuning_batch",
+    "megatron.bridge.training.train:_num_batches_read_on_skip",
+    "megatron.bridge.training.train:get_data_distribution_group",
+    "megatron.bridge.training.train:get_forward_backward_func",
+    "megatron.bridge.training.utils.flop_utils:resolve_global_flops_runtime_stats",
+)
+
+Batches = Iterator[list[int]]
+
+
+def install(full_world_size: int) -> Callable[[], Replicas]:
+    """Make the script train as it would on `full_world_size` ranks, on the WORLD_SIZE that it has.
+    Returns what says which microbatches this rank takes, once Bridge has made its groups."""
+    from megatron.bridge.data import batch_utils, loaders
+    from megatron.bridge.training import config, pretrain, train
+    from megatron.bridge.training import eval as evaluation
+    from megatron.bridge.training.utils import flop_utils
+
+    def full_size(call: Call) -> Any:
+        call.arguments["world_size"] = full_world_size
+        return call()
+
+    if not 0 < (real := int(os.environ["WORLD_SIZE"])) <= full_world_size:
+        raise ValueError(f"A job of {full_world_size} ranks cannot shrink to WORLD_SIZE={real}.")
+    around(config.ConfigContainer, "get_data_parallel_size", full_size)
+    around(pretrain, "runtime_config_update", _pin_bucket_size)
+    around(train, "get_data_distribution_group", _counted_group)
+    around(evaluation, "get_data_distribution_group", _counted_group)
+    around(flop_utils, "resolve_global_flops_runtime_stats", _count_flops)
+    around(loaders, "build_pretraining_data_loader", _build_loader)
+    around(batch_utils, "prepare_finetuning_batch", _split_batch)
+    around(evaluation, "prepare_finetuning_batch", _split_batch)
+    around(train, "_num_batches_read_on_skip", _batches_to_skip)
+    Padding(_replicas).install(train, evaluation)
+    return _replicas
+
+
+def _replicas() -> Replicas:
+    from megatron.core import parallel_state as grid
+
+    config = bridge().state.cfg
+    stages, interleaved = grid.get_pipeline_model_parallel_world_size(), 0
+    if stages > 1 and config.model.virtual_pipeline_model_parallel_size:
+        interleaved = config.model.microbatch_group_size_per_vp_stage or stages
+    remaining, own = grid.get_data_parallel_world_size(), grid.get_data_parallel_rank()
+    return Replicas(config.data_parallel_size, remaining, own, stages, interleaved)
+
+
+def _pin_bucket_size(call: Call) -> None:
+    """Megatron's default grows with the replicas, and the distributed optimizer can only load a
+    checkpoint that has the same buckets."""
+    call()
+    config = call.arguments["cfg"]
+    ddp, ranks = config.ddp, config.data_parallel_size * config.model.context_parallel_size
+    if ddp.overlap_grad_reduce and not (ddp.bucket_size or getattr(ddp, "num_buckets", None)):
+        ddp.bucket_size = max(40_000_000, 1_000_000 * ranks)
+
+
+def _counted_group(call: Call) -> Any:
+    """Bridge's loop sums losses in the group with context parallelism. It asks the one without for
+    its size, to count samples."""
+    if call.arguments.get("with_context_parallel"):
+        return call()
+    return SimpleNamespace(size=lambda: _replicas().full, real=call())
+
+
+def _count_flops(call: Call) -> Any:
+    """They follow from the tokens that the ranks have computed, padding included."""
+    group = call.arguments["dp_group"].real
+    call.arguments.update(dp_group=group, data_parallel_size=group.size())
+    return call()
+
+
+def _split_batch(call: Call) -> Any:
+    given = call.arguments
+    given["num_microbatches"] = _replicas().padded_count(given["num_microbatches"])
+    return call()
+
+
+def _batches_to_skip(call: Call) -> Any:
+    count = call()
+    is_whole = call.arguments["cfg"].dataset.dataloader_type == "batch"
+    return count if is_whole or not count else _replicas().padded_count(count)
+
+
+def _build_loader(call: Call) -> Any:
+    given, replicas = call.arguments, _replicas()
+    given["data_parallel_size"] = replicas.full
+    if (loader := call()) is not None:
+        count = given["global_batch_size"] // (given["micro_batch_size"] * replicas.full)
+        dealt = DealtSampler(loader.batch_sampler, given["dataloader_type"], replicas, count)
+        # A DataLoader refuses the assignment, for fear of running iterators. This one has none yet.
+        vars(loader)["batch_sampler"] = dealt
+    return loader
+
+
+class DealtSampler:
+    """A batch sampler that deals out what Bridge's `sampler` of this `kind` gives to the replicas
+    of the full job, each of which has `count` microbatches in a step."""
+
+    def __init__(self, sampler: Any, kind: str, replicas: Replicas, count: int) -> None:
+        self._sampler, self._kind, self._replicas, self._count = sampler, kind, replicas, count
+
+    def __len__(self) -> int:
+        return len(self._sampler)
+
+    def __iter__(self) -> Batches:
+        # `deal` asks the loaders in turn, so one iterator can stand for all of them.
+        loaders = [self._microbatches()] * self._replicas.full
+        dealt = self._replicas.deal(loaders, repeat(self._count))
+        if self._kind != "batch":
+            return dealt
+        # This kind of loader collates a replica's whole share of a step, and splits it afterwards.
+        padded = self._replicas.padded_count(self._count)
+        return (list(chain.from_iterable(islice(dealt, padded))) for _ in repeat(None))
+
+    def _microbatches(self) -> Batches:
+        """The first microbatch of each replica of the full job, then the second, and so on."""
+        full, size = self._replicas.full, self._sampler.micro_batch_size
+        if self._kind == "cyclic" and self._sampler.data_sharding:
+            shards = (self._batches(data_parallel_rank=each) for each in range(full))
+            yield from chain.from_iterable(zip(*shards, strict=True))
+            return
+        # A sampler for each replica would hold the whole shuffled data set as many times.
+        for batch in self._batches(
+            data_parallel_rank=0, data_parallel_size=1, micro_batch_size=size * full
+        ):
+            if self._kind == "single":
+                yield from (batch[first : first + size] for first in range(0, len(batch), size))
+                continue
+            shares = [batch[each::full] for each in range(full)]
+            for first in range(0, len(shares[0]), size):
+                yield from (share[first : first + size] for share in shares)
+
+    def _batches(self, **changed: int) -> Batches:
+        """Those of a changed copy of the sampler, through all epochs, as a step may span two."""
+        sampler = copy(self._sampler)
+        vars(sampler).update(changed)
+        return iter(sampler) if self._kind == "single" else chain.from_iterable(repeat(sampler))

@@ -1,0 +1,112 @@
+"""Megatron Bridge as the `Library` of a rank."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from collections.abc import Callable
+from typing import Any, ClassVar
+
+from everstep.trainer.megatron_loop.adapter import bridge_config, library
+from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+
+PRIVATE = (
+    "megatron.bridge.training.checkpointing:is_empty_async_queue",
+    "megatron.bridge.training.checkpointing:maybe_save_dataloader_state",
+    "megatron.bridge.training.checkpointing:save_checkpoint",
+    "megatron.bridge.training.eval:evaluate",
+    "megatron.bridge.training.initialize:compile_helpers",
+    "megatron.bridge.training.pretrain:_cleanup_after_pretrain_failure",
+    "megatron.bridge.training.pretrain:logger",
+    "megatron.bridge.training.pretrain:setup",
+    "megatron.bridge.training.pretrain:train",
+    "megatron.bridge.training.setup:_build_distributed_model",
+    "megatron.bridge.training.train:check_param_hashes_across_dp_replicas",
+    "megatron.bridge.training.train:checkpoint_and_decide_exit",
+    "megatron.bridge.training.train:save_checkpoint_and_time",
+    "megatron.bridge.training.train:train_step",
+)
+
+
+class Bridge(library.Library):
+    """`state` is Bridge's GlobalState, once the script has called `pretrain`."""
+
+    LOOP: ClassVar[str] = "megatron.bridge.training.train"
+    ELSEWHERE: ClassVar[dict[str, str]] = {
+        "setup_model_and_optimizer": "megatron.bridge.training.setup:_build_distributed_model",
+        "train": "megatron.bridge.training.pretrain:train",
+        "evaluate": "megatron.bridge.training.eval:evaluate",
+        "save_checkpoint": "megatron.bridge.training.checkpointing:save_checkpoint",
+        "maybe_save_dataloader_state": (
+            "megatron.bridge.training.checkpointing:maybe_save_dataloader_state"
+        ),
+    }
+
+    def __init__(self) -> None:
+        from megatron.bridge.training import initialize, pretrain
+        from megatron.core.datasets import utils
+
+        self.state: Any = None
+        self._arguments: Namespace | None = None
+        edit_config(bridge_config.switch_off)
+        around(pretrain, "setup", self._set_up)
+        # A rank that has failed or paused must keep its connections: its peers would take their
+        # end for a failure of their own. And everstep shows an error once, for all ranks.
+        around(pretrain, "_cleanup_after_pretrain_failure", lambda _: None)
+        pretrain.logger.disabled = True
+        # Bridge has imported this function before `workarounds` wrapped it.
+        initialize.compile_helpers = utils.compile_helpers
+
+    def iteration(self, call: Call) -> int:
+        return self.first_iteration()
+
+    def arguments(self) -> Namespace:
+        self._arguments = self._arguments or bridge_config.flags_of(self.state.cfg)
+        return self._arguments
+
+    def counters(self) -> Any:
+        return self.state.train_state
+
+    def first_iteration(self) -> int:
+        return int(self.counters().step)
+
+    def is_saving(self) -> bool:
+        from megatron.bridge.training.checkpointing import is_empty_async_queue
+
+        return not is_empty_async_queue(self.state)
+
+    def on_tensorboard(self, follow: Callable[[Any], None]) -> None:
+        from megatron.bridge.training import pretrain
+
+        def set_up(call: Call) -> Any:
+            if (writer := call.arguments["state"].tensorboard_logger) is not None:
+                follow(writer)
+            return call()
+
+        around(pretrain, "setup", set_up)
+
+    def _set_up(self, call: Call) -> Any:
+        self.state = call.arguments["state"]
+        return call()
+
+
+def install() -> None:
+    """Make Bridge the library of this process, after `workarounds.install`."""
+    library.use(Bridge())
+
+
+def bridge() -> Bridge:
+    """The library that `install` has made."""
+    found = library.current()
+    assert isinstance(found, Bridge)
+    return found
+
+
+def edit_config(edit: Callable[[Any], object]) -> None:
+    """Have `edit` change the script's ConfigContainer, before Bridge validates it."""
+    from megatron.bridge.training import pretrain
+
+    def validate(call: Call) -> None:
+        edit(call.arguments["cfg"])
+        call()
+
+    around(pretrain, "runtime_config_update", validate)
