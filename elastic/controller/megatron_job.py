@@ -352,6 +352,8 @@ class MegatronJob(Job):
         return result + self._await_devices(state, plan.reason, now)
 
     def _plan_with(self, shape: JobShape, now: float) -> Plan | NoPlan:
+        if not (self._states.takes_snapshots or self.saves.is_on):
+            return NoPlan("it has neither snapshots nor --save, so a restart would lose the run")
         restart = Restart(State(self.committed), self.committed, self.members.agents)
         return plan_restart(shape, self.situation(now), restart)
 

@@ -113,7 +113,7 @@ class Updates:
                 f"{job.step_in_flight()}; give it more iterations, or stop the job"
             )
         if isinstance(plan := self._plan_with(shape, now), NoPlan):
-            return f"the new command cannot run on the job's present GPUs: {plan.reason}"
+            return f"the job cannot restart with the new command now: {plan.reason}"
         return ""
 
     def _drop(self, outcome: str, reason: str) -> list[Effect]:

@@ -141,7 +141,7 @@ def test_a_failure_in_the_pause_postpones_the_trial():
         ({"problem": "SyntaxError"}, "update_refused", "SyntaxError"),
         ({"is_dry_run": True}, "update_skipped", "dry run"),
         ({"shape": replace(shape_of(), steps=5)}, "update_refused", "ends after iteration 5"),
-        ({"shape": shape_of(fewest_replicas=3)}, "update_refused", "present GPUs"),
+        ({"shape": shape_of(fewest_replicas=3)}, "update_refused", "needs 6 GPUs"),
     ],
 )
 def test_what_is_not_tried_stops_no_rank(start, options, outcome, reason):
