@@ -26,7 +26,7 @@ CPU_INDEX := https://download.pytorch.org/whl/cpu
 STAMP := $(VENV)/.everstep-$(TORCH)-$(firstword $(shell cat pyproject.toml constraints.txt | cksum))
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo compiler conda-install conda-demo engine-install nvrx-install conda-test gpu-check gpu-wheels test planted kube-setup kube-test slurm-tools slurm-test s3-test observe-tools image check bench chaos clean
+.PHONY: help setup demo compiler conda-install conda-demo engine-install bridge-install nvrx-install conda-test gpu-check gpu-wheels test planted kube-setup kube-test slurm-tools slurm-test s3-test observe-tools image check bench chaos clean
 
 help: ## Show this help
 	@grep -E '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sort \
@@ -103,8 +103,22 @@ $(OPTIONAL)/.installed: constraints.txt | $(CONDA_STAMP)
 		$$(grep -E '^(tensorboard|transformers|wandb)==' constraints.txt)
 	touch $@
 
+# Megatron Bridge with what its training loop imports, beside OPTIONAL. It needs an older transformers.
+BRIDGE := .venv-bridge
+BRIDGE_PACKAGES := megatron-bridge==0.8.0 transformers==5.23.0 peft==0.21.0 accelerate==1.16.0 \
+	omegaconf==2.3.1 antlr4-python3-runtime==4.9.3 \
+	nvidia-modelopt==0.49.0 nvidia-ml-py==13.620.70 pulp==3.3.2 scipy==1.18.1 \
+	datasets==5.2.0 dill==0.4.1 multiprocess==0.70.19 pandas==3.1.2 pyarrow==27.0.0 python-dateutil==4.0.0
+BRIDGE_STAMP := $(BRIDGE)/.packages-$(firstword $(shell echo $(BRIDGE_PACKAGES) | cksum))
+$(BRIDGE_STAMP): | $(CONDA_STAMP)
+	rm -rf $(BRIDGE)
+	$(CONDA)/bin/python -m pip install --no-deps --no-compile --target $(BRIDGE) $(BRIDGE_PACKAGES)
+	touch $@
+
+bridge-install: $(BRIDGE_STAMP) $(OPTIONAL)/.installed engine-install ## Install Megatron Bridge for the GPU emulator
+
 CONDA_PYTEST := PYTHONPATH=$(CURDIR)/src $(CONDA)/bin/python -m pytest -q
-conda-test: conda-install engine-install $(OPTIONAL)/.installed $(OLDEST)/.version-$(OLDEST_MEGATRON) ## Test Megatron-LM's scripts, Transformer Engine and models on the newest megatron-core
+conda-test: conda-install bridge-install $(OLDEST)/.version-$(OLDEST_MEGATRON) ## Test Megatron-LM's scripts, Transformer Engine and models on the newest megatron-core
 	$(CONDA)/bin/python -m pip install $$(grep -E '^(hypothesis|pytest)==' constraints.txt)
 	$(CONDA_PYTEST) -m 'chaos or not chaos' tests/scripts/test_megatron_lm.py \
 		tests/scripts/test_megatron_lm_loop.py \

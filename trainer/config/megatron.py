@@ -122,6 +122,8 @@ class MegatronConfig(Settings):
     network_gbps: float = Field(default=400.0, ge=0.001, le=1e12)
     """Gigabits a second between two GPUs of different nodes, for the estimate of how long a guest
     takes to receive weights and send gradients."""
+    bridge: bool = False
+    """Whether the script calls Megatron Bridge, and not Megatron-LM."""
     context: int = Field(default=1, ge=1, le=MOST_DEVICES)
     """The context-parallel size."""
     replicas_together: int = Field(default=1, ge=1, le=MOST_DEVICES)

@@ -86,6 +86,7 @@ def _megatron(args: Namespace) -> dict[str, Any]:
     chunks = args.virtual_pipeline_model_parallel_size if stages > 1 else None
     group = getattr(args, "microbatch_group_size_per_vp_stage", None) or stages
     found = {
+        "bridge": getattr(args, "bridge", None),
         "context": context,
         "replicas_together": reading.ranks_together(args) // args.tensor_model_parallel_size,
         "adjacent_replicas": context if args.use_tp_pp_dp_mapping else None,
@@ -111,7 +112,7 @@ def _guests(args: Namespace) -> dict[str, Any]:
 def _state_bytes(args: Namespace) -> int:
     """A low estimate of the size of weights and optimizer state, from the largest matrices."""
     flags = vars(args)
-    if args.skip_train or flags.get("freeze_all_layers"):
+    if args.skip_train or flags.get("freeze_all_layers") or flags.get("peft"):
         return 0
     hidden, layers = args.hidden_size, args.num_layers
     parameters = hidden * (flags.get("padded_vocab_size") or args.vocab_size or 0)

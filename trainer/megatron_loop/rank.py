@@ -35,6 +35,7 @@ from everstep.health.heartbeat import Activity
 from everstep.trainer.megatron_loop import worlds
 from everstep.trainer.megatron_loop.adapter import (
     arguments,
+    bridge_library,
     data_indexes,
     hyperparameters,
     workarounds,
@@ -94,6 +95,8 @@ def _prepare(assignment: Assignment) -> None:
     workarounds.install()
     data_indexes.install()
     arguments.install()
+    if assignment.config.megatron.bridge:
+        bridge_library.install()
     if assignment.snapshots.command is not None:
         hyperparameters.follow_the_command()
 

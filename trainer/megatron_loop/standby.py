@@ -33,6 +33,7 @@ class Standby:
     spec: WorkerSpec
     first_code: snapshot.Snapshot | None
     files: bytes
+    is_bridge: bool
     assignment: Assignment | None = None
 
     def run(self, connection: Connection) -> NoReturn:
@@ -43,7 +44,7 @@ class Standby:
                 self._use_code(connection)
             # A large plan does not fit into the socket, and the worker must not wait for it.
             coming = ThreadPoolExecutor(1).submit(lambda: self.assignment or connection.recv())
-            import_training()
+            import_training(bridge=self.is_bridge)
             assignment: Assignment = coming.result()
             if (files := assignment.snapshots.changed_files) != self.files:
                 replace(self, files=files, assignment=assignment)._use_code(connection)

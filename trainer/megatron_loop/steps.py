@@ -34,6 +34,7 @@ from everstep.elastic.snapshots.commits import Commits
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.heartbeat import Activity
 from everstep.trainer.megatron_loop.adapter import loggers
+from everstep.trainer.megatron_loop.adapter.bridge_loop import BridgeLoop
 from everstep.trainer.megatron_loop.adapter.loop import Logged, MegatronLoop
 from everstep.trainer.megatron_loop.adapter.state import TrainingState
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
@@ -72,7 +73,8 @@ class Steps:
         self._loggers = Loggers(assignment.logs / "loggers")
         if assignment.rank == assignment.world_size - 1:
             loggers.install(self._loggers)
-        self._loop = MegatronLoop(self, job_started)
+        loop = BridgeLoop if assignment.config.megatron.bridge else MegatronLoop
+        self._loop: BridgeLoop | MegatronLoop = loop(self, job_started)
         self._reports = StepReports(assignment, link)
         self._commits = Commits()
         self._state: TrainingState

@@ -226,7 +226,8 @@ class Supervisor:
         if self._standby is None:
             plan = self._plans.newest()
             files = plan.snapshots.changed_files if plan and plan.snapshots else b""
-            standby = Standby(self._config.job, self._spec, snapshot.current(), files)
+            job, is_bridge = self._config.job, self._config.megatron.bridge
+            standby = Standby(job, self._spec, snapshot.current(), files, is_bridge)
             self._standby = Child(standby.run, self._connections)
         return self._standby
 

@@ -11,7 +11,7 @@ from fractions import Fraction
 import torch.distributed as dist
 
 from everstep.elastic.rendezvous.client import RendezvousStore
-from everstep.trainer.megatron_loop.adapter import fewer_replicas
+from everstep.trainer.megatron_loop.adapter import bridge_fewer_replicas, fewer_replicas
 from everstep.trainer.megatron_loop.adapter.fewer_replicas_batch import Guests, Replicas
 from everstep.trainer.megatron_loop.assignment import Assignment
 
@@ -36,6 +36,8 @@ def set_variables(assignment: Assignment) -> None:
 def share_the_batch(assignment: Assignment) -> Callable[[], Replicas]:
     """Have a world that is smaller than the full job take its share of each global batch."""
     config, guests, own = assignment.config, assignment.plan.guests, assignment.guest
+    if config.megatron.bridge:
+        return bridge_fewer_replicas.install(config.parallel.devices)
     shares = [(len(each.replicas) // config.megatron.context, each.microbatches) for each in guests]
     planned = config.train.global_batch_size // config.train.micro_batch_size
     return fewer_replicas.install(

@@ -4,6 +4,7 @@ none of these changes what is computed."""
 from __future__ import annotations
 
 from argparse import Namespace
+from collections.abc import Callable
 from typing import Any, Final
 
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
@@ -53,7 +54,11 @@ def install(notes: list[str] | None = None) -> None:
     around(arguments, "parse_args", parse)
 
 
-def switch_off(args: Namespace) -> list[str]:
+def _flag(name: str) -> str:
+    return f"--{name.replace('_', '-')}"
+
+
+def switch_off(args: Namespace, spell: Callable[[str], str] = _flag) -> list[str]:
     """Change the parsed flags; returns a note for each group of flags that was on."""
     groups = dict(_SWITCHED_OFF)
     if getattr(args, "non_persistent_ckpt_type", None) in ("local", "in_memory"):
@@ -62,6 +67,6 @@ def switch_off(args: Namespace) -> list[str]:
     for reason, flags in groups.items():
         if given := {name: off for name, off in flags.items() if getattr(args, name, None)}:
             vars(args).update(given)
-            spelled = ", ".join(f"--{name.replace('_', '-')}" for name in given)
+            spelled = ", ".join(map(spell, given))
             notes.append(f"{spelled}: switched off, as {reason}")
     return notes

@@ -51,6 +51,8 @@ def given_flags(args: dict[str, Any], reasons: dict[str, str]) -> Iterator[str]:
 
 
 def _obstacles(args: dict[str, Any]) -> Iterator[str]:
+    if args.get("why_not_fewer"):  # Megatron Bridge has settings that are no flags.
+        yield args["why_not_fewer"]
     yield from given_flags(args, _FLAGS)
     for use in "save", "load":
         if args.get(f"logits_{use}_dir") or args.get(f"logits_{use}_directory"):

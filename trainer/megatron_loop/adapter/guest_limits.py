@@ -71,6 +71,8 @@ def sizes_of(args: Namespace) -> Sizes:
 def why_no_guests(args: Namespace) -> str:
     """Why a damaged replica of this job must be dropped, as a clause; empty if it need not be."""
     flags = vars(args)
+    if flags.get("bridge"):
+        return "a guest runs a step of Megatron-LM's loop, and this job has Megatron Bridge's"
     found = why_not(args) or next(given_flags(flags, _FLAGS), "")
     if not found and (tokenizer := flags.get("tokenizer_type") or "").startswith("Bert"):
         return f"--tokenizer-type {tokenizer} is for BERT and T5, which are no GPTModel"

@@ -20,6 +20,7 @@ from everstep.ntp.layout.description import ModelRefused
 
 OLDEST: Final = (0, 19)
 NEWEST_TESTED: Final = "0.21"
+BRIDGE, BRIDGE_TESTED = "megatron.bridge.", "0.8"
 
 
 def check() -> None:
@@ -36,10 +37,23 @@ def check() -> None:
         import_module("megatron.training")
     except ImportError as error:
         raise ModelRefused(f"{version} cannot import megatron.training: {error}") from None
-    if lacking := [entry for entry in private_names() if not exists(entry)]:
+    needed = (entry for entry in private_names() if not entry.startswith(BRIDGE))
+    if lacking := [entry for entry in needed if not exists(entry)]:
         raise ModelRefused(
             f"{version} lacks names that everstep needs for Megatron's loop: "
             f"{', '.join(lacking)}; {remedy}, or a newer everstep"
+        )
+
+
+def check_bridge() -> None:
+    """The same for Megatron Bridge, which only its own jobs import."""
+    from megatron.bridge import __version__
+
+    needed = (entry for entry in private_names() if entry.startswith(BRIDGE))
+    if lacking := [entry for entry in needed if not exists(entry)]:
+        raise ModelRefused(
+            f"megatron-bridge {__version__} lacks names that everstep needs for Megatron's loop: "
+            f"{', '.join(lacking)}; use version {BRIDGE_TESTED}, or a newer everstep"
         )
 
 

@@ -12,16 +12,17 @@ import re
 import sys
 from argparse import ArgumentParser, Namespace
 from dataclasses import fields
+from functools import partial
 from importlib.util import find_spec
 from math import lcm
-from types import ModuleType, SimpleNamespace
+from types import SimpleNamespace
 from typing import Any, Final, NoReturn
 
 import torch
 
 from everstep.ntp.layout.description import ModelRefused
 from everstep.trainer.config.script import Script
-from everstep.trainer.megatron_loop.adapter import arguments, workarounds
+from everstep.trainer.megatron_loop.adapter import arguments, bridge_config, workarounds
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 from everstep.trainer.script import snapshot
 from everstep.trainer.script.recipe import RUNNING, Called
@@ -58,6 +59,7 @@ def flags_of(script: Script, notes: list[str]) -> Namespace:
     sys.path.insert(0, str(snapshot.script_folder(script.path)))
     _stand_in_for_a_gpu()
     _intercept(script)
+    bridge_config.intercept(partial(_set_world_size, script), notes)
     workarounds.install()
     arguments.install(notes)
     try:
@@ -65,6 +67,8 @@ def flags_of(script: Script, notes: list[str]) -> Namespace:
         problem = "ended without a call of Megatron's pretrain; it needs one"
     except _Pretrain as called:
         return _as_configured(global_vars.get_args(), called.args[0])
+    except bridge_config.Configured as configured:
+        return configured.flags
     except Called:
         problem = "calls everstep.train, which needs --loop everstep"
     except ModelRefused:
@@ -142,31 +146,27 @@ def _intercept(script: Script) -> None:
     def pretrain(*given: Any, **named: Any) -> NoReturn:
         raise _Pretrain(signature.bind(*given, **named).arguments.get("cfg_container"))
 
-    def bridge_pretrain(*_: Any, **__: Any) -> NoReturn:
-        raise ModelRefused(
-            f"{script.path} calls the pretrain of Megatron Bridge, which needs --loop everstep"
-        )
-
     def validate(call: Call) -> Any:
-        args = call.arguments["args"]
-        least = ranks_together(args) * args.pipeline_model_parallel_size
-        args.world_size = script.world_size or least
-        os.environ["WORLD_SIZE"] = str(args.world_size)
-        if args.world_size % least:
-            raise ModelRefused(
-                f"the job has {args.world_size} ranks (--nproc-per-node x --nnodes, less "
-                f"cluster.spare_devices), but its parallel sizes need a multiple of {least}"
-            )
+        _set_world_size(script, call.arguments["args"])
         return call()
 
     training.pretrain = training.training.pretrain = pretrain
-    bridge = sys.modules["megatron.bridge.training.pretrain"] = ModuleType("pretrain")
-    vars(bridge)["pretrain"] = bridge_pretrain
     around(parser, "validate_args", validate)
     around(ArgumentParser, "error", lambda call: sys.exit(call.arguments["message"]))
     # Up to 0.20, parsing the flags starts these, and they would log a run that is none.
     for name in ("_set_tensorboard_writer", "_set_wandb_writer", "_set_one_logger"):
         around(global_vars, name, lambda _: None)
+
+
+def _set_world_size(script: Script, args: Namespace) -> None:
+    least = ranks_together(args) * args.pipeline_model_parallel_size
+    args.world_size = script.world_size or least
+    os.environ["WORLD_SIZE"] = str(args.world_size)
+    if args.world_size % least:
+        raise ModelRefused(
+            f"the job has {args.world_size} ranks (--nproc-per-node x --nnodes, less "
+            f"cluster.spare_devices), but its parallel sizes need a multiple of {least}"
+        )
 
 
 def _stand_in_for_a_gpu() -> None:

@@ -20,6 +20,7 @@ import torch
 from torch import Tensor, nn
 from xxhash import xxh3_64_hexdigest
 
+from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.external_loaders import ExternalLoaders
 from everstep.trainer.megatron_loop.adapter.optimizer_state import OptimizerState, Owners, leaves
 from everstep.trainer.megatron_loop.adapter.rerun import load_spike_history, spike_history
@@ -46,11 +47,7 @@ _Place = tuple[MutableMapping[str, Any], str]
 
 def counters() -> Any:
     """The object on which Megatron counts iterations and samples."""
-    from megatron.training import global_vars
-
-    state = getattr(global_vars, "get_train_state", global_vars.get_args)()
-    # 0.20.1 has a TrainState already, but it only counts along, and no checkpoint restores it.
-    return state if hasattr(state, "resume_iteration") else global_vars.get_args()
+    return library.current().counters()
 
 
 class Progress(NamedTuple):
@@ -266,9 +263,8 @@ def _place_in_the_job(model: list[Any]) -> tuple[str, Owners, Owners]:
     that it has, and only a job of the same size can load that.
     """
     from megatron.core import parallel_state as grid
-    from megatron.training import get_args
 
-    args = get_args()
+    args = library.current().arguments()
     is_regular = (
         grid.model_parallel_is_initialized()
         and not any("FullySharded" in type(chunk).__name__ for chunk in model)
