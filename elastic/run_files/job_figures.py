@@ -33,7 +33,7 @@ _NAMES = """
     wall_clock_set workers_ready device_speeds hang straggler calibrated
     callback_output user_code_returned user_code_slow
     replacement_awaited script_error snapshot_damaged snapshot_interval snapshot_not_written
-    snapshot_written steps_corrupt waiting_for_devices guests_refused
+    snapshot_written steps_corrupt waiting_for_devices guests_refused no_snapshots
     update_requested update_checked update_applied update_reverted update_refused update_skipped
 """
 EVENTS = frozenset(_NAMES.split())
@@ -116,6 +116,8 @@ class JobFigures:
     """The entry of a wait for data, or of a slow callback, that is under way."""
     snapshot_interval: float = 1.0
     """Under Megatron's loop, a snapshot is taken every so many steps."""
+    why_no_snapshots: str | None = None
+    """Why none is taken at all, if that is so since the job was started last."""
     script_error: Entry | None = None
     """The newest one since the job was started last."""
     why_no_guests: str | None = None
@@ -192,6 +194,8 @@ class JobFigures:
                 self.slow_user_code = None
             case "snapshot_interval":
                 self.snapshot_interval = fields["steps"]
+            case "no_snapshots":
+                self.why_no_snapshots = fields["reason"]
             case "script_error":
                 self.script_error = fields
             case "update_applied":
@@ -237,7 +241,7 @@ class JobFigures:
             )
         self.job = fields.get("job", self.job)
         self.loop = fields.get("loop", "everstep")
-        self.script_error = self.why_no_guests = None
+        self.script_error = self.why_no_guests = self.why_no_snapshots = None
         self.updated = fields.get("update", {}).get("settings", {})
         self.workers = fields.get("workers", self.workers)
         self.started_at = fields["at"]

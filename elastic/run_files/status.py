@@ -45,7 +45,8 @@ class JobStatus(msgspec.Struct, frozen=True):
     those of the slowest replica of `progress`. Under Megatron's `loop`, snapshots are on
     `snapshot_copies` nodes and are taken every `snapshot_interval` steps, and `script_error` is the
     last exception of the script. `guests` are as in the journal's entry of the plan, and
-    `why_no_guests` says why damaged replicas are dropped instead.
+    `why_no_guests` says why damaged replicas are dropped instead. A job that takes no snapshots has
+    0 copies, and `why_no_snapshots`.
     """
 
     job: str
@@ -80,6 +81,7 @@ class JobStatus(msgspec.Struct, frozen=True):
     script_error: str | None = None
     guests: tuple[dict[str, Any], ...] = ()
     why_no_guests: str | None = None
+    why_no_snapshots: str | None = None
 
 
 def job_status(figures: JobFigures, now: float, steps: int | None = None) -> JobStatus:
@@ -99,6 +101,7 @@ def job_status(figures: JobFigures, now: float, steps: int | None = None) -> Job
         if who and place.startswith(slowest)
     )
     copies, error = plan.get("snapshot_copies") if plan else None, figures.script_error
+    copies = 0 if figures.why_no_snapshots else copies
     return JobStatus(
         job=figures.job,
         condition=condition,
@@ -135,6 +138,7 @@ def job_status(figures: JobFigures, now: float, steps: int | None = None) -> Job
         script_error="in step {step} on {member}: {error}".format_map(error) if error else None,
         guests=tuple(plan.get("guests", ())) if plan is not None else (),
         why_no_guests=figures.why_no_guests,
+        why_no_snapshots=figures.why_no_snapshots,
     )
 
 

@@ -36,6 +36,7 @@ from everstep.trainer.cli.progress_words import (
     guest_of,
     line_of,
     no_guests,
+    no_snapshots,
     snapshots_of,
 )
 from everstep.trainer.cli.update_words import sentence_of
@@ -174,6 +175,7 @@ class _Panel:
         self._loop = loop
         self._snapshot_copies: int | None = None
         self._snapshot_interval = 1.0
+        self._why_no_snapshots: str | None = None
         self._guests: Sequence[Mapping[str, Any]] = ()
         self._title = title
         self._parallel = parallel
@@ -211,6 +213,8 @@ class _Panel:
                 self._steps = fields["settings"].get("train.steps", self._steps)
             case "snapshot_interval":
                 self._snapshot_interval = fields["steps"]
+            case "no_snapshots":
+                self._why_no_snapshots = fields["reason"]
             case "failure":
                 lost, self._failure = fields["member"], describe(event, fields)
                 self._slots = {place: m for place, m in self._slots.items() if m != lost}
@@ -251,7 +255,9 @@ class _Panel:
         ]
         if self._generation:
             rows += [self._grid(columns), Text()]
-        snapshots = snapshots_of(self._snapshot_copies, self._snapshot_interval)
+        snapshots = snapshots_of(
+            self._snapshot_copies, self._snapshot_interval, self._why_no_snapshots
+        )
         notes = {
             **delays_of(progress),
             "guests": "; ".join(few(map(guest_of, self._guests))),
@@ -359,6 +365,8 @@ def describe(event: str, fields: Mapping[str, Any], loop: str = "everstep") -> s
             return f"copies cannot keep up: a snapshot is taken every {fields['steps']:g} steps"
         case "snapshot_interval":
             return "a snapshot is taken of every step again"
+        case "no_snapshots":
+            return f"WARNING: {no_snapshots(fields['reason'], fields['saves'])}"
         case "guests_refused":
             return f"from now on {no_guests(fields['reason'])}"
         case _ if event.startswith("update_"):

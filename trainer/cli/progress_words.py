@@ -38,8 +38,10 @@ def line_of(found: Progress | None) -> str:
     return "  ".join(f"{name} {value}" for name, value in figures_of(found).items())
 
 
-def snapshots_of(copies: int | None, interval: float | None) -> str:
+def snapshots_of(copies: int | None, interval: float | None, why_none: str | None) -> str:
     """Where the snapshots of Megatron's loop are, and how often they are taken; "" without any."""
+    if why_none:
+        return f"none, as {why_none}; only Megatron's checkpoints survive a failure"
     if not copies:
         return ""
     where = (
@@ -77,6 +79,16 @@ def _numbers(numbers: Sequence[int]) -> str:
     grouped = groupby(enumerate(numbers), key=lambda each: each[1] - each[0])
     runs = ([str(number) for _, number in run] for _, run in grouped)
     return ", ".join(f"{run[0]}-{run[-1]}" if len(run) > 2 else ", ".join(run) for run in runs)
+
+
+def no_snapshots(why: str, saves: bool) -> str:
+    """What it means for a job that it takes no snapshots. `saves`: the script has a --save."""
+    if not saves:
+        return f"no snapshots are taken, as {why}; without --save, any restart ends the job"
+    return (
+        f"no snapshots are taken, as {why}; after a failure the job restarts from Megatron's "
+        "newest checkpoint, so choose --save-interval with that in mind"
+    )
 
 
 def no_guests(why: str) -> str:

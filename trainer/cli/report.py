@@ -206,7 +206,9 @@ def _head(status: JobStatus, plans: Sequence[Entry], failures: Sequence[dict[str
     shown = "".join(
         f"<div><dt>{name}</dt><dd>{escape(value)}</dd></div>" for name, value in figures.items()
     )
-    snapshots = snapshots_of(status.snapshot_copies, status.snapshot_interval)
+    snapshots = snapshots_of(
+        status.snapshot_copies, status.snapshot_interval, status.why_no_snapshots
+    )
     loop = f'<p class="dim">Megatron\'s own loop. Snapshots: {snapshots}.</p>' if snapshots else ""
     if status.why_no_guests:
         loop += f'<p class="dim">No guests: {escape(no_guests(status.why_no_guests))}.</p>'

@@ -156,7 +156,8 @@ def _rows(status: JobStatus, now: float) -> Iterator[tuple[str, str]]:
             yield "guest", guest
         if status.why_no_guests:
             yield "no guests", no_guests(status.why_no_guests)
-        yield "snapshots", snapshots_of(status.snapshot_copies, status.snapshot_interval)
+        copies, interval = status.snapshot_copies, status.snapshot_interval
+        yield "snapshots", snapshots_of(copies, interval, status.why_no_snapshots)
     elif status.degrees:
         shown = "+".join("/".join(map(str, stages)) for stages in status.degrees)
         teams = f", {'+'.join(map(str, status.teams))} by team" if status.teams else ""

@@ -119,14 +119,12 @@ def _accelerators(start: Start) -> Iterator[str]:
 
 def _snapshot_memory(start: Start) -> Iterator[str]:
     config, cluster = start.config, start.config.cluster
-    if start.nodes and (state_bytes := config.megatron.state_bytes):
+    state_bytes = 0 if config.megatron.without_snapshots else config.megatron.state_bytes
+    if start.nodes and state_bytes:
         ranks = config.parallel.devices
         here = min(ranks, len(start.nodes) * cluster.devices_per_node)
         if problem := host_memory.problem(state_bytes // ranks, here, cluster.nodes > 1):
-            yield (
-                f"{problem} The size is estimated from the flags (megatron.state_bytes). "
-                "--loop everstep takes no snapshots."
-            )
+            yield f"{problem} The size is estimated from the flags (megatron.state_bytes)."
 
 
 def _directories(start: Start) -> Iterator[str]:
