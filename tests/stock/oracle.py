@@ -11,6 +11,7 @@ import os
 import subprocess
 import sys
 import tempfile
+from importlib.util import find_spec
 from pathlib import Path
 from unittest.mock import patch
 
@@ -64,6 +65,7 @@ def run_stock(
         "MASTER_PORT": str(store.port),
         "TORCHELASTIC_USE_AGENT_STORE": "True",
         WITH_EVERSTEP: "1" if with_everstep else "",
+        **connections(*flags),
         **(environment or {}),
     }
     command = [str(Path(script).resolve()), *words(*flags)]
@@ -80,9 +82,17 @@ def words(*flags):
     return [word for each in flags for word in str(each).split()]
 
 
+def connections(*flags):
+    """Megatron demands one connection to the GPU for tensor parallelism, and more for FSDP."""
+    is_fsdp = any("fsdp" in word for word in words(*flags) if word.startswith("--use-"))
+    return {"CUDA_DEVICE_MAX_CONNECTIONS": "8" if is_fsdp else "1"}
+
+
 def rank_variables(transformer_engine, checkout=None):
     """The environment of a rank, whichever GPUs and packages the caller has in its own."""
-    path = os.pathsep.join(map(str, filter(None, (ROOT, checkout))))
+    # Muon's package is the exception: it is in a folder of its own, which only its tests have.
+    muon = (found := find_spec("emerging_optimizers")) and Path(found.origin).parents[1]
+    path = os.pathsep.join(map(str, filter(None, (ROOT, checkout, muon))))
     with patch.dict(os.environ, PYTHONPATH=path, CUDA_DEVICE_MAX_CONNECTIONS="1"):
         os.environ.pop("CUDA_VISIBLE_DEVICES", None)
         return os.environ | variables(MOST_GPUS, transformer_engine=transformer_engine)

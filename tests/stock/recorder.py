@@ -103,15 +103,22 @@ def _named_tensors(model):
 
 def _optimizer_tensors(optimizer, tensors):
     """This rank's shards of master weights and moments, as `NAME:master` and `NAME:exp_avg`."""
-    for part in getattr(optimizer, "chained_optimizers", [optimizer]):
-        if part.optimizer is None:
-            continue
+    for part in _parts(optimizer):
         for name, tensor in tensors.items():
             if (master := _master_weight(part, tensor)) is not None:
                 yield f"{name}:master", master
                 for key, value in part.optimizer.state.get(master, {}).items():
                     if hasattr(value, "detach"):
                         yield f"{name}:{key}", value
+
+
+def _parts(optimizer):
+    """The layer-wise optimizer is a chain within a chain."""
+    if hasattr(optimizer, "chained_optimizers"):
+        for each in optimizer.chained_optimizers:
+            yield from _parts(each)
+    elif optimizer.optimizer is not None:
+        yield optimizer
 
 
 def _master_weight(part, parameter):
@@ -121,7 +128,12 @@ def _master_weight(part, parameter):
         place = part.model_param_group_index_map.get(parameter)
         return groups[place[0]][place[1]] if place else None
     candidates = parameter, getattr(parameter, "main_param", None)
-    return next((each for group in groups for each in group if _is_among(each, candidates)), None)
+    weights = (each for group in groups for each in group)
+    # Megatron-FSDP's modules have either its shards or the parameters that these were cut from.
+    for each in weights:
+        if _is_among(each, candidates) or getattr(each, "orig_param", None) is parameter:
+            return each
+    return None
 
 
 def _is_among(tensor, others):

@@ -16,6 +16,11 @@ import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
+from everstep.trainer.megatron_loop.adapter.fsdp_shards import (
+    FsdpShard,
+    fsdp_shards,
+    is_megatron_fsdp,
+)
 from everstep.trainer.megatron_loop.regions import WEIGHT, Form, Region, divide
 from everstep.trainer.megatron_loop.state_entries import as_tensors, from_tensors
 
@@ -203,9 +208,17 @@ def _shards(
     chunks: Sequence[Any], optimizer: Any, dense: Owners, experts: Owners
 ) -> Iterator[_Shard]:
     names: dict[Tensor, tuple[str, Owners]] = {}
+    of_fsdp: dict[Tensor, FsdpShard] = {}
     for number, chunk in enumerate(chunks):
-        for name, parameter in chunk.named_parameters():
-            owners = dense if getattr(parameter, "allreduce", True) else experts
+        if is_megatron_fsdp(chunk):
+            own = list(fsdp_shards(chunk))
+            of_fsdp |= {each.weight: each for each in own}
+            parameters = [(each.name, each.weight, each.is_expert) for each in own]
+        else:
+            named = chunk.named_parameters()
+            parameters = [(n, each, not getattr(each, "allreduce", True)) for n, each in named]
+        for name, parameter, is_expert in parameters:
+            owners = experts if is_expert else dense
             names.setdefault(parameter, (f"{owners.name} chunk {number} {name}", owners))
     dealt_out = {leaf for each in _layer_wise(optimizer) for leaf in leaves(each)}
     with_clipping = _clipped_parameters(chunks)
@@ -216,7 +229,9 @@ def _shards(
             unknown = f"rank {torch.distributed.get_rank()} optimizer {number} weight {place}"
             name, owners = names.get(parameter, (unknown, Owners("")))
             copy, copies = (0, 1) if leaf in dealt_out else (owners.rank, owners.size)
-            if _is_distributed(leaf) and copies > 1:
+            if parameter in of_fsdp:
+                start, copy, copies = of_fsdp[parameter].place
+            elif _is_distributed(leaf) and copies > 1:
                 # Only --num-distributed-optimizer-instances gives a shard to several ranks.
                 copy = leaf.distributed_optimizer_instance_id
                 copies //= leaf.data_parallel_group.size()
@@ -226,9 +241,12 @@ def _shards(
                 clipped = clipped.view_as(weight)
             yield _Shard(name, weight, leaf.optimizer, state, start, copy, copies, clipped)
     for parameter, (name, owners) in names.items():
-        is_frozen = not parameter.requires_grad and not hasattr(parameter, IS_RELOADED)
-        if is_frozen and parameter.is_contiguous():
-            yield _Shard(name, parameter, None, {}, 0, owners.rank, owners.size)
+        is_reloaded = hasattr(getattr(parameter, "orig_param", parameter), IS_RELOADED)
+        if not (parameter.requires_grad or is_reloaded) and parameter.is_contiguous():
+            held = (
+                of_fsdp[parameter].place if parameter in of_fsdp else (0, owners.rank, owners.size)
+            )
+            yield _Shard(name, parameter, None, {}, *held)
 
 
 def _weights(leaf: Any) -> Iterator[tuple[Tensor, Tensor, int]]:
@@ -282,7 +300,8 @@ def _rebuild_weights(chunks: Sequence[Any], optimizer: Any) -> None:
 def _gather_weights(chunks: Sequence[Any], optimizer: Any) -> None:
     """Give each replica the model's weights that the others update."""
     for each in _layer_wise(optimizer):
-        each.allgather_params()
+        if not getattr(each, "use_buffer_param_sync", False):
+            each.allgather_params()
     for chunk in chunks if _is_sharded(chunks) else ():
         chunk.start_param_sync(force_sync=True)
 
