@@ -15,6 +15,7 @@ from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.faults.schema import Fault
 from everstep.trainer.cli.options import read_job
 from everstep.trainer.cli.plan_words import after_a_loss
+from everstep.trainer.cli.progress_words import no_snapshots
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.loop_choice import NO_GPUS, ScriptJob
 from everstep.trainer.launch.script_command import Launch
@@ -63,6 +64,9 @@ def _about_the_loop(job: ScriptJob, launch: Launch) -> Iterator[str]:
     if job.config.on_megatron_loop and launch.is_dry_run:
         config = job.config
         yield after_a_loss(job_shape(config), cluster_devices(config), config.checkpoint.is_on)
+        # A job that runs says so itself.
+        if why := config.megatron.without_snapshots:
+            yield no_snapshots(why, config.checkpoint.is_on)
 
 
 def read_fitted(launch: Launch, allocation: Allocation) -> tuple[RunConfig, tuple[Fault, ...]]:
