@@ -75,6 +75,8 @@ from everstep.elastic.protocol.messages import (
     SaveFailed,
     SaveRequested,
     SaveSkipped,
+    ScaleRequested,
+    ScaleState,
     ScriptEnded,
     ScriptRaised,
     Seal,
@@ -369,6 +371,8 @@ class AgentMachine:
             case WholePlan() | StopRequested() | DrainRequested() | ComponentFault() | NewFault():
                 return []
             case AgentRecord() | Failed() | NodeAlive() | NodeReport() | UpdateRequested():
+                return []
+            case ScaleRequested() | ScaleState():
                 return []
         assert_never(event)
 

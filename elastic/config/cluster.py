@@ -32,7 +32,7 @@ class ClusterConfig(Settings):
     """The machines that the job runs on."""
 
     nodes: int = Field(default=1, ge=1, le=MOST_DEVICES)
-    """Number of nodes (scale-up domains); one agent runs on each."""
+    """Number of nodes (scale-up domains) that the job starts with; one agent runs on each."""
     devices_per_node: int = Field(default=8, ge=1, le=1000, json_schema_extra=_without_default)
     """Devices on each node; one worker process runs on each. Left out: as many as the job and its
     spares need."""
@@ -104,6 +104,13 @@ class ParallelConfig(Settings):
     replicas: int = Field(default=1, ge=1, le=MOST_DEVICES)
     """Data-parallel replicas: complete copies of the model. Left out: as many as the devices of the
     cluster hold, if their number is given."""
+    min_replicas: int = Field(default=1, ge=1, le=MOST_DEVICES)
+    """The fewest replicas that `everstep scale` may ask for. On Megatron's loop the job also saves
+    and waits rather than lose more of them. With a distributed optimizer, fewer replicas need more
+    memory on each GPU."""
+    max_replicas: int | None = Field(default=None, ge=1, le=MOST_DEVICES)
+    """The most replicas that the running job may grow to, with the same global batch. The nodes for
+    them are optional, and have the numbers from cluster.nodes on. null: parallel.replicas."""
     context: int = Field(default=1, ge=1, le=MOST_DEVICES)
     """Replicas that share their sequences, each computing some of the positions. They count among
     parallel.replicas."""
@@ -128,6 +135,17 @@ class ParallelConfig(Settings):
     def devices(self) -> int:
         """Number of devices that hold a slot at full strength."""
         return self.tensor * self.pipeline * self.replicas
+
+    @property
+    def most_replicas(self) -> int:
+        """`max_replicas`, default resolved."""
+        return self.max_replicas or self.replicas
+
+
+def most_nodes(cluster: ClusterConfig, parallel: ParallelConfig) -> int:
+    """The nodes of the job at its largest size."""
+    further = (parallel.most_replicas - parallel.replicas) * parallel.tensor * parallel.pipeline
+    return cluster.nodes + -(-further // cluster.devices_per_node)
 
 
 def check_cluster(cluster: ClusterConfig, parallel: ParallelConfig) -> None:

@@ -66,6 +66,7 @@ from everstep.elastic.protocol.messages import (
     ProbeChanged,
     SaveFailed,
     SaveSkipped,
+    ScaleRequested,
     ScriptEnded,
     ScriptRaised,
     Sealed,
@@ -423,7 +424,7 @@ class Controller:
         result = self._check_waits(job.commits.behind, now)
         by_choice = self._draining.improve, self._draining.relieve, self._draining.end_before_drain
         tuning = self._tuning.gather, self._calibrate, self._update
-        for check in (*by_choice, *tuning, job.save_if_due):
+        for check in (self._draining.rescale, *by_choice, *tuning, job.save_if_due):
             result = result if self._job.phases.is_interrupted else result + check(now)
         return result
 
@@ -463,6 +464,10 @@ class Controller:
         """On Megatron's loop, record the new arguments or code that the job is to run."""
         return self._updates.record_request(event) if self._updates else []
 
+    def _scale_requested(self, event: ScaleRequested, now: float) -> list[Effect]:
+        """Record the size that the job is to have, or why it cannot."""
+        return self._job.scaling.record_request(event)
+
     def _stop_requested(self, event: StopRequested, now: float) -> list[Effect]:
         """End the job, if asked for it with a checkpoint of the step in flight."""
         if event.save:
@@ -484,6 +489,7 @@ _WHILE_LIVE: _Handlers = {
     Outage: Controller._outage,
     StopRequested: Controller._stop_requested,
     DrainRequested: Controller._drain_requested,
+    ScaleRequested: Controller._scale_requested,
     UpdateRequested: Controller._update_requested,
 }
 

@@ -1,7 +1,8 @@
 """Generations that no failure forces: nodes drain, ready workers take places, slow ones do less.
 
-Pure. Such a generation begins after the step in flight. A node that drains may leave once no plan
-needs it; if nobody comes who could replace it, the job saves a checkpoint first.
+Pure. The job may also change its size (`elastic.controller.scaling`). Such a generation begins
+after the step in flight. A node that drains may leave once no plan needs it; if nobody comes who
+could replace it, the job saves a checkpoint first.
 """
 
 from __future__ import annotations
@@ -67,6 +68,16 @@ class Draining:
             return waits
         names = ", ".join(str(member.device) for member in wanted)
         return [*waits, *job.announce(f"{names} can take a place", False, now)]
+
+    def rescale(self, now: float) -> list[Effect]:
+        """Announce the next generation if the job is to have another size, or fewer nodes."""
+        job = self._job
+        if not job.scaling.may_change:
+            return []
+        effects = job.scaling.announce_if_due(now)
+        if job.scaling.vacated and not job.phases.is_interrupted:
+            effects += self.improve(now)
+        return effects if job.phases.is_interrupted else effects + job.scaling.settle()
 
     def relieve(self, now: float) -> list[Effect]:
         """Announce the next generation if the job is faster without slow devices, or with other

@@ -43,6 +43,7 @@ from everstep.elastic.controller.membership import Membership
 from everstep.elastic.controller.phases import Move, Phases
 from everstep.elastic.controller.quiescence import Quiescence
 from everstep.elastic.controller.same_error import SameError
+from everstep.elastic.controller.scaling import Scaling
 from everstep.elastic.controller.skipped_updates import SkippedUpdates
 from everstep.elastic.controller.slow_devices import SlowDevices
 from everstep.elastic.controller.slow_user_code import SlowUserCode
@@ -115,6 +116,7 @@ class Job:
         self.history_since = newest_return(self.plans)
         self._first_generation = min(self.plans, default=self.generation)
         self.members = Membership(devices, home_devices(shape, devices))
+        self.scaling = Scaling(self, devices)
         self._start_seconds = shape.start_seconds or limits.spawn_timeout_seconds
         self.quiescence = Quiescence((), now, self._start_seconds)
         self.adoption = Adoption(())
@@ -123,7 +125,7 @@ class Job:
         self.slow = SlowDevices(shape, limits.straggler_seconds)
         self.slow_user_code = SlowUserCode(limits)
         self.skipped = SkippedUpdates()
-        self.same_error = SameError(shape.workers, len({device.node for device in devices}))
+        self.same_error = SameError(shape.workers, self.scaling.nodes_at_start)
         self.anomalies = Anomalies(reruns)
         self.doubts = Doubts(shape, plan)
         self.quarantine = DeviceQuarantine(limits)
@@ -181,6 +183,11 @@ class Job:
     def is_announced(self) -> bool:
         """Whether a generation is announced that has no plan yet."""
         return self._announced is not None
+
+    @property
+    def survives_a_pause(self) -> bool:
+        """Whether the job keeps its state from one generation to the next."""
+        return True
 
     def involved(self) -> frozenset[Member]:
         """The workers that the newest plan needs: until it runs, its donors too."""
@@ -250,6 +257,7 @@ class Job:
         self._gathers = gathers
         if (exhausted := self._exhausted(cause, urgent)) is not None:
             return self.halt(exhausted, now)
+        self.scaling.resize(now)
         if self._announced is not None:
             # Not every agent may have received the announcement that this one replaces.
             ask_agents |= self._announced.ask_agents
@@ -407,7 +415,7 @@ class Job:
         """Make `plan` the newest one, which the workers are to adopt."""
         answers = self.quiescence.answers
         self._short_since, self.planned_at = None, now
-        plan = self.doubts.hand_to(plan, self.members.workers())
+        plan = self.scaling.hand_to(self.doubts.hand_to(plan, self.members.workers()))
         published, before = publication(self.plans, plan), self.plan
         lost_steps = max(0, self._reported(plan) + 1 - plan.resume_step)
         self.plans[self.generation] = plan
@@ -433,8 +441,8 @@ class Job:
         return [Send(published), *entries]
 
     def situation(self, now: float) -> Situation:
-        degraded, asked = self.members.degraded(), self.members.asked_to_leave()
-        asked = asked.union(self.slow.left_out)
+        degraded = self.members.degraded() | self.scaling.vacated
+        asked = self.members.asked_to_leave().union(self.slow.left_out)
         leaving = self.members.leaving() | self.doubts.devices
         checkpoint = self.doubts.rollback[0] if self.doubts.rollback else self.tiers.newest()
         return Situation(

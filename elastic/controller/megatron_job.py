@@ -101,6 +101,11 @@ class MegatronJob(Job):
         """The last step of the present history that a rank reported."""
         return self._states.committed
 
+    @property
+    def survives_a_pause(self) -> bool:
+        """New ranks need a snapshot or a checkpoint to load."""
+        return self._states.takes_snapshots or self.saves.is_on
+
     def _reported(self, plan: Plan) -> int:
         return self.committed
 
@@ -116,6 +121,9 @@ class MegatronJob(Job):
                 self._end.record_script_end(note, now)
             case UpdateChecked():
                 return self.updates.record_check(note)
+            case ScriptRaised() | GuestsRefused() if self.updates.was_reverted(note.generation):
+                # It was the error of a command that the job does not run any more.
+                return []
             case ScriptRaised() if self.updates.is_on_trial(note.generation):
                 self._fail_trial(f"{note.member.device} raised {note.error}", note.traceback)
             case GuestsRefused() if self.updates.is_on_trial(note.generation) and self._has_guests:
@@ -352,7 +360,7 @@ class MegatronJob(Job):
         return result + self._await_devices(state, plan.reason, now)
 
     def _plan_with(self, shape: JobShape, now: float) -> Plan | NoPlan:
-        if not (self._states.takes_snapshots or self.saves.is_on):
+        if not self.survives_a_pause:
             return NoPlan("it has neither snapshots nor --save, so a restart would lose the run")
         restart = Restart(State(self.committed), self.committed, self.members.agents)
         return plan_restart(shape, self.situation(now), restart)

@@ -27,19 +27,22 @@ class Membership:
     """
 
     def __init__(self, devices: Iterable[DeviceId], homes: Mapping[Coordinate, DeviceId]) -> None:
-        self.homes = homes
         self.changes = 0
         self.idle: set[Member] = set()
         self._devices = frozenset(devices)
-        self._nodes = {device.node for device in self._devices}
         self._ready: dict[DeviceId, Member] = {}
-        self._preferred = frozenset(homes.values())
-        self._missing = set(self._preferred)
         self._gone: set[Member] = set()
         self._agents: dict[int, AgentRecord] = {}
         self._draining: dict[int, AgentRecord] = {}
         self._dismissed: set[tuple[int, int]] = set()
         self._asked: dict[int, str] = {}
+        self.expect(homes, len({device.node for device in self._devices}))
+
+    def expect(self, homes: Mapping[Coordinate, DeviceId], nodes: int) -> None:
+        """At its present size the job prefers these devices, and has so many nodes."""
+        self.homes, self._nodes = homes, nodes
+        self._preferred = frozenset(homes.values())
+        self._missing = set(self._preferred).difference(self._ready)
 
     def add_record(self, record: AgentRecord) -> set[Member]:
         """Add an agent's record of its node; returns the workers of an earlier life of it."""
@@ -137,8 +140,8 @@ class Membership:
 
     @property
     def lacks_agent(self) -> bool:
-        """Whether a node has no agent now."""
-        return len(self._agents) < len(self._nodes)
+        """Whether a node of the job's present size has no agent now."""
+        return len(self._agents) < self._nodes
 
     @property
     def may_grow(self) -> bool:

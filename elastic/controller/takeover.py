@@ -46,6 +46,8 @@ from everstep.elastic.protocol.messages import (
     Quiesce,
     RecoveryPhase,
     SaveRequested,
+    ScaleRequested,
+    ScaleState,
     Seal,
     Stop,
     StopRequested,
@@ -95,6 +97,8 @@ class JobSnapshot:
     drain_requests: tuple[DrainRequested, ...] = ()
     save_requests: Mapping[Tier, SaveRequested] = field(default_factory=dict)
     seals: Mapping[Tier, Seal] = field(default_factory=dict)
+    scale: ScaleState | None = None
+    scale_requested: ScaleRequested | None = None
     update_requests: tuple[UpdateRequested, ...] = ()
 
     @property
@@ -157,6 +161,8 @@ def read_snapshot(messages: Iterable[StoreMessage]) -> JobSnapshot:
         drain_requests=tuple(sorted(every(DrainRequested), key=lambda request: request.node)),
         save_requests={request.tier: request for request in every(SaveRequested)},
         seals={seal.tier: seal for seal in every(Seal)},
+        scale=next(iter(every(ScaleState)), None),
+        scale_requested=next(iter(every(ScaleRequested)), None),
         update_requests=tuple(sorted(every(UpdateRequested), key=lambda request: request.id)),
     )
 
@@ -235,6 +241,7 @@ def take_over(job: Job, event: TakeOver, now: float) -> list[Effect]:
     if recorded.generation:
         fields = {"generation": job.generation, "step": job.step_in_flight()}
         result.append(JournalEntry("took_over", fields))
+    result += job.scaling.take_over(recorded.scale, recorded.scale_requested, now)
     if recorded.announced is not None:
         result += _await_answers(job, recorded, recorded.announced, gone, now)
     elif job.plans:

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 
 import msgspec
 
-from everstep.elastic.planning.job_shape import JobShape, MegatronRules
+from everstep.elastic.planning.job_shape import JobShape, MegatronRules, ReplicaRange
 from everstep.elastic.planning.whole_replicas import rules_of
 
 
@@ -17,12 +17,14 @@ class _Part:
     micro_batch_size: int
     ramp: tuple[int, int]
     rules: MegatronRules
+    scaling: ReplicaRange | None
 
 
 def command_shape(shape: JobShape) -> bytes:
     """That part of a shape, for `Update.shape`."""
     rules = replace(rules_of(shape), update=None)
-    part = _Part(shape.steps, shape.global_batch_size, shape.micro_batch_size, shape.ramp, rules)
+    batch = shape.global_batch_size, shape.micro_batch_size, shape.ramp
+    part = _Part(shape.steps, *batch, rules, shape.scaling)
     return msgspec.msgpack.encode(part)
 
 
@@ -45,4 +47,5 @@ def with_command(shape: JobShape, encoded: bytes) -> JobShape:
         micro_batch_size=part.micro_batch_size,
         ramp=part.ramp,
         megatron=rules,
+        scaling=part.scaling or shape.scaling,
     )

@@ -101,6 +101,19 @@ class MegatronRules:
 
 
 @dataclass(frozen=True, slots=True)
+class ReplicaRange:
+    """The sizes that a running job may be given (`elastic.planning.sizes`)."""
+
+    first: int
+    fewest: int
+    most: int
+    spares: int = 0
+    """The devices that it keeps beside its replicas."""
+    why_fixed: str = ""
+    """Why it can have no other size than its first, if so."""
+
+
+@dataclass(frozen=True, slots=True)
 class JobShape:
     """The model in atoms, the grid, the batch, the job's length, and the rules of placement.
 
@@ -119,7 +132,7 @@ class JobShape:
     these. `batch_tolerance`: the share of its samples that a step may leave to the next one.
     `ramp`: the steps with smaller batches that the job begins with, and all their samples.
     Experts that `teams` own are in `sizes` and `works`, and not in `counts`. `megatron` is set if
-    the job runs Megatron's own loop.
+    the job runs Megatron's own loop. `replicas` is its present size, which `scaling` may change.
     """
 
     counts: AtomCounts
@@ -147,6 +160,17 @@ class JobShape:
     ramp: tuple[int, int] = (0, 0)
     teams: Teams | None = None
     megatron: MegatronRules | None = None
+    scaling: ReplicaRange | None = None
+
+    @property
+    def most_replicas(self) -> int:
+        """Its largest size. Replicas have numbers below it, and the optimizer so many parts."""
+        return self.scaling.most if self.scaling else self.replicas
+
+    @property
+    def resized_to(self) -> int:
+        """As in a plan."""
+        return self.replicas if self.scaling and self.replicas != self.scaling.first else 0
 
     @property
     def workers(self) -> int:

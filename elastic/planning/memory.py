@@ -118,15 +118,15 @@ def adoption_problem(shape: JobShape) -> str | None:
 
 def _element_bytes(shape: JobShape, replicas: int) -> int:
     rules, copies = shape.rules, shape.optimizer_copies
-    share = held_share(shape.replicas, copies, replicas) if copies else 0
+    share = held_share(shape.most_replicas, copies, replicas) if copies else 0
     return rules.element_bytes + ceil(share * rules.part_bytes)
 
 
 def most_parts(shape: JobShape, layout: ParallelLayout) -> int:
     """How many parts of the optimizer's state each replica of `layout` may hold; at least one."""
-    rules = shape.rules
+    rules, parts = shape.rules, shape.most_replicas
     if not rules.device_memory_bytes:
-        return shape.replicas
+        return parts
     room, degree = rules.device_memory_bytes, min(each.degree for each in layout.replicas)
     if (teams := shape.teams) is not None:
         slots = (
@@ -135,7 +135,7 @@ def most_parts(shape: JobShape, layout: ParallelLayout) -> int:
         atom = max(sizes.of(teams.axis) for sizes in shape.sizes) * rules.expert_bytes
         room -= -(-teams.atoms // min(slots)) * atom
     left = room / _elements(shape, degree) - rules.element_bytes
-    return max(1, min(shape.replicas, int(left * shape.replicas / rules.part_bytes)))
+    return max(1, min(parts, int(left * parts / rules.part_bytes)))
 
 
 def _elements(shape: JobShape, degree: int) -> int:

@@ -1,6 +1,6 @@
 """Which replicas hold which part of the optimizer's state, where no replica holds all of it.
 
-Pure. The state is cut into as many parts as the job has replicas at full strength
+Pure. The state is cut into as many parts as the job has replicas at its largest size
 (`ntp.layout.parts`). Each part has an *owner* and some *mirrors*, all in other replicas, and so on
 other devices. All of them apply the same updates; the owner gives the new parameters to the
 replicas that do not hold the part, and writes it to checkpoints.

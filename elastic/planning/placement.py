@@ -56,14 +56,25 @@ class IncompleteReplica:
     nodes: frozenset[int]
 
 
+class _Free(NamedTuple):
+    """A worker that may take a place; `held_at` is the place whose state it holds, `degree` that
+    of the replica it held it in."""
+
+    member: Member
+    held_at: Coordinate | None = None
+    degree: int = 0
+
+
 @dataclass(frozen=True, slots=True)
 class AvailableWorkers:
     """Where workers are before degrees are decided: by replica, in `whole` ones and in `incomplete`
-    ones. `idle` are all others."""
+    ones. `surplus` are those of replicas that the job does not keep as it is scaled down. `idle`
+    are all others."""
 
     whole: Mapping[int, Row]
     incomplete: Mapping[int, IncompleteReplica]
     idle: tuple[Member, ...]
+    surplus: tuple[_Free, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,8 +137,9 @@ def available_workers(
     at_home = {member.device: member for member in free}
     whole: dict[int, Row] = {}
     incomplete: dict[int, IncompleteReplica] = {}
-    at_risk = _teams_at_risk(shape, rows)
-    for replica in range(shape.replicas):
+    replicas = _replicas_of_size(shape, rows)
+    at_risk = _teams_at_risk(shape, replicas, rows)
+    for replica in replicas:
         row, held = rows.get(replica, ()), source.get(replica, ())
         if len(row) == shape.tensor * shape.stages and replica not in at_risk:
             whole[replica] = row
@@ -147,16 +159,35 @@ def available_workers(
         devices = map(itemgetter(0), map(itemgetter(1), chain(row, returned)))
         nodes = frozenset(map(itemgetter(0), devices))
         incomplete[replica] = IncompleteReplica(row, returned, held_slots, holding, present, nodes)
-    return AvailableWorkers(whole, incomplete, tuple(sorted(at_home.values())))
+    surplus = tuple(
+        _Free(member, place, len(source[replica]) // shape.stages)
+        for replica in sorted(source.keys() - set(replicas))
+        for place, member in rows[replica]
+    )
+    return AvailableWorkers(whole, incomplete, tuple(sorted(at_home.values())), surplus)
 
 
-def _teams_at_risk(shape: JobShape, rows: Mapping[int, Row]) -> Set[int]:
+def _replicas_of_size(shape: JobShape, rows: Mapping[int, Row]) -> Sequence[int]:
+    """The numbers of the replicas that a job of this size has. Below its largest size it keeps the
+    teams of which most is left, so that little state moves."""
+    if max(rows, default=0) < shape.replicas:
+        return range(shape.replicas)
+    size, slots, workers = shape.teams.size if shape.teams else 1, Counter[int](), Counter[int]()
+    for replica, row in rows.items():
+        slots[replica // size] += len(complete_slots(Counter(_slots(row)), shape.stages))
+        workers[replica // size] += len(row)
+    ranked = sorted(range(shape.most_replicas // size), key=lambda n: (-slots[n], -workers[n]))
+    kept = sorted(ranked[: shape.replicas // size])
+    return [team * size + each for team in kept for each in range(size)]
+
+
+def _teams_at_risk(shape: JobShape, replicas: Sequence[int], rows: Mapping[int, Row]) -> Set[int]:
     """The replicas of teams that lack a worker, where memory may have a whole team left out. They
     all count as incomplete."""
     teams = shape.teams
     if teams is None or not teams.atoms or not shape.rules.device_memory_bytes:
         return set()
-    replicas, full = range(shape.replicas), shape.tensor * shape.stages
+    full = shape.tensor * shape.stages
     hurt = {each // teams.size for each in replicas if len(rows.get(each, ())) < full}
     return {each for each in replicas if each // teams.size in hurt}
 
@@ -188,15 +219,6 @@ def complete_slots(workers: Mapping[int, int], stages: int) -> tuple[int, ...]:
     return tuple(sorted(slot for slot, count in workers.items() if count == stages))
 
 
-class _Free(NamedTuple):
-    """A worker that may take a place; `held_at` is the place whose state it holds, `degree` that
-    of the replica it held it in."""
-
-    member: Member
-    held_at: Coordinate | None = None
-    degree: int = 0
-
-
 def place_workers(
     shape: JobShape, memory: MemoryFit, available: AvailableWorkers, degrees: Mapping[int, int]
 ) -> Placement | None:
@@ -205,12 +227,12 @@ def place_workers(
 
     None if the rules or the memory leave a place without a worker.
     """
-    free = [_Free(member) for member in available.idle]
+    free = [*map(_Free, available.idle), *available.surplus]
     placed: dict[int, Row] = {}
     active: dict[int, tuple[int, ...]] = {}
     vacant: list[Coordinate] = []
     arrivals: list[Assignment] = []
-    departures: list[Assignment] = []
+    departures = [Assignment(place, member) for member, place, _ in available.surplus if place]
     short = _nodes_short_of_workers(shape, available, degrees)
     for replica, degree in sorted(degrees.items()):
         left = available.incomplete[replica]

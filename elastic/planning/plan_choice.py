@@ -67,8 +67,9 @@ class _Search:
         self.trials = 0
         self._whole = self.model.count(dict.fromkeys(available.whole, shape.tensor))
         held = (len(left.held_slots) for left in available.incomplete.values())
-        self._lowest_held = min(filter(None, held), default=shape.tensor)
-        self._workers = len(available.idle)
+        surplus = (each.degree for each in available.surplus)
+        self._lowest_held = min(filter(None, chain(held, surplus)), default=shape.tensor)
+        self._workers = len(available.idle) + len(available.surplus)
         self._workers += sum(left.present.total() for left in available.incomplete.values())
 
     def place(self, degrees: Degrees) -> Placement | None:
@@ -152,6 +153,7 @@ def _highest_degrees(search: _Search, degrees: Degrees) -> Degrees:
         return most
     residents = Counter(chain.from_iterable(each.nodes for each in left.values()))
     idle = Counter(member.device.node for member in available.idle)
+    idle.update(each.member.device.node for each in available.surplus)
     unlimited = MemoryFit((), 0)
     for replica, degree in degrees.items():
         nodes = left[replica].nodes

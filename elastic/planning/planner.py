@@ -278,13 +278,17 @@ def _plan(shape: JobShape, situation: Situation, state: RecoverableState) -> Pla
     layout = layout_of(shape, source.layout if source else None, choice.placement)
     rows = {replica.replica: choice.placement.rows[replica.replica] for replica in layout.replicas}
     placement = tuple(chain.from_iterable(rows.values()))
+    if len(slowness.keys() | rows.keys()) > shape.replicas:
+        # Full strength does not include the replicas that the job had at a larger size.
+        slowness = {replica: slowness[replica] for replica in slowness.keys() & rows.keys()}
     new, donors, movers = _movements(choice.placement)
     holders: Holders = ()
     if shape.optimizer_copies:
         spots = {each.replica: spots_of(each, rows[each.replica]) for each in layout.replicas}
         before_holders = source.holders if source is not None else ()
         most = most_parts(shape, layout)
-        holders = assign_parts(shape.replicas, shape.optimizer_copies, before_holders, spots, most)
+        parts = shape.most_replicas
+        holders = assign_parts(parts, shape.optimizer_copies, before_holders, spots, most)
     moves, moves_of_stages, part_moves = _moves(shape, state, layout, holders, choice.placement)
     batch_split = split_batch(shape, layout, speeds)
     old_rows: Mapping[int, Row] = source.rows if source else {}
@@ -350,7 +354,8 @@ def _choice(
         return choose(shape, workers_at_home(shape, workers, homes), slowness)
     given_up, free = state.lost + state.leaving, free_workers(workers, situation, state)
     available = survivors_in_place(shape, state.source.rows, given_up, free, homes)
-    gathered = gather(shape, available, slowness) if situation.gathers and not given_up else None
+    gathers = situation.gathers and not given_up and not available.surplus
+    gathered = gather(shape, available, slowness) if gathers else None
     return gathered.choice if gathered else choose(shape, available, slowness)
 
 
@@ -405,7 +410,7 @@ def layout_of(
     known = {replica.replica: replica for replica in source.replicas} if source else {}
     template: Mapping[int, ReplicaLayout] = {}
     if not placement.rows.keys() <= known.keys():
-        full = full_layout(shape.counts, shape.tensor, shape.replicas)
+        full = full_layout(shape.counts, shape.tensor, shape.most_replicas)
         template = {replica.replica: replica for replica in full.replicas}
     # Replicas that were alike and lose the same slot are alike again.
     shards: dict[tuple[int, tuple[int, ...]], ShardMap] = {}

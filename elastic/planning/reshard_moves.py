@@ -160,7 +160,7 @@ def moves_from_first(shape: JobShape, layout: ParallelLayout) -> ReshardPlan:
 def leaving_donor(shape: JobShape, leaving: Assignment) -> Assignment:
     """A leaving worker as a donor, in a place beyond the grid, so that another may fill its own."""
     place = leaving.coordinate
-    return Assignment(place._replace(replica=shape.replicas + place.replica), leaving.member)
+    return Assignment(place._replace(replica=shape.most_replicas + place.replica), leaving.member)
 
 
 def _without(living: Living, slots: Iterable[SlotRef]) -> dict[int, frozenset[int]]:
@@ -178,7 +178,7 @@ def _with_replicas_again(
     if not numbers:
         return layout
     again = [
-        replace(layout.replica(number - shape.replicas), replica=number)
+        replace(layout.replica(number - shape.most_replicas), replica=number)
         for number in sorted(numbers)
     ]
     return replace(layout, replicas=(*layout.replicas, *again))

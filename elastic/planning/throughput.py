@@ -124,7 +124,7 @@ class ThroughputModel:
 def throughput_model(shape: JobShape, slowness: Mapping[int, int]) -> ThroughputModel:
     """The model of a job; `slowness` is that of `relative_slowness`."""
     model = ThroughputModel(shape, slowness, paces(shape), Pipeline.of(shape))
-    known = range(shape.replicas) if shape.teams else slowness
+    known = range(shape.replicas) if shape.teams else list(slowness)[: shape.replicas]
     whole = model.count(dict.fromkeys(known, shape.tensor))
     whole[ReplicaKind(shape.tensor)] += shape.replicas - len(known)
     step = model.step(whole)

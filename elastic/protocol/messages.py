@@ -187,6 +187,32 @@ class DrainRequested(msgspec.Struct, frozen=True, tag=True, array_like=True):
     reason: str = ""
 
 
+class ScaleRequested(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """A user or a scheduler: the job is to have so many `replicas`; 0: as many as its nodes hold.
+    The answer repeats the `id`. Key ``requests/scale``."""
+
+    id: str
+    replicas: int
+    reason: str
+
+
+class ScaleState(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """Controller: the size that is `wanted`, for this `reason`. Key ``scale``.
+
+    `request` is the newest one, and `refused` says why it changed nothing, if so. `replicas` is the
+    size that the job reached last: in `generation`, or before it was asked if that is 0. It did not
+    need the nodes `free` then.
+    """
+
+    request: str = ""
+    wanted: int = 0
+    reason: str = ""
+    replicas: int = 0
+    generation: int = 0
+    free: tuple[int, ...] = ()
+    refused: str = ""
+
+
 class Ready(msgspec.Struct, frozen=True, tag=True, array_like=True):
     """Worker: imports are done, and it waits for a plan. `accelerator` is the UUID of the one that
     it uses, empty on a CPU. `defect`: its device failed the checks before that, and is not to be
@@ -763,11 +789,12 @@ Order = (
     | RemoveOld
     | WriteSnapshot
     | CheckUpdate
+    | ScaleState
     | Stop
 )
 """What the controller writes."""
 Reported = AgentRecord | Failed | ComponentFault | NodeAlive | NodeReport | NodeProgress
 """What the controller reads, and the run's files are made of."""
-Requested = StopRequested | DrainRequested | UpdateRequested
+Requested = StopRequested | DrainRequested | ScaleRequested | UpdateRequested
 """What others ask of the controller."""
 StoreMessage = Order | Struck | NewFault | Requested | Reported

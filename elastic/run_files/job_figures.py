@@ -35,6 +35,7 @@ _NAMES = """
     replacement_awaited script_error snapshot_damaged snapshot_interval snapshot_not_written
     snapshot_written steps_corrupt waiting_for_devices guests_refused no_snapshots
     update_requested update_checked update_applied update_reverted update_refused update_skipped
+    scale_requested scale_refused scaled
 """
 EVENTS = frozenset(_NAMES.split())
 """What a journal of this version may tell of."""

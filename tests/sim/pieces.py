@@ -33,7 +33,7 @@ def mix(value: int, step: int, tokens: float) -> int:
 def pieces_of(shape: JobShape) -> list[Piece]:
     """Everything that is trained in a stage."""
     atoms = [(axis, atom) for axis in USUAL_AXES for atom in range(shape.counts.of(axis))]
-    parts = range(shape.replicas if shape.optimizer_copies else 1)
+    parts = range(shape.most_replicas if shape.optimizer_copies else 1)
     experts = _experts([Range(0, shape.teams.atoms)]) if shape.teams and shape.teams.atoms else []
     return [(part, *each) for part in parts for each in ((None, 0), *atoms)] + experts
 

@@ -139,6 +139,10 @@ class World:
         """The snapshot memory of an agent, which this job never starts."""
         return SnapshotServer(*arguments)
 
+    def start_agent(self, agent: SimAgent) -> None:
+        """Have a node come up."""
+        self.clock.after(self.clock.rng.random(), agent.start)
+
     def run(self) -> Ended:
         """Play the whole run."""
         with TemporaryDirectory(prefix="everstep-sim-") as run_dir:
@@ -152,7 +156,7 @@ class World:
     def _play(self) -> Ended:
         clock = self.clock
         for agent in self.agents.values():
-            clock.after(clock.rng.random(), agent.start)
+            self.start_agent(agent)
         for candidate in self.candidates:
             clock.after(clock.rng.random(), candidate.start)
         self.injector.begin()

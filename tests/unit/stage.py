@@ -51,6 +51,7 @@ from everstep.elastic.protocol.messages import (
     RecoveryPhase,
     SaveFailed,
     SaveSkipped,
+    ScaleRequested,
     Sealed,
     ShareWritten,
     StopRequested,
@@ -157,7 +158,7 @@ class Stage:
                 self.stored[key_of("job", summed)] = summed
             case AgentRecord() | NodeReport() | NodeAlive() | ComponentFault():
                 self.stored[key_of("job", event)] = event
-            case StopRequested() | DrainRequested():
+            case StopRequested() | DrainRequested() | ScaleRequested():
                 self.stored[key_of("job", event)] = event
             case NodeLost(node):
                 self.stored.pop(agent_key("job", node), None)

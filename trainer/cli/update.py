@@ -36,7 +36,7 @@ def update(
         typer.Option(
             "--set",
             metavar="KEY=VALUE",
-            help="Change script.path, megatron.min_replicas, megatron.damaged_replicas or "
+            help="Change script.path, parallel.min_replicas, megatron.damaged_replicas or "
             "megatron.network_gbps.",
         ),
     ] = None,

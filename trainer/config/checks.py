@@ -12,6 +12,7 @@ from everstep.elastic.config.limits import MOST_DIMENSION, MOST_EXPERTS, MOST_LA
 from everstep.elastic.config.yaml_file import shown
 from everstep.trainer.config.megatron_checks import megatron_problems, unused_section
 from everstep.trainer.config.model import BESIDE_PROVIDER, BYTE_VALUES, SIZES, ModelConfig
+from everstep.trainer.config.replica_range import range_problems
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import SCRIPT_MODEL
 
@@ -35,9 +36,10 @@ DIMENSION = re.compile(r".*(size|dim|rank|heads|groups|channels|length|embedding
 def problems_of(config: RunConfig) -> list[str]:
     """What does not fit together, of settings that are each allowed."""
     if config.on_megatron_loop:
-        return [*_cluster_problems(config), *megatron_problems(config)]
+        return [*_cluster_problems(config), *range_problems(config), *megatron_problems(config)]
     return [
         *_cluster_problems(config),
+        *range_problems(config),
         *unused_section(config),
         *_source_problems(config.model, config.parallel),
         *_pipeline_problems(config.model, config.parallel),

@@ -106,16 +106,13 @@ class GuestsConfig(Settings):
 
 
 class MegatronConfig(Settings):
-    """For script.loop megatron. You may set snapshots, min_replicas, damaged_replicas and
-    network_gbps. The rest follows from the script's flags, and is written by `everstep megatron
-    --dry-run` (docs/megatron-loop.md)."""
+    """For script.loop megatron. You may set snapshots, damaged_replicas and network_gbps. The rest
+    follows from the script's flags, and is written by `everstep megatron --dry-run`
+    (docs/megatron-loop.md)."""
 
     snapshots: bool = True
     """Whether the state is copied to host memory after every step. Without that, a recovery loads
     Megatron's newest checkpoint, and a planned restart saves one first."""
-    min_replicas: int = Field(default=1, ge=1, le=MOST_DEVICES)
-    """The job never shrinks below so many whole replicas (DP x CP); it saves and waits instead.
-    With the distributed optimizer, fewer replicas need more memory on each GPU."""
     damaged_replicas: Literal["auto", "guest", "drop"] = "auto"
     """What becomes of a replica that lost a GPU, without a spare. auto: it runs as a guest if that
     is estimated to be faster than dropping it. guest: it does whenever it can. drop: never."""

@@ -35,6 +35,8 @@ FROM_FLAGS: Final = {
 
 _USED: Final = (
     *FROM_FLAGS,
+    "parallel.min_replicas",
+    "parallel.max_replicas",
     "model.provider",
     "model.peak_flops",
     "data.kind",
@@ -83,11 +85,6 @@ def megatron_problems(config: RunConfig) -> Iterator[str]:
             f"script.world_size: the script's flags were checked for {script.world_size} ranks, "
             f"and the job has {parallel.devices}; give `everstep megatron` the --nproc-per-node, "
             "--nnodes and --set cluster.spare_devices that you mean"
-        )
-    if config.megatron.min_replicas > parallel.replicas:
-        yield (
-            f"megatron.min_replicas: {config.megatron.min_replicas} are more than the job's "
-            f"{parallel.replicas} replicas (DP x CP); set it to {parallel.replicas} or less"
         )
     is_save = "://" in checkpoint.location or Path(checkpoint.location).is_absolute()
     if checkpoint.is_on and not is_save:

@@ -10,7 +10,7 @@ from everstep.trainer.config.run import RunConfig
 
 BY_USER: Final = (
     "script.path",
-    "megatron.min_replicas",
+    "parallel.min_replicas",
     "megatron.damaged_replicas",
     "megatron.network_gbps",
 )

@@ -104,7 +104,7 @@ def _prepare(assignment: Assignment) -> None:
 def _run_whole(assignment: Assignment, link: AgentLink, watch: Watch) -> None:
     spec, guests = assignment.spec, GuestCheck(assignment, link)
     store = worlds.join(assignment)
-    if assignment.world_size < assignment.config.parallel.devices:
+    if assignment.world_size != assignment.config.parallel.devices or assignment.plan.guests:
         replicas = worlds.share_the_batch(assignment)
         if assignment.plan.guests:
             meeting = Meeting(worlds.store_of_megatron(assignment), assignment)

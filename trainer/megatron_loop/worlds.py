@@ -34,7 +34,7 @@ def set_variables(assignment: Assignment) -> None:
 
 
 def share_the_batch(assignment: Assignment) -> Callable[[], Replicas]:
-    """Have a world that is smaller than the full job take its share of each global batch."""
+    """Have a world other than the one that the flags describe take its share of each batch."""
     config, guests, own = assignment.config, assignment.plan.guests, assignment.guest
     if config.megatron.bridge:
         return bridge_fewer_replicas.install(config.parallel.devices)

@@ -10,6 +10,7 @@ from everstep.elastic.planning.job_shape import (
     JobShape,
     MegatronRules,
     PlacementRules,
+    ReplicaRange,
     SplitBatchBy,
     megatron_shape,
 )
@@ -25,6 +26,7 @@ from everstep.ntp.layout.ranges import Range
 from everstep.ntp.layout.stages import stage_chunks, stage_specs, stage_work
 from everstep.ntp.layout.teams import Teams
 from everstep.trainer.config.ramp import samples_before
+from everstep.trainer.config.replica_range import why_fixed
 from everstep.trainer.config.run import MOST_STEPS, RunConfig
 from everstep.trainer.model.described import described, sharded
 from everstep.trainer.model.fit import fitting
@@ -38,7 +40,7 @@ USUAL_UTILIZATION = 0.4
 def job_shape(config: RunConfig) -> JobShape:
     """The job's model in atoms, its grid, its batch and its length."""
     if config.on_megatron_loop:
-        return _megatron_shape(config)
+        return replace(_megatron_shape(config), scaling=_replica_range(config))
     fitting(config)
     model, parallel, train = sharded(config), config.parallel, config.train
     stages = [
@@ -55,6 +57,7 @@ def job_shape(config: RunConfig) -> JobShape:
             for chunks in stages
         ),
         works=tuple(stage_work(model, chunks, train.seq_length) for chunks in stages),
+        scaling=_replica_range(config),
         batch_tolerance=train.batch_tolerance,
         ramp=(ramp_steps, samples_before(train, ramp_steps)),
         tensor=config.parallel.tensor,
@@ -82,6 +85,12 @@ def job_shape(config: RunConfig) -> JobShape:
     return _with_teams(shape, config) if parallel.team > 1 else shape
 
 
+def _replica_range(config: RunConfig) -> ReplicaRange:
+    parallel, spares = config.parallel, config.cluster.spare_devices
+    sizes = parallel.replicas, parallel.min_replicas, parallel.most_replicas
+    return ReplicaRange(*sizes, spares, why_fixed(config))
+
+
 def _megatron_shape(config: RunConfig) -> JobShape:
     """That of a job on Megatron's own loop, as if it started at step 0."""
     cluster, parallel, train, megatron = (
@@ -91,11 +100,11 @@ def _megatron_shape(config: RunConfig) -> JobShape:
         config.megatron,
     )
     together = megatron.replicas_together
-    fewest, why = -(-megatron.min_replicas // together) * together, ""
+    fewest, why = -(-parallel.min_replicas // together) * together, ""
     if megatron.why_not_fewer:
         fewest, why = parallel.replicas, megatron.why_not_fewer
-    elif megatron.min_replicas > together:
-        why = f"megatron.min_replicas is {megatron.min_replicas}"
+    elif parallel.min_replicas > together:
+        why = f"parallel.min_replicas is {parallel.min_replicas}"
     elif together > 1:
         why = f"its context-parallel, expert-parallel and optimizer groups span {together} replicas"
     why_no_guests = _why_no_guests(config)
@@ -177,7 +186,7 @@ def _with_teams(shape: JobShape, config: RunConfig) -> JobShape:
     speeds = (0, *(max(1, round(1000 * by_degree[-1] / pace)) for pace in by_degree))
     dense = tuple(stage for stage, sizes in enumerate(shape.sizes) if not sizes.of(axis))
     teams = Teams(
-        parallel.replicas,
+        parallel.most_replicas,
         parallel.team,
         parallel.context,
         axis,

@@ -383,7 +383,7 @@ def test_a_damaged_tracker_is_named(job):
         ("checkpoint.local.directory=/fast", "snapshots in host memory"),
         ("sdc.every_steps=3", "--check-weight-hash-across-dp-replicas-interval"),
         ("parallel.replicas=2", "checked for 8 ranks, and the job has 4"),
-        ("megatron.min_replicas=5", "set it to 4 or less"),
+        ("parallel.min_replicas=5", "set it to 4 or less"),
         ("checkpoint.location=here", "without --save"),
     ],
 )
@@ -400,8 +400,8 @@ def test_a_job_file_that_contradicts_its_script_is_refused(job):
 def test_everstep_s_loop_refuses_the_section():
     from builders import DEMO
 
-    with pytest.raises(ConfigError, match=r"megatron.min_replicas: only Megatron's loop has it"):
-        load(DEMO, ["megatron.min_replicas=2"])
+    with pytest.raises(ConfigError, match=r"megatron.network_gbps: only Megatron's loop has it"):
+        load(DEMO, ["megatron.network_gbps=2"])
 
 
 def test_deadlines_that_are_left_out_follow_those_that_are_given(job):
@@ -415,13 +415,15 @@ def test_deadlines_that_are_left_out_follow_those_that_are_given(job):
     [
         ({}, 1, ""),
         ({"replicas_together": 2}, 2, "span 2 replicas"),
-        ({"replicas_together": 2, "min_replicas": 3}, 4, "megatron.min_replicas is 3"),
+        ({"replicas_together": 2, "min_replicas": 3}, 4, "parallel.min_replicas is 3"),
         ({"why_not_fewer": "--sft counts padding", "min_replicas": 2}, 4, "--sft"),
     ],
 )
 def test_how_far_a_job_may_shrink(job, section, fewest, why):
-    job.settings["megatron"] = section
-    rules = job_shape(job.config()).megatron
+    job.settings["megatron"] = {name: section[name] for name in section.keys() - {"min_replicas"}}
+    rules = job_shape(
+        job.config(f"parallel.min_replicas={section.get('min_replicas', 1)}")
+    ).megatron
     assert rules.fewest_replicas == fewest and why in rules.why_not_fewer
 
 

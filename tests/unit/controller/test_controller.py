@@ -34,6 +34,7 @@ from everstep.elastic.protocol.messages import (
     NodeReport,
     Quiesce,
     RecoveryPhase,
+    ScaleRequested,
     Stop,
     StopRequested,
 )
@@ -53,6 +54,7 @@ EVENTS: dict[type[Event], Callable[[Stage], Event]] = {
     PodTrouble: lambda stage: PodTrouble(0, "ImagePullBackOff"),
     Tick: lambda stage: Tick(),
     StopRequested: lambda stage: StopRequested("enough"),
+    ScaleRequested: lambda stage: ScaleRequested("a", 1, "the nodes are needed"),
     DrainRequested: lambda stage: DrainRequested(0, "its machine is to go"),
 }
 

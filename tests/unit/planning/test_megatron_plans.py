@@ -54,11 +54,11 @@ def test_a_tensor_parallel_group_that_must_stay_on_one_node_moves_as_a_whole(spa
 
 
 def test_there_is_no_plan_below_the_fewest_replicas():
-    cluster = Cluster(shape_of(fewest_replicas=2, why_not_fewer="megatron.min_replicas is 2"))
+    cluster = Cluster(shape_of(fewest_replicas=2, why_not_fewer="parallel.min_replicas is 2"))
     assert len(cluster.plan(0, 1).rows) == 2
     assert cluster.plan(0, 1, 2).reason == (
         "the job needs 4 GPUs and has 3; it cannot run with fewer replicas: "
-        "megatron.min_replicas is 2"
+        "parallel.min_replicas is 2"
     )
 
 

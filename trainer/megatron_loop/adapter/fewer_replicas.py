@@ -1,6 +1,8 @@
 """Megatron's own loop on fewer data-parallel replicas, with the same global batch and samples.
 
-Process groups, optimizer shards and checkpoints are those of the real, smaller world. Whatever
+A job that has grown beyond its first size runs on more replicas in the same way.
+
+Process groups, optimizer shards and checkpoints are those of the real world. Whatever
 counts samples sees the data-parallel size of the full job, which the script's flags describe. So
 batch sizes, the learning rate schedule and all counters are the full job's. The difference is made
 up in the data loaders (fewer_replicas_data.py) and in the schedule (fewer_replicas_padding.py).
@@ -48,8 +50,6 @@ def install(
     from everstep.trainer.megatron_loop.adapter.fewer_replicas_padding import Padding
 
     world = _World(full_world_size, int(os.environ["WORLD_SIZE"]), guests or Guests(), degree)
-    if not 0 < world.real <= world.full:
-        raise ValueError(f"A job of {world.full} ranks cannot shrink to WORLD_SIZE={world.real}.")
     around(arguments, "validate_args", world.validate)
     around(training, "save_checkpoint", world.with_real_sizes)
     around(training, "load_checkpoint", world.with_real_sizes)

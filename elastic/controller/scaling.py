@@ -1,0 +1,222 @@
+"""The size of a running job: what was asked for, and when the job changes to it.
+
+Pure. `JobShape.replicas` is the present size, so plans, repairs and throughput need to know nothing
+of other sizes. It changes only as a generation is announced, and each plan records it.
+
+- **With a request** the job shrinks at once, and grows as far as there are nodes. It then stays at
+  that size whatever fails.
+- **Without one** it follows its nodes, between its first size and its largest.
+
+After a request the job is packed onto the fewest nodes. Meanwhile the devices of the others count
+as degraded, so the planner moves work off them unless a place would stay empty. Afterwards they are
+ordinary spares, until their agents leave.
+
+What was asked for is in the store as a `ScaleState`. The request itself would not do: the next one
+replaces it there, even if that is refused.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import Counter
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from everstep.elastic.controller.events import Effect, JournalEntry, Send
+from everstep.elastic.planning.job_shape import JobShape, ReplicaRange, home_devices
+from everstep.elastic.planning.sizes import (
+    nodes_to_keep,
+    range_of,
+    size_for,
+    size_problem,
+    smallest_as_fast,
+)
+from everstep.elastic.protocol.messages import ScaleRequested, ScaleState
+from everstep.elastic.protocol.plan import Action, Plan
+from everstep.health.events import DeviceId
+from everstep.health.words import counted
+
+if TYPE_CHECKING:
+    from everstep.elastic.controller.generations import Job
+
+
+def scale_entry(state: ScaleState) -> JournalEntry:
+    """What the journal says of the newest change to `state`."""
+    if state.refused:
+        return JournalEntry("scale_refused", {"request": state.request, "reason": state.refused})
+    fields = {"request": state.request, "wanted": state.wanted, "reason": state.reason}
+    if not state.generation:
+        return JournalEntry("scale_requested", fields)
+    reached = {"generation": state.generation, "replicas": state.replicas, "free": state.free}
+    return JournalEntry("scaled", fields | reached)
+
+
+class Scaling:
+    """The size of `job`, whose cluster may have these `devices`. `vacated` are those of the nodes
+    that it is moving off."""
+
+    def __init__(self, job: Job, devices: Sequence[DeviceId]) -> None:
+        self._job, self._devices = job, devices
+        job.shape = dataclasses.replace(job.shape, scaling=range_of(job.shape, len(devices)))
+        self._state = ScaleState(replicas=self._range.first)
+        self._packed_for: tuple[str, int] | None = None
+        self.vacated: frozenset[DeviceId] = frozenset()
+        job.shape = self._sized(job.plan.resized_to if job.plan else 0)
+        first = devices[: self._needed_devices]
+        self.nodes_at_start = len({device.node for device in first})
+        job.members.expect(home_devices(job.shape, first), self.nodes_at_start)
+
+    def take_over(
+        self, state: ScaleState | None, request: ScaleRequested | None, now: float
+    ) -> list[Effect]:
+        """Continue from what an earlier leader stored, once the job's members are known."""
+        self._state = state or self._state
+        if self._job.plans and (state or self._job.shape.resized_to):
+            self._choose_nodes(now)
+        known: list[Effect] = [scale_entry(state)] if state else []
+        return known + (self.record_request(request) if request else [])
+
+    def record_request(self, request: ScaleRequested) -> list[Effect]:
+        """Accept a request or refuse it, unless it was answered before."""
+        if request.id == self._state.request:
+            return []
+        wanted = request.replicas
+        problem = size_problem(self._job.shape, wanted) if wanted else ""
+        if not self._job.survives_a_pause:
+            problem = "the job takes no snapshots and has no --save, so a restart would lose it"
+        if problem:
+            return self._store(replace(self._state, request=request.id, refused=problem))
+        self.vacated = frozenset()
+        return self._store(ScaleState(request.id, wanted, request.reason, self._state.replicas))
+
+    def resize(self, now: float) -> None:
+        """Give the generation that is being announced the size that the job should have now."""
+        if (replicas := self._target(now)) != self._job.shape.replicas:
+            self._job.shape = self._sized(replicas)
+            self._pack(now)
+
+    def announce_if_due(self, now: float) -> list[Effect]:
+        """Announce the next generation if the job should have another size. If it has the size
+        that was asked for, name the devices that it is to move off."""
+        job = self._job
+        if (replicas := self._target(now)) != job.shape.replicas:
+            return job.announce(self._change(job.shape.replicas, replicas), False, now)
+        if self._is_unsettled and self._packed_for != (self._state.request, replicas):
+            self._pack(now)
+        return []
+
+    def settle(self) -> list[Effect]:
+        """The job runs, and no further move is due: say which size it has reached, if it is new."""
+        job, state = self._job, self._state
+        if not self._is_unsettled:
+            return []
+        free = tuple(sorted({device.node for device in self.vacated} - job.nodes_in_use()))
+        self.vacated, self._packed_for = frozenset(), None
+        reached = {"replicas": job.shape.replicas, "generation": job.generation, "free": free}
+        return self._store(replace(state, refused="", **reached))
+
+    def hand_to(self, plan: Plan) -> Plan:
+        """`plan` with the job's size. If that is new, its action and its reason say so."""
+        job = self._job
+        before, size = job.plan.resized_to if job.plan else 0, job.shape.resized_to
+        if size == before:
+            return replace(plan, resized_to=size) if size else plan
+        change = self._change(before or self._range.first, job.shape.replicas)
+        if len(plan.placement) == job.shape.workers:
+            # The reason begins with the places that changed, as if they had failed or returned.
+            plan = replace(plan, reason=plan.reason.partition("; ")[2], throughput=1.0)
+        action = plan.action if plan.goes_back else Action.RESIZE
+        return replace(plan, resized_to=size, action=action, reason=f"{change}; {plan.reason}")
+
+    def _target(self, now: float) -> int:
+        """The size that the job should have now."""
+        job, limits, wanted = self._job, self._range, self._state.wanted
+        size, members = job.shape.replicas, job.members
+        is_fixed = not wanted and size == limits.first == limits.most
+        if is_fixed or wanted == size or not self.may_change:
+            return size
+        if 0 < wanted < size:
+            return wanted
+        # Whole nodes count: a GPU that fails is a failure, and changes no size.
+        devices = {node: len(agent.devices) for node, agent in members.agents.items()}
+        if not wanted:
+            leaving = {device.node for device in members.leaving() | members.asked_to_leave()}
+            staying = sum(count for node, count in devices.items() if node not in leaving)
+            if (left := max(limits.first, size_for(job.shape, staying))) < size:
+                return left
+        if members.starting():
+            # Nodes often come together, and one pause serves them all.
+            return size
+        usable = sum(devices[node] for node in self._usable(now))
+        if wanted:
+            return max(size, min(wanted, size_for(job.shape, usable)))
+        possible = size_for(job.shape, usable - limits.spares)
+        return max(size, min(possible, limits.first), smallest_as_fast(job.shape, possible))
+
+    @property
+    def _range(self) -> ReplicaRange:
+        assert self._job.shape.scaling is not None
+        return self._job.shape.scaling
+
+    @property
+    def may_change(self) -> bool:
+        """A job starts at its first size. A doubted step is repeated as it was, and the trial of an
+        update would fail if it were interrupted."""
+        job, plan = self._job, self._job.plan
+        if plan is None or job.ending or job.doubts.open or not job.survives_a_pause:
+            return False
+        step = job.step_in_flight()
+        if plan.snapshots and plan.snapshots.trial and step <= plan.resume_step:
+            return False
+        return step < job.shape.steps - 1 and (plan.doubt is None or step > plan.doubt.step)
+
+    @property
+    def _is_unsettled(self) -> bool:
+        """Whether the journal is yet to say that the job has reached its present size."""
+        state, size = self._state, self._job.shape.replicas
+        return state.replicas != size or (state.wanted == size and not state.generation)
+
+    @property
+    def _needed_devices(self) -> int:
+        return self._job.shape.workers + self._range.spares
+
+    def _usable(self, now: float) -> Counter[int]:
+        """For each node that has any, the ready workers that need not be avoided."""
+        job, members = self._job, self._job.members
+        avoided = members.leaving() | members.asked_to_leave() | members.degraded()
+        devices = members.workers().keys() - avoided - job.quarantine.held(now)
+        return Counter(device.node for device in devices)
+
+    def _pack(self, now: float) -> None:
+        members, size = self._job.members, self._job.shape.replicas
+        kept = self._choose_nodes(now)
+        others = (agent for node, agent in members.agents.items() if node not in kept)
+        gives_back = self._state.wanted == size and self._usable(now).total() >= len(members.homes)
+        self.vacated = frozenset(d for agent in others for d in agent.devices if gives_back)
+        self._packed_for = self._state.request, size
+        members.changes += 1
+
+    def _choose_nodes(self, now: float) -> set[int]:
+        """The nodes for the present size, whose devices its places prefer from now on."""
+        job = self._job
+        kept = set(nodes_to_keep(self._usable(now), self._needed_devices))
+        devices = sorted(self._devices, key=lambda device: device.node not in kept)
+        nodes = {device.node for device in devices[: self._needed_devices]}
+        job.members.expect(home_devices(job.shape, devices), len(nodes))
+        return kept
+
+    def _sized(self, replicas: int) -> JobShape:
+        """The job with so many replicas; 0: with its first size."""
+        replicas = replicas or self._range.first
+        return dataclasses.replace(self._job.shape, replicas=replicas)
+
+    def _change(self, before: int, after: int) -> str:
+        why = f"nodes have {'joined' if after > before else 'left'}"
+        why = self._state.reason if self._state.wanted else why
+        return f"the job goes from {before} to {counted(after, 'replica')} ({why})"
+
+    def _store(self, state: ScaleState) -> list[Effect]:
+        self._state = state
+        return [Send(state), scale_entry(state)]

@@ -1,0 +1,101 @@
+"""The sizes that a job can have, and the nodes that it needs for one.
+
+Pure. The size of a job is its number of replicas at full strength. A failure does not change it:
+a job that lacks some of its replicas is degraded, and one that was scaled down is not.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from everstep.elastic.planning.guest_costs import whole_memory_problem
+from everstep.elastic.planning.job_shape import JobShape, ReplicaRange
+from everstep.elastic.planning.memory import memory_fit
+from everstep.health.words import counted
+
+
+def range_of(shape: JobShape, devices: int) -> ReplicaRange:
+    """The range of a job. One that names none, on so many `devices`, can only be scaled down."""
+    fewest = shape.megatron.fewest_replicas if shape.megatron else 1
+    spares = max(0, devices - shape.workers)
+    return shape.scaling or ReplicaRange(shape.replicas, fewest, shape.replicas, spares)
+
+
+def size_problem(shape: JobShape, replicas: int) -> str:
+    """Why the job cannot have so many replicas, with the remedy; empty if it can."""
+    assert shape.scaling is not None
+    limits, together, restart = shape.scaling, _together(shape), "restart the job with"
+    if replicas == limits.first:
+        return ""
+    if limits.why_fixed:
+        return (
+            f"the job runs only with its {counted(limits.first, 'replica')}: {limits.why_fixed}; "
+            "stop it, and resume it on another number of GPUs"
+        )
+    if replicas > limits.most:
+        return (
+            f"the job has at most {counted(limits.most, 'replica')}; ask for {limits.most} or "
+            f"fewer, or {restart} parallel.max_replicas={replicas}"
+        )
+    if replicas % together:
+        fewer = replicas - replicas % together
+        near = (n for n in (fewer, fewer + together) if n >= max(1, limits.fewest))
+        return (
+            f"its context-parallel, expert-parallel or optimizer groups span {together} replicas; "
+            f"ask for {' or '.join(map(str, near)) or limits.first}"
+        )
+    if replicas < limits.fewest:
+        return (
+            f"the job has at least {counted(limits.fewest, 'replica')}; ask for {limits.fewest} or "
+            f"more, or {restart} a lower parallel.min_replicas"
+        )
+    if problem := _memory_problem(replace(shape, replicas=replicas)):
+        return f"{problem}; ask for more replicas"
+    return ""
+
+
+def size_for(shape: JobShape, devices: int) -> int:
+    """The largest size that so many devices hold, within the job's largest."""
+    assert shape.scaling is not None
+    fitting = min(shape.scaling.most, max(0, devices) // (shape.tensor * shape.stages))
+    return fitting - fitting % _together(shape)
+
+
+def smallest_as_fast(shape: JobShape, replicas: int) -> int:
+    """The smallest size whose steps are as short as those of so many replicas."""
+    if not replicas:
+        return 0
+    context, pieces = shape.teams.context if shape.teams else 1, shape.global_batch_size
+    if shape.megatron is not None:
+        context, pieces = shape.megatron.context, pieces // shape.micro_batch_size
+    each = -(-pieces // (replicas // context))
+    needed = -(-pieces // each) * context
+    return needed + -needed % _together(shape)
+
+
+def nodes_to_keep(usable: Mapping[int, int], devices: int) -> Sequence[int]:
+    """The fewest nodes that have so many usable devices; all, if they have not.
+
+    Of equal nodes the first ones are kept, as a StatefulSet removes its last pods.
+    """
+    kept: list[int] = []
+    for node in sorted(usable, key=lambda node: (-usable[node], node)):
+        if devices > 0:
+            kept.append(node)
+            devices -= usable[node]
+    return sorted(kept)
+
+
+def _together(shape: JobShape) -> int:
+    if shape.megatron is not None:
+        return shape.megatron.replicas_together
+    return shape.teams.size if shape.teams else 1
+
+
+def _memory_problem(shape: JobShape) -> str:
+    """Fewer replicas each hold more of the optimizer's state, if that is divided among them."""
+    if shape.megatron is not None:
+        return whole_memory_problem(shape, shape.replicas)
+    memory = memory_fit(shape)
+    return "" if memory.fits(0, shape.tensor) else memory.problem(shape.tensor)
