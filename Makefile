@@ -95,6 +95,17 @@ $(OLDEST)/.version-$(OLDEST_MEGATRON): | $(CONDA_STAMP)
 	$(CONDA)/bin/python -m pip install --no-deps --target $(OLDEST) megatron-core==$(OLDEST_MEGATRON)
 	touch $@
 
+# Muon's mathematics. megatron-core 0.19 and 0.20 work with this release, and 0.21 with none.
+MUON := .venv-muon
+MUON_VERSION := 0.3.0
+$(MUON)/.version-$(MUON_VERSION): | $(CONDA_STAMP)
+	rm -rf $(MUON)
+	$(CONDA)/bin/python -m pip install --no-deps --target $(MUON) \
+		emerging-optimizers==$(MUON_VERSION) absl-py==2.5.1
+	touch $@
+
+OLDEST_PYTEST := PYTHONPATH=$(CURDIR)/$(OLDEST):$(CURDIR)/$(MUON):$(CURDIR)/src $(CONDA)/bin/python -m pytest -q
+
 # Megatron imports these wherever it finds them, so only the tests that need them add this folder.
 OPTIONAL := $(CONDA)/optional
 $(OPTIONAL)/.installed: constraints.txt | $(CONDA_STAMP)
@@ -118,15 +129,15 @@ $(BRIDGE_STAMP): | $(CONDA_STAMP)
 bridge-install: $(BRIDGE_STAMP) $(OPTIONAL)/.installed engine-install ## Install Megatron Bridge for the GPU emulator
 
 CONDA_PYTEST := PYTHONPATH=$(CURDIR)/src $(CONDA)/bin/python -m pytest -q
-conda-test: conda-install bridge-install $(OLDEST)/.version-$(OLDEST_MEGATRON) ## Test Megatron-LM's scripts, Transformer Engine and models on the newest megatron-core
+conda-test: conda-install bridge-install $(OLDEST)/.version-$(OLDEST_MEGATRON) $(MUON)/.version-$(MUON_VERSION) ## Test Megatron-LM's scripts, Transformer Engine and models on the newest megatron-core
 	$(CONDA)/bin/python -m pip install $$(grep -E '^(hypothesis|pytest)==' constraints.txt)
 	$(CONDA_PYTEST) -m 'chaos or not chaos' tests/scripts/test_megatron_lm.py \
 		tests/scripts/test_megatron_lm_loop.py \
 		tests/released/test_released_megatron_lm.py tests/gloo/test_models.py \
 		tests/gloo/test_models_beside_megatron.py -k 'megatron_lm or beside or regains or uneven_shards or fast_paths'
 	$(CONDA_PYTEST) tests/engine tests/stock tests/megatron_loop
-	PYTHONPATH=$(CURDIR)/$(OLDEST):$(CURDIR)/src $(CONDA)/bin/python -m pytest -q -m chaos \
-		tests/megatron_loop/test_any_version.py
+	$(OLDEST_PYTEST) -m 'chaos or not chaos' tests/megatron_loop/test_any_version.py \
+		tests/megatron_loop/test_muon.py::test_layer_wise_muon_with_qk_clip_ends_on_the_same_bits
 
 # What a machine with Python 3.12 and torch may lack, for one without a package index.
 WHEELS := build/wheels
@@ -215,6 +226,7 @@ chaos: $(STAMP) planted s3-test conda-test nvrx-install ## Kill workers in every
 		tests/unit/burn_in tests/store tests/gloo tests/scripts tests/weights tests/observe tests/released \
 		tests/allocation tests/slurm tests/cuda tests/chaos
 	$(CONDA_PYTEST) -m chaos tests/engine tests/stock tests/megatron_loop
+	$(OLDEST_PYTEST) -m chaos tests/megatron_loop/test_muon.py
 	PYTHONPATH=$(CURDIR)/$(NVRX):$(CURDIR)/src $(CONDA)/bin/python -m pytest -q -m chaos \
 		tests/megatron_loop/test_asynchronous_saves.py
 	$(BIN)/python -m tests.emulator --gpus 16 -- \

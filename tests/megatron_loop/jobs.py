@@ -15,7 +15,7 @@ from tests.emulator import reports
 from tests.emulator.environment import MOST_GPUS, variables
 from tests.scripts.command import run_script
 from tests.stock import results
-from tests.stock.oracle import FOCAL
+from tests.stock.oracle import FOCAL, connections
 
 SETTINGS = (
     # Its large matmuls would take a minute of a CPU.
@@ -70,7 +70,7 @@ def run_job(
     settings = (*SETTINGS, f"cluster.spare_devices={spares}", *settings)
     line = [options, f"--nnodes {nodes} --nproc-per-node {gpus}", *(f"--set {s}" for s in settings)]
     environment = variables(MOST_GPUS, transformer_engine=transformer_engine)
-    environment |= {reports.VARIABLE: str(reported), "CUDA_DEVICE_MAX_CONNECTIONS": "1"}
+    environment |= {reports.VARIABLE: str(reported), **connections(*flags)}
     patches = (partial(os.chdir, folder), partial(record_ranks, folder), *patches)
     with patch.dict(os.environ, environment):
         run = run_script(folder, *line, script, *flags, faults=faults, patches=patches)

@@ -80,7 +80,7 @@ USUAL = {
 
 def test_usual_jobs_can_shrink():
     assert why_not(Namespace(**USUAL)) == ""
-    assert why_not(Namespace(optimizer="muon", use_distributed_optimizer=False)) == ""
+    assert why_not(Namespace(optimizer="muon", use_distributed_optimizer=True)) == ""
 
 
 @pytest.mark.parametrize(
@@ -88,11 +88,10 @@ def test_usual_jobs_can_shrink():
     [
         ("dataloader_type", "external", "--dataloader-type external"),
         ("sequence_packing_scheduler", "dp_balanced", "--sequence-packing-scheduler"),
-        ("use_megatron_fsdp", True, "--use-megatron-fsdp"),
+        ("use_torch_fsdp2", True, "--use-torch-fsdp2"),
         ("full_validation", True, "--full-validation"),
         ("cuda_graph_impl", "full_iteration", "--cuda-graph-impl full_iteration"),
         ("expert_gtp_weight_remat_size", 2, "generalized tensor parallelism"),
-        ("optimizer", "muon", "layer-wise"),
         ("exp_avg_dtype", "torch.uint8", "--exp-avg-dtype fp8"),
         ("main_params_dtype", "fp16", "--main-params-dtype fp16"),
         ("optimizer_offload_fraction", 0.5, "--optimizer-offload-fraction"),

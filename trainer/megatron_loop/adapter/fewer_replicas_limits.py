@@ -9,7 +9,7 @@ from typing import Any
 PRIVATE: tuple[str, ...] = ()
 
 _PACKS = "distributes sequences by the number of replicas"
-_SHARDS = "shards the model over the replicas"
+_SHARDS = "shards the model in a way that only as many replicas can load"
 _PADDING = "would count the microbatches that pad a step"
 _RANKS = "writes files that only the same number of ranks can read"
 
@@ -25,7 +25,6 @@ _FLAGS = {
     "full_validation": "distributes the validation set by the number of replicas",
     "decrease_batch_size_if_needed": "makes the global batch depend on the number of replicas",
     "data_parallel_random_init": "gives each replica random states of its own",
-    "use_megatron_fsdp": _SHARDS,
     "use_torch_fsdp2": _SHARDS,
     "moe_expert_rank_capacity_factor": _PADDING,
     "moe_paged_stash": "plans its buffers for a fixed number of microbatches",
@@ -63,8 +62,8 @@ def _obstacles(args: dict[str, Any]) -> Iterator[str]:
         yield f"--cuda-graph-impl {graphs} captures graphs for a fixed sequence of microbatches"
     if max(args.get(f"{kind}gtp_weight_remat_size") or 1 for kind in ("", "expert_")) > 1:
         yield f"generalized tensor parallelism {_SHARDS}"
-    if _is_layer_wise(args):
-        yield "the layer-wise distributed optimizer lays out its state by the number of replicas"
+    if args.get("use_megatron_fsdp") and (args.get("megatron_fsdp_version") or 1) > 1:
+        yield f"--megatron-fsdp-version {args['megatron_fsdp_version']} {_SHARDS}"
     if args.get("llm_dp") or args.get("mimo_llm_world_size"):
         yield "the parts of a MIMO model have data-parallel sizes of their own"
     for state in "main_params", "exp_avg", "exp_avg_sq":
@@ -78,16 +77,6 @@ def _obstacles(args: dict[str, Any]) -> Iterator[str]:
         yield f"--overlap-moe-expert-parallel-comm with full recomputation {_PADDING}"
     if args.get("num_experts"):
         yield from _router_obstacles(args.get("moe_router_load_balancing_type") or [])
-
-
-def _is_layer_wise(args: dict[str, Any]) -> bool:
-    """0.21 no longer says so in its arguments."""
-    optimizer = args.get("optimizer", "adam")
-    return bool(
-        args.get("use_layer_wise_distributed_optimizer")
-        or optimizer == "dist_muon"
-        or (optimizer not in ("adam", "sgd") and args.get("use_distributed_optimizer"))
-    )
 
 
 def _router_obstacles(balancing: str | list[str]) -> Iterator[str]:

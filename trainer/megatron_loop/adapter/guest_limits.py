@@ -23,6 +23,7 @@ _FLAGS = {
     "hybrid_layer_pattern": "makes a model that is no GPTModel",
     "decoder_seq_length": "is for T5 and vision-language models, which are no GPTModel",
     "sft": "pads conversations by the parallel sizes, so a guest might get other samples",
+    "use_megatron_fsdp": "leaves no rank with whole weights to send to a guest",
     "fp8_param_gather": _QUANTIZED,
     "fp4_param_gather": _QUANTIZED,
     "qk_clip": "would miss the attention logits of a guest's samples",
@@ -76,10 +77,22 @@ def why_no_guests(args: Namespace) -> str:
     found = why_not(args) or next(given_flags(flags, _FLAGS), "")
     if not found and (tokenizer := flags.get("tokenizer_type") or "").startswith("Bert"):
         return f"--tokenizer-type {tokenizer} is for BERT and T5, which are no GPTModel"
+    if not found and _is_layer_wise(flags):
+        return "the layer-wise distributed optimizer has no shards for a guest's gradients"
     if not found and flags.get("fp8") and flags.get("fp8_recipe") == "delayed":
         # It would begin with scales of 1, at which small gradients become zero.
         return "--fp8-recipe delayed scales by a history of all replicas, which a guest would lack"
     return found
+
+
+def _is_layer_wise(flags: dict[str, Any]) -> bool:
+    """0.21 no longer says so in its arguments."""
+    optimizer = flags.get("optimizer", "adam")
+    return bool(
+        flags.get("use_layer_wise_distributed_optimizer")
+        or optimizer == "dist_muon"
+        or (optimizer not in ("adam", "sgd") and flags.get("use_distributed_optimizer"))
+    )
 
 
 def degrees_of(args: Namespace) -> tuple[list[int], str]:

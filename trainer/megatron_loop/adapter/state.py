@@ -22,6 +22,7 @@ from xxhash import xxh3_64_hexdigest
 
 from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.external_loaders import ExternalLoaders
+from everstep.trainer.megatron_loop.adapter.fsdp_shards import is_sharded_otherwise
 from everstep.trainer.megatron_loop.adapter.optimizer_state import OptimizerState, Owners, leaves
 from everstep.trainer.megatron_loop.adapter.rerun import load_spike_history, spike_history
 from everstep.trainer.megatron_loop.restore import SnapshotMisfit
@@ -230,7 +231,10 @@ class TrainingState:
         kept = ["params"]
         if getattr(self._scheduler, "override_opt_param_scheduler", False):
             kept += ["max_lr", "min_lr"]
-        steps = max(_steps(saved), default=0)
+        # Groups without parameters count no steps, and the rank that saved may have had no others.
+        most = torch.tensor(max(_steps(saved), default=0), device="cuda")
+        torch.distributed.all_reduce(most, torch.distributed.ReduceOp.MAX)
+        steps = int(most)
         for group, values in zip(self._groups, saved, strict=True):
             group.update({key: value for key, value in values.items() if key not in kept})
             # With other replicas a rank may get parameters of a group in which it had none.
@@ -267,8 +271,7 @@ def _place_in_the_job(model: list[Any]) -> tuple[str, Owners, Owners]:
     args = library.current().arguments()
     is_regular = (
         grid.model_parallel_is_initialized()
-        and not any("FullySharded" in type(chunk).__name__ for chunk in model)
-        and not getattr(args, "use_megatron_fsdp", False)
+        and not any(map(is_sharded_otherwise, model))
         and getattr(args, "gtp_weight_remat_size", 1) == 1
         and getattr(args, "expert_gtp_weight_remat_size", 1) == 1
     )
