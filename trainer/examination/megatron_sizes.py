@@ -15,6 +15,9 @@ def model_sizes(args: Namespace) -> dict[str, Any] | None:
     flags = vars(args)
     if args.hybrid_layer_pattern or args.heterogeneous_layers_config_path:
         return None
+    if flags.get("use_megatron_fsdp"):
+        # The estimate of memory takes every replica to hold all weights and gradients.
+        return None
     sizes, predictions = asdict(sizes_of(args)), flags.get("mtp_num_layers") or 0
     del sizes["tensor"], sizes["sequence"]
     sizes |= {
