@@ -61,6 +61,14 @@ class Restore:
             self._open_next(f"a rank at {position}")
         return found[0]
 
+    def values_at(self, position: str) -> Iterator[dict[str, Any]]:
+        """The values of each rank whose position began with this one, the nearest first."""
+        for number in range(self._reader.world_size):
+            if number == len(self._indexes):
+                self._open_next(f"a rank at {position}")
+            if self._indexes[number].position.startswith(position):
+                yield self.values_of(self._indexes[number])[0]
+
     @staticmethod
     def values_of(index: Index) -> tuple[dict[str, Any], dict[str, Tensor]]:
         """The values and the small tensors in an index."""

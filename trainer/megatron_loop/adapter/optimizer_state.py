@@ -134,13 +134,22 @@ class _Shard:
 
 
 class OptimizerState:
-    """What only the optimizer's update changes, so that it may be copied until the next update."""
+    """What only the optimizer's update changes, so that it may be copied until the next update.
+
+    `others` are the dense and expert owners of each further chunk, if they are not the first one's.
+    """
 
     def __init__(
-        self, chunks: Sequence[Any], optimizer: Any, dense: Owners, experts: Owners
+        self,
+        chunks: Sequence[Any],
+        optimizer: Any,
+        dense: Owners,
+        experts: Owners,
+        others: Sequence[tuple[Owners, Owners]] = (),
     ) -> None:
         self._chunks, self._optimizer = chunks, optimizer
-        self._shards = list(_shards(chunks, optimizer, dense, experts))
+        owners = [(dense, experts), *others] if others else [(dense, experts)] * len(chunks)
+        self._shards = list(_shards(chunks, optimizer, owners))
         self._trained = [shard for shard in self._shards if shard.optimizer is not None]
 
     def addresses(self) -> list[int]:
@@ -205,11 +214,11 @@ def leaves(optimizer: Any) -> Iterator[Any]:
 
 
 def _shards(
-    chunks: Sequence[Any], optimizer: Any, dense: Owners, experts: Owners
+    chunks: Sequence[Any], optimizer: Any, of_chunks: Sequence[tuple[Owners, Owners]]
 ) -> Iterator[_Shard]:
     names: dict[Tensor, tuple[str, Owners]] = {}
     of_fsdp: dict[Tensor, FsdpShard] = {}
-    for number, chunk in enumerate(chunks):
+    for number, (chunk, (dense, experts)) in enumerate(zip(chunks, of_chunks, strict=True)):
         if is_megatron_fsdp(chunk):
             own = list(fsdp_shards(chunk))
             of_fsdp |= {each.weight: each for each in own}
