@@ -26,7 +26,7 @@ CPU_INDEX := https://download.pytorch.org/whl/cpu
 STAMP := $(VENV)/.everstep-$(TORCH)-$(firstword $(shell cat pyproject.toml constraints.txt | cksum))
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo compiler conda-install conda-demo engine-install bridge-install nvrx-install conda-test gpu-check gpu-wheels test planted kube-setup kube-test slurm-tools slurm-test s3-test observe-tools image check bench chaos clean
+.PHONY: help setup demo compiler conda-install conda-demo engine-install bridge-install loaders-install nvrx-install conda-test gpu-check gpu-wheels test planted kube-setup kube-test slurm-tools slurm-test s3-test observe-tools image check bench chaos clean
 
 help: ## Show this help
 	@grep -E '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sort \
@@ -128,6 +128,19 @@ $(BRIDGE_STAMP): | $(CONDA_STAMP)
 
 bridge-install: $(BRIDGE_STAMP) $(OPTIONAL)/.installed engine-install ## Install Megatron Bridge for the GPU emulator
 
+# The data loaders of Energon and torchdata. Those that depend on torch come without dependencies.
+LOADERS := .venv-loaders
+LOADER_PACKAGES := megatron-energon==7.4.1 torchdata==0.11.0 webdataset==1.0.2
+LOADERS_STAMP := $(LOADERS)/.packages-$(firstword $(shell echo $(LOADER_PACKAGES) | cksum))
+$(LOADERS_STAMP): | $(CONDA_STAMP)
+	rm -rf $(LOADERS)
+	$(CONDA)/bin/python -m pip install --no-compile --target $(LOADERS) \
+		braceexpand click filetype multi-storage-client pillow rapidyaml requests
+	$(CONDA)/bin/python -m pip install --no-deps --no-compile --target $(LOADERS) $(LOADER_PACKAGES)
+	touch $@
+
+loaders-install: $(LOADERS_STAMP) ## Install Energon and torchdata, for the tests of external data loaders
+
 CONDA_PYTEST := PYTHONPATH=$(CURDIR)/src $(CONDA)/bin/python -m pytest -q
 conda-test: conda-install bridge-install $(OLDEST)/.version-$(OLDEST_MEGATRON) $(MUON)/.version-$(MUON_VERSION) ## Test Megatron-LM's scripts, Transformer Engine and models on the newest megatron-core
 	$(CONDA)/bin/python -m pip install $$(grep -E '^(hypothesis|pytest)==' constraints.txt)
@@ -219,7 +232,7 @@ s3-test: $(S3)/.installed ## Save a job to SeaweedFS, kill it and go on (needs m
 # These files of tests/chaos run a second time, on emulated GPUs.
 ON_GPUS := anomalies corruption kills recoveries restores saves sequences spares team_jobs
 
-chaos: $(STAMP) planted s3-test conda-test nvrx-install ## Kill workers in every phase, cut nodes off, mix twenty faults in a job (over an hour)
+chaos: $(STAMP) planted s3-test conda-test loaders-install nvrx-install ## Kill workers in every phase, cut nodes off, mix twenty faults in a job (over an hour)
 	EVERSTEP_SIM_SEEDS=2000 $(BIN)/python -m pytest -q -n auto tests/sim
 	$(BIN)/python -m pytest -q -m chaos tests/shells
 	$(BIN)/python -m pytest -q -n 2 --dist loadfile -m chaos \
