@@ -13,10 +13,9 @@ So a trial is exactly one generation, and a new leader finds its outcome in the 
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Collection, Iterable
-from itertools import pairwise
 
-import msgspec
 from msgspec.structs import asdict, replace
 
 from everstep.elastic.controller.events import Effect, JournalEntry, Send
@@ -128,6 +127,15 @@ class Updates:
         """Whether a generation runs a command that has not committed a step yet."""
         return self._trial is not None and self._trial.generation == generation
 
+    def was_reverted(self, generation: int) -> bool:
+        """Whether a generation has tried an update in vain, or is too old to tell."""
+        plans = self._job.plans
+        if generation not in plans:
+            return generation < min(plans, default=0)
+        tried, later = _trial_of(plans[generation]), [n for n in plans if n > generation]
+        following = plans[min(later)].snapshots if later else None
+        return tried is not None and following is not None and following.update != tried
+
     def record_failure(self, reason: str, traceback: str = "") -> None:
         """The ranks of the trial have stopped."""
         self._failure = self._failure or (reason, traceback)
@@ -138,7 +146,7 @@ class Updates:
         if plan is None or step < plan.resume_step:
             return []
         self._current, self._trial, self._failure = _trial_of(plan), None, None
-        return [self._applied(plan)]
+        return [_applied(plan)]
 
     def prepare_plan(self) -> None:
         """Give the job the shape of the command that the announced generation is to run."""
@@ -171,17 +179,6 @@ class Updates:
             shape = update.shape if update else self._first_shape
             self._job.shape = with_command(self._job.shape, shape)
 
-    def _applied(self, plan: Plan) -> JournalEntry:
-        update = _trial_of(plan)
-        assert update is not None
-        return _entry(
-            "update_applied",
-            update.id,
-            generation=plan.generation,
-            step=plan.resume_step,
-            settings=msgspec.json.decode(update.settings),
-        )
-
     # A new leader.
 
     def recall(
@@ -192,12 +189,10 @@ class Updates:
         self._known = {each[1] for each in journaled if each[0] in OUTCOMES}
         self._known |= {update.id for plan in plans if (update := _trial_of(plan))}
         entries: list[Effect] = []
-        for plan, following in pairwise(plans):
-            if (tried := _trial_of(plan)) is not None:
-                assert following.snapshots is not None
-                is_applied = following.snapshots.update == tried
-                reason = "the job was interrupted while its controller changed"
-                entries.append(self._applied(plan) if is_applied else _reverted(plan, reason))
+        for plan in filter(_trial_of, plans[:-1]):
+            reason = "the job was interrupted, and then its controller changed"
+            is_reverted = self.was_reverted(plan.generation)
+            entries.append(_reverted(plan, reason) if is_reverted else _applied(plan))
         if plans and (newest := plans[-1].snapshots) is not None:
             self._current, self._trial = newest.update, plans[-1] if newest.trial else None
             self._use(newest.command)
@@ -208,6 +203,13 @@ class Updates:
 
 def _trial_of(plan: Plan) -> Update | None:
     return plan.snapshots.trial if plan.snapshots else None
+
+
+def _applied(plan: Plan) -> JournalEntry:
+    update = _trial_of(plan)
+    assert update is not None
+    fields = {"generation": plan.generation, "step": plan.resume_step}
+    return _entry("update_applied", update.id, **fields, settings=json.loads(update.settings))
 
 
 def _reverted(plan: Plan, reason: str, traceback: str = "") -> JournalEntry:
