@@ -84,7 +84,7 @@ class _World:
                 f"The job cannot run on {self.real} of its {self.full} GPUs: {reason}. "
                 "Give it spare GPUs, or change that flag."
             )
-        _pin_bucket_size(args)
+        pin_bucket_size(args)
         return validated
 
     def with_real_sizes(self, call: Call) -> Any:
@@ -141,7 +141,7 @@ def _has_run_config() -> bool:
     return hasattr(PretrainConfigContainer, "get_batch_parallel_size")
 
 
-def _pin_bucket_size(args: Namespace) -> None:
+def pin_bucket_size(args: Namespace) -> None:
     """Megatron's default grows with the replicas, and the distributed optimizer can only load a
     checkpoint that has the same buckets."""
     if args.overlap_grad_reduce and args.ddp_bucket_size is None and args.ddp_num_buckets is None:

@@ -20,6 +20,7 @@ from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 
 PRIVATE = (
     "megatron.core.pipeline_parallel.schedules:backward_step",
+    "megatron.core.pipeline_parallel.schedules:backward_step_multimodule",
     "megatron.core.pipeline_parallel.schedules:forward_step_calc_loss",
     "megatron.core.transformer.moe.moe_logging:MoEMetricsTracker.record",
     "megatron.core.transformer.moe.moe_utils:MoEAuxLossAutoScaler.backward",
@@ -83,7 +84,8 @@ class Padding:
         for loop in loops or (training,):
             around(loop, "get_forward_backward_func", lambda get: partial(self._run_step, get()))
         self._within_steps(schedules, "forward_step_calc_loss", _end_forward)
-        self._within_steps(schedules, "backward_step", _backward)
+        for name in "backward_step", "backward_step_multimodule":
+            self._within_steps(schedules, name, _backward)
         for scaler in moe_utils.MoEAuxLossAutoScaler, mtp.MTPLossAutoScaler:
             self._within_steps(scaler, "forward", _attach_loss)
             self._within_steps(scaler, "backward", _auxiliary_gradient)
@@ -175,6 +177,8 @@ def _backward(step: _Step, call: Call) -> Any:
 
 
 def _first_tensor(output: Any) -> Any:
+    if isinstance(output, dict):  # A MIMO model gives one for each module.
+        output = list(output.values())
     return _first_tensor(output[0]) if isinstance(output, list | tuple) else output
 
 
