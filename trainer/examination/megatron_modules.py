@@ -1,0 +1,41 @@
+"""The settings of a MIMO job that follow from its grids, and not from Megatron's flags."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from dataclasses import asdict
+from math import lcm
+from typing import Any
+
+from everstep.elastic.planning.module_grids import LANGUAGE
+from everstep.trainer.megatron_loop.adapter.mimo_reading import Grids
+
+_OF_ONE_GRID = "context", "adjacent_replicas", "virtual_stages", "microbatch_group"
+
+
+def of_language_model(args: Namespace, grids: Grids) -> Namespace:
+    """The flags with the world size that they describe: that of the language model's grid."""
+    sizes = (len(each.ranks) for each in grids.modules if each.name == LANGUAGE)
+    return Namespace(**vars(args) | {"world_size": next(sizes, args.world_size)})
+
+
+def add_grids(settings: dict[str, Any], args: Namespace, grids: Grids) -> None:
+    """Correct the `settings` that were made from the flags of the language model."""
+    if not grids.all:
+        return
+    megatron, modules = settings["megatron"], grids.modules
+    megatron["guests"] = {"why_not": "the modules of a MIMO model have grids of their own"}
+    megatron.pop("why_not_fewer", None)
+    if why := grids.why_not_fewer(args):
+        megatron["why_not_fewer"] = why
+    if not modules:
+        tensor = args.tensor_model_parallel_size
+        together = lcm(megatron["replicas_together"] * tensor, grids.ranks_together)
+        megatron["replicas_together"] = together // tensor
+        return
+    for name in _OF_ONE_GRID:
+        megatron.pop(name, None)
+    ranks = modules[-1].ranks.stop
+    megatron |= {"replicas_together": 1, "modules": [asdict(each) for each in modules]}
+    settings["script"]["world_size"] = ranks
+    settings["parallel"] |= {"tensor": 1, "pipeline": 1, "replicas": ranks}

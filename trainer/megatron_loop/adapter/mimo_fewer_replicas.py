@@ -1,0 +1,170 @@
+"""A MIMO job whose modules have GPUs of their own, on fewer replicas of some of them.
+
+As in fewer_replicas.py, whatever counts samples sees the full job, and the language model pads its
+steps. The script gets smaller grids (mimo_grids.py), the batches of the full job (mimo_loaders.py),
+and encoders that deliver what the language model now takes in each round (mimo_bridges.py).
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
+from functools import partial
+from math import gcd
+from typing import Any
+
+from everstep.elastic.planning.module_grids import LANGUAGE, Bridge, ModuleGrid, replicas_in
+from everstep.trainer.megatron_loop.adapter import mimo_bridges
+from everstep.trainer.megatron_loop.adapter.fewer_replicas import pin_bucket_size
+from everstep.trainer.megatron_loop.adapter.fewer_replicas_batch import Replicas
+from everstep.trainer.megatron_loop.adapter.fewer_replicas_padding import Padding
+from everstep.trainer.megatron_loop.adapter.mimo_grids import SmallerGrids
+from everstep.trainer.megatron_loop.adapter.mimo_loaders import DealtLoader
+from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+
+PRIVATE = (
+    "megatron.core.models.mimo.model.base:MimoModel._attach_modality_split_sizes",
+    "megatron.training.arguments:parse_args",
+    "megatron.training.arguments:validate_args",
+    "megatron.training.training:build_train_valid_test_datasets",
+    "megatron.training.training:get_forward_backward_func",
+    "megatron.training.training:train",
+)
+
+
+def install(modules: Sequence[ModuleGrid], kept: Collection[int]) -> Callable[[], Replicas]:
+    """Make the script train as the job of these `modules` would, on the ranks that are `kept` of it.
+    Call this before the script is imported. Returns what says which microbatches this rank takes.
+    """
+    from megatron.core.models.mimo import MimoModel
+    from megatron.training import training
+
+    now, first = {}, 0
+    for module, count in zip(modules, replicas_in(modules, kept), strict=True):
+        now[module] = replace(module, first=first, replicas=count)
+        first = now[module].ranks.stop
+    grids = SmallerGrids({full.ranks: smaller.ranks for full, smaller in now.items()})
+    rank = _Rank(now, int(os.environ["RANK"]), grids)
+    _count_as_the_full_job(modules[-1].ranks.stop, rank.language)
+    around(training, "build_train_valid_test_datasets", rank.build_loaders)
+    around(MimoModel, "_attach_modality_split_sizes", partial(_note_sample_sizes, grids))
+    Padding(rank.replicas).install()
+    around(training, "get_forward_backward_func", lambda get: partial(rank.run_step, get()))
+    return rank.replicas
+
+
+def _note_sample_sizes(grids: SmallerGrids, call: Call) -> None:
+    """Megatron refuses images of unlike sizes if the encoder has more replicas than the language
+    model. `UnevenFanIn` handles them, so only the full job has to keep that rule."""
+    with grids.full_shapes():
+        call()
+
+
+class _Rank:
+    """This process. `now` has the present grid of each module of the full job."""
+
+    def __init__(self, now: dict[ModuleGrid, ModuleGrid], rank: int, grids: SmallerGrids) -> None:
+        self.language = next(each for each in now if each.name == LANGUAGE)
+        self._module = next(each for each in now if rank in now[each].ranks)
+        own, self._grids = now[self._module], grids
+        self._replica = (rank - own.first) // own.width % own.replicas
+        self._position = own.ranks_of(self._replica).index(rank)
+        # For the language model itself, this describes whole microbatches, one in each round.
+        self._sizes = Bridge(
+            self._module.replicas, self.language.replicas, own.replicas, now[self.language].replicas
+        )
+        self._fan_ins: list[mimo_bridges.UnevenFanIn] | None = None
+        self._full_rounds = 0
+        """Those of the step under way, for training or evaluation."""
+
+    def replicas(self) -> Replicas:
+        """An encoder does as the first replica of the language model, which has no padding."""
+        own = self._replica if self._module is self.language else 0
+        return Replicas(self._sizes.full_languages, self._sizes.languages, own)
+
+    def build_loaders(self, call: Call) -> Any:
+        """Have the script build its loaders for each replica whose batches this rank may need."""
+        full = self._module
+        as_replica = {
+            each: self._grids.as_rank(full.ranks_of(each)[self._position])
+            for each in self._replicas_to_read()
+        }
+        built = {}
+        for each, context in as_replica.items():
+            with context():
+                built[each] = call()
+
+        def dealt(*loaders: Any) -> DealtLoader | None:
+            if loaders[0] is None:
+                return None
+            by_replica = dict(zip(built, loaders, strict=True))
+            return DealtLoader(by_replica, as_replica, full.replicas, self._batches_of_step)
+
+        return tuple(map(dealt, *built.values()))
+
+    def run_step(self, schedule: Callable[..., Any], **named: Any) -> Any:
+        """Megatron's `schedule`, which `Padding` gives the rounds that it needs now."""
+        self._full_rounds, communicator = named["num_microbatches"], named["p2p_communicator"]
+        if self._module is not self.language:
+            rounds = iter(self._deliveries(self._full_rounds))
+            script = named["forward_step_func"]
+            forward = mimo_bridges.encoder_step(script, self._sizes, rounds, communicator)
+            return schedule(**named | {"forward_step_func": forward})
+        if self._fan_ins is None:
+            self._fan_ins = [mimo_bridges.UnevenFanIn(each) for each in communicator.bridge_comms]
+        for each in self._fan_ins:
+            each.step_begins()
+        return schedule(**named)
+
+    def _deliveries(self, full_rounds: int) -> list[mimo_bridges.Deliveries]:
+        rounds = range(self.replicas().padded_count(full_rounds))
+        microbatches = full_rounds * self._sizes.full_languages
+        return [self._sizes.deliveries(self._replica, each, microbatches) for each in rounds]
+
+    def _batches(self, full_rounds: int) -> list[int]:
+        return [n for each in self._deliveries(full_rounds) for n in mimo_bridges.batches_of(each)]
+
+    def _batches_of_step(self) -> tuple[int, list[int]]:
+        return self._full_rounds, self._batches(self._full_rounds)
+
+    def _replicas_to_read(self) -> list[int]:
+        """The batches repeat after so many rounds, and shorter steps add only their padding."""
+        sizes = self._sizes
+        period = sizes.languages // gcd(sizes.languages, sizes.full_languages)
+        batches = (n for rounds in range(1, period + 1) for n in self._batches(rounds))
+        return sorted({batch % self._module.replicas for batch in batches})
+
+
+def _count_as_the_full_job(world_size: int, language: ModuleGrid) -> None:
+    from megatron.training import arguments, training
+    from megatron.training.config.container import PretrainConfigContainer
+
+    def parse(call: Call) -> Any:
+        """Megatron puts the real size there once it has joined the process group."""
+        args = call()
+        args.world_size = world_size
+        return args
+
+    def validate(call: Call) -> Any:
+        validated = call()
+        pin_bucket_size(call.arguments["args"])
+        return validated
+
+    def train(call: Call) -> Any:
+        """`train` begins by looking for the language model's data-parallel group, to count samples
+        by. Where it finds none, as on an encoder's ranks, it goes by the flags."""
+        groups = call.arguments["pg_collection"]
+
+        def once() -> bool:
+            del groups.has_language_model
+            return False
+
+        groups.has_language_model = once
+        return call()
+
+    around(arguments, "parse_args", parse)
+    around(arguments, "validate_args", validate)
+    around(training, "train", train)
+    if hasattr(PretrainConfigContainer, "get_model_world_size"):  # From 0.21 on.
+        around(PretrainConfigContainer, "get_model_world_size", lambda _: len(language.ranks))

@@ -1,0 +1,124 @@
+"""Gives a MIMO script smaller grids than it asks for, and shows its data loaders the full job.
+
+The script's flags stay those of the full job. Each `HyperCommGrid` that it builds loses replicas
+along its data-parallel dimension, and moves down to the ranks that the module has now.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from functools import partial
+from math import prod
+from typing import Any
+from unittest.mock import patch
+
+import torch.distributed as dist
+from torch.distributed import distributed_c10d
+
+from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+
+PRIVATE = (
+    "megatron.core.hyper_comm_grid:HyperCommGrid._pgs",
+    "megatron.core.hyper_comm_grid:HyperCommGrid.register_view",
+)
+
+
+def replica_axis(names: Sequence[str]) -> int | None:
+    """Which of a grid's dimensions counts its replicas, such as dp or expt_dp."""
+    found = [axis for axis, name in enumerate(names) if name.endswith("dp")]
+    return found[0] if len(found) == 1 else None
+
+
+class SmallerGrids:
+    """Make it before the script runs. `ranks` has the present ranks of each grid of the full job.
+    Other grids stay as they are, as the script has derived them from the real world size."""
+
+    def __init__(self, ranks: Mapping[range, range]) -> None:
+        from megatron.core.hyper_comm_grid import HyperCommGrid
+
+        self._ranks, self._full_size = ranks, max(each.stop for each in ranks)
+        self._twins: dict[Any, Any] = {}
+        """For each smaller grid, the one that the script asked for. It has no process groups."""
+        self._groups: dict[Any, Callable[[], list[list[int]]]] = {}
+        """For each process group of this rank, all groups of its kind in the full job."""
+        around(HyperCommGrid, "__init__", self._build)
+        around(HyperCommGrid, "register_view", self._add_view)
+        around(HyperCommGrid, "create_pg", self._add_group)
+
+    @contextmanager
+    def full_shapes(self) -> Iterator[None]:
+        """In the block, the grids have the sizes and offsets of the full job."""
+        with ExitStack() as stack:
+            for grid, twin in self._twins.items():
+                stack.enter_context(patch.dict(vars(grid), vars(twin), _pgs=grid._pgs))
+            yield
+
+    def as_rank(self, rank: int) -> Callable[[], AbstractContextManager[None]]:
+        """Returns a context in which grids and process groups answer as on this rank of the full
+        job. It is for data loaders: a collective among replicas would not fit."""
+        members = {
+            group: next(each for each in of_kind() if rank in each)
+            for group, of_kind in self._groups.items()
+        }
+        members[dist.group.WORLD] = list(range(self._full_size))
+        places = {group: {r: at for at, r in enumerate(ranks)} for group, ranks in members.items()}
+        return partial(self._as_rank, rank, places)
+
+    @contextmanager
+    def _as_rank(self, rank: int, places: Mapping[Any, dict[int, int]]) -> Iterator[None]:
+        from megatron.training import get_args
+
+        real_rank, real_size = dist.ProcessGroup.rank, dist.ProcessGroup.size
+        with (
+            self.full_shapes(),
+            patch.multiple(get_args(), rank=rank, world_size=self._full_size),
+            patch.dict(distributed_c10d._world.pg_group_ranks, places),
+            patch.multiple(
+                dist.ProcessGroup,
+                rank=lambda group: places[group][rank] if group in places else real_rank(group),
+                size=lambda group: len(places[group]) if group in places else real_size(group),
+            ),
+        ):
+            yield
+
+    def _build(self, call: Call) -> None:
+        given = call.arguments
+        grid, first = given["self"], given.get("rank_offset", 0)
+        full = range(first, first + prod(given["shape"]))
+        if (now := self._ranks.get(full)) is None:
+            call()
+            return
+        given["self"] = self._twins[grid] = object.__new__(type(grid))
+        with patch.dict(os.environ, WORLD_SIZE=str(self._full_size)):
+            call()
+        given.update(self=grid, rank_offset=now.start, shape=_shape_for(len(now), given))
+        call()
+
+    def _add_view(self, call: Call) -> None:
+        given = call.arguments
+        if (grid := given["self"]) in self._twins:
+            given["self"] = self._twins[grid]
+            call()
+            given.update(self=grid, shape=_shape_for(grid.size, given))
+        call()
+
+    def _add_group(self, call: Call) -> Any:
+        group, given = call(), call.arguments
+        if (twin := self._twins.get(given["self"])) and isinstance(group, dist.ProcessGroup):
+            self._groups[group] = partial(twin.get_rank_enum, given["dims"], view=given.get("view"))
+        return group
+
+
+def _shape_for(size: int, given: Mapping[str, Any]) -> list[int]:
+    """The shape among the `given` arguments, with as many replicas as `size` ranks make."""
+    shape, names = list(given["shape"]), given["dim_names"]
+    axis = replica_axis(names)
+    if axis is None or size * shape[axis] % prod(shape):
+        raise ValueError(
+            f"The HyperCommGrid {dict(zip(names, shape, strict=True))} cannot shrink to {size} "
+            "ranks. Give the job spare GPUs, and set parallel.min_replicas to all of its replicas."
+        )
+    shape[axis] = size * shape[axis] // prod(shape)
+    return shape

@@ -1,0 +1,111 @@
+"""The data loaders of a MIMO job whose modules have GPUs of their own.
+
+The script builds a loader for its rank's replica, so only the script knows which samples a replica
+gets. On fewer replicas, a rank therefore has it build the loader of each replica of the full job
+whose batches it needs. Snapshots keep the position of each loader under that replica's number.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections import Counter, deque
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, nullcontext
+from types import SimpleNamespace
+from typing import Any
+
+import torch.distributed as dist
+
+from everstep.trainer.megatron_loop.adapter.external_loaders import ExternalLoaders
+
+PRIVATE = ("megatron.core.rerun_state_machine:RerunDataIterator.iterable",)
+
+AsReplica = Mapping[int, Callable[[], AbstractContextManager[None]]]
+"""For some replicas of the full job, a context in which this rank appears to belong to it."""
+
+
+class DealtLoader:
+    """Gives this rank's batches, from the `loaders` of some of the full job's `replicas`.
+
+    `next_step` returns the rounds of the step that begins, and the numbers of the batches that this
+    rank takes in it. Batch `n` is that of replica `n % replicas` in round `n // replicas`.
+    """
+
+    def __init__(
+        self,
+        loaders: Mapping[int, Iterator[Any]],
+        as_replica: AsReplica,
+        replicas: int,
+        next_step: Callable[[], tuple[int, list[int]]],
+    ) -> None:
+        self.loaders = {each: SimpleNamespace(iterable=loaders[each]) for each in loaders}
+        self.as_replica, self._replicas, self._next_step = as_replica, replicas, next_step
+        self._rounds, self._due = 0, deque[int]()
+        self._read, self._newest = Counter[int](), dict[int, Any]()
+
+    def __iter__(self) -> DealtLoader:
+        return self
+
+    def __next__(self) -> Any:
+        if not self._due:
+            self._rounds, due = self._next_step()
+            self._due, self._read = deque(due), Counter()
+        round_, replica = divmod(self._due.popleft(), self._replicas)
+        self._read_up_to(round_ + 1, replica)
+        # It may be given again, and a script may take entries out of it.
+        batch = copy.copy(self._newest[replica])
+        for each in () if self._due else self.loaders:
+            self._read_up_to(self._rounds, each)
+        return batch
+
+    def _read_up_to(self, rounds: int, replica: int) -> None:
+        while self._read[replica] < rounds:
+            with self.as_replica[replica]():
+                self._newest[replica] = next(self.loaders[replica].iterable)
+            self._read[replica] += 1
+
+
+class ReplicaLoaders:
+    """Takes the place of `ExternalLoaders` on a rank of this `replica` of its module. The
+    positions of the ranks that read the same loaders of other replicas begin with `position`."""
+
+    def __init__(self, position: str, replica: int) -> None:
+        self.position, self._replica = position, replica
+        self._tracked: dict[int, ExternalLoaders] = {}
+        self._loaded: dict[int, Any] | None = None
+        self.values_of_others: Iterator[dict[str, Any]] = iter(())
+        """The values of those ranks in the snapshot. They are read only if they are needed."""
+
+    def positions(self) -> dict[int, Any]:
+        """What a snapshot keeps."""
+        return {replica: each.positions()["positions"] for replica, each in self._tracked.items()}
+
+    def load(self, saved: dict[int, Any]) -> None:
+        """Have the loaders that are built next continue at these `positions`."""
+        self._loaded = dict(saved)
+
+    def track(self, iterators: Any, *, is_external: bool) -> None:
+        """Follow Megatron's training, validation and test `iterators`, which are not yet read."""
+        dealt = [getattr(each, "iterable", None) for each in iterators]
+        if not isinstance(dealt[0], DealtLoader):
+            self._track(self._replica, nullcontext(), iterators, is_external)
+            return
+        for replica, as_replica in dealt[0].as_replica.items():
+            own = [each and each.loaders[replica] for each in dealt]
+            self._track(replica, as_replica(), own, is_external)
+
+    def _track(
+        self, replica: int, context: AbstractContextManager[None], iterators: Any, is_external: bool
+    ) -> None:
+        self._tracked[replica] = loaders = ExternalLoaders()
+        positions = self._loaded_positions(replica) if iterators[0] is not None else []
+        with context:
+            loaders.load({"ranks": dist.get_world_size(), "positions": positions})
+            loaders.track(iterators, is_external=is_external)
+
+    def _loaded_positions(self, replica: int) -> list[Any]:
+        if self._loaded is None:
+            return []
+        while replica not in self._loaded:
+            self._loaded |= next(self.values_of_others)["loaders"]
+        return list(self._loaded[replica])

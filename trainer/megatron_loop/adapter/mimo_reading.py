@@ -1,0 +1,123 @@
+"""Learns the grids of a MIMO job on a login node, from those that its script builds.
+
+Megatron has no flags for them: each script makes its own `HyperCommGrid`s before it calls
+`pretrain`. If modules have GPUs of their own, it also makes the communicator that names them.
+"""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from collections.abc import Iterator
+from dataclasses import replace
+from math import lcm, prod
+from typing import Any, Final
+
+from torch.distributed import distributed_c10d
+
+from everstep.elastic.planning.module_grids import LANGUAGE, ModuleGrid
+from everstep.trainer.megatron_loop.adapter import fewer_replicas_limits
+from everstep.trainer.megatron_loop.adapter.mimo_grids import replica_axis
+from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+
+PRIVATE = (
+    "megatron.core.hyper_comm_grid:HyperCommGrid._views",
+    "megatron.core.pipeline_parallel.multimodule_communicator:"
+    "MultiModulePipelineCommunicator.module_to_grid_map",
+)
+
+_FLAGS: Final = {
+    "mimo_encoder_prefetch": "runs the encoder within a single data loader",
+    "correct_encoder_grad_for_partial_participation": "depends on the number of encoder replicas",
+    "dataloader_save": "writes the state of one data loader for each replica",
+}
+_NO_OBSTACLES: Final = dict.fromkeys(("dataloader_type", "llm_dp", "mimo_llm_world_size"))
+"""What keeps other jobs from shrinking, and what mimo_fewer_replicas.py takes care of."""
+
+
+class Grids:
+    """Make it before the script runs. `all` are the grids that it has built."""
+
+    def __init__(self) -> None:
+        from megatron.core.hyper_comm_grid import HyperCommGrid
+        from megatron.core.pipeline_parallel import multimodule_communicator
+
+        self.all: list[Any] = []
+        self._communicator: Any = None
+        around(HyperCommGrid, "__init__", self._note_grid)
+        around(multimodule_communicator.MultiModulePipelineCommunicator, "__init__", self._note)
+        around(distributed_c10d, "_new_group_with_tag", _without_nccl)
+
+    @property
+    def modules(self) -> list[ModuleGrid]:
+        """The modules with GPUs of their own, by rank. Encoders that share a grid are one."""
+        named = self._communicator.module_to_grid_map if self._communicator else {}
+        by_rank = {grid.rank_offset: _module(name, grid) for name, grid in named.items()}
+        return [by_rank[first] for first in sorted(by_rank)]
+
+    @property
+    def ranks_together(self) -> int:
+        """The number of ranks is a multiple of this, or the grids of colocated modules do not fit."""
+        return lcm(*(_ranks_together(grid) for grid in self.all))
+
+    def why_not_fewer(self, args: Namespace) -> str:
+        """As `fewer_replicas_limits.why_not`, for a job with these grids."""
+        flags = vars(args) | _NO_OBSTACLES if self.modules else vars(args)
+        return fewer_replicas_limits.why_not(Namespace(**flags)) or next(self._obstacles(args), "")
+
+    def _obstacles(self, args: Namespace) -> Iterator[str]:
+        if not args.calculate_per_token_loss:
+            yield "without --calculate-per-token-loss, each module averages over its own replicas"
+        for grid in self.all:
+            for view in grid._views.values():
+                if replica_axis(view.dim_names) is None:
+                    yield f"a HyperCommGrid with the dimensions {view.dim_names} has no single dp"
+        if self._communicator is None:
+            if any(grid.size < args.world_size for grid in self.all):
+                yield "the script has not joined its grids in a MultiModulePipelineCommunicator"
+            return
+        yield from fewer_replicas_limits.given_flags(vars(args), _FLAGS)
+        if args.dataloader_type != "external":
+            yield "modules on GPUs of their own need --dataloader-type external to share samples"
+        for each in self.modules:
+            if each.name != LANGUAGE and each.stages > 1:
+                yield f"the encoder {each.name} has {each.stages} pipeline stages"
+        for bridge in self._communicator.bridge_comms:
+            ends = f"the bridge from {bridge.src_module_name} to {bridge.dest_module_name}"
+            if bridge.dest_module_name != LANGUAGE:
+                yield f"{ends} does not lead to the language model"
+            if getattr(bridge, "skip_shape_exchange", False):
+                yield f"{ends} skips the exchange of shapes"
+
+    def _note_grid(self, call: Call) -> None:
+        call()
+        self.all.append(call.arguments["self"])
+
+    def _note(self, call: Call) -> None:
+        self._communicator = call.arguments["self"]
+        call()
+
+
+def _without_nccl(call: Call) -> Any:
+    """Grids name NCCL as their backend, which a login node may lack."""
+    call.arguments.update(backend="fake", backend_options=None)
+    return call()
+
+
+def _module(name: str, grid: Any) -> ModuleGrid:
+    sizes = dict(zip(grid.dim_names, grid.shape, strict=True))
+    module = ModuleGrid(name, grid.rank_offset, sizes.get("tp", 1), grid.size, replicas=1)
+    if (axis := replica_axis(grid.dim_names)) is None:
+        return module
+    width, replicas, stages = (
+        prod(grid.shape[:axis]),
+        grid.shape[axis],
+        prod(grid.shape[axis + 1 :]),
+    )
+    together = _ranks_together(grid) // width
+    return replace(module, width=width, replicas=replicas, stages=stages, together=together)
+
+
+def _ranks_together(grid: Any) -> int:
+    """The ranks of a stage that make one replica in each of the grid's views, such as the experts'."""
+    views = grid._views.values()
+    return lcm(*(prod(view.shape[: replica_axis(view.dim_names)]) for view in views))

@@ -1,0 +1,89 @@
+"""Finds the state of a MIMO model whose modules have grids, and so are wrapped one by one."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+
+from everstep.trainer.megatron_loop.adapter.mimo_loaders import ReplicaLoaders
+from everstep.trainer.megatron_loop.adapter.optimizer_state import OptimizerState, Owners
+
+PRIVATE = ("megatron.core.models.mimo.optimizer:MimoOptimizer._active_optimizers",)
+
+
+def has_grids(model: list[Any]) -> bool:
+    """A homogeneous MIMO model is wrapped as a whole, like any other model."""
+    from megatron.core.models.mimo import MimoModel
+
+    return isinstance(model[0], MimoModel)
+
+
+def as_chain(optimizer: Any) -> Any:
+    """The optimizer, such that it lists those of its modules. That of 0.19 does not."""
+    if hasattr(optimizer, "_active_optimizers") and not hasattr(optimizer, "chained_optimizers"):
+        return SimpleNamespace(chained_optimizers=optimizer._active_optimizers)
+    return optimizer
+
+
+def state_of(mimo: Any, optimizer: Any) -> tuple[str, OptimizerState]:
+    """This rank's position in a replica of each of its modules, and their large state."""
+    places = {module: _place(name, module) for name, module in _modules(mimo).items()}
+    first, *others = [(dense, experts) for _, dense, experts in places.values()]
+    position = ", ".join(position for position, _, _ in places.values())
+    return position, OptimizerState(list(places), as_chain(optimizer), *first, others)
+
+
+def loaders_of(mimo: Any) -> ReplicaLoaders | None:
+    """What keeps the positions of this rank's data loaders, if its module has GPUs of its own."""
+    if mimo.role.mode.value == "colocated":
+        return None
+    name, module = next(iter(_modules(mimo).items()))
+    groups = _groups(module)
+    if _shards_weights(groups):
+        return None
+    return ReplicaLoaders(_ranks(name, groups, "pp", "tp", "cp"), groups.dp.rank())
+
+
+def _modules(mimo: Any) -> dict[str, Any]:
+    named = {"language": mimo.language_model, **mimo.modality_submodules}
+    return {name: module for name, module in named.items() if module is not None}
+
+
+def _place(name: str, module: Any) -> tuple[str, Owners, Owners]:
+    """As `state._place_in_the_job`. The answer does not depend on the sizes of the job's grids."""
+    from megatron.core.utils import get_pg_rank, get_pg_size
+
+    groups = _groups(module)
+    if _shards_weights(groups):
+        alone = Owners(f"{name} rank {torch.distributed.get_rank()}")
+        return alone.name, alone, alone
+
+    def owners(replicas: str, *kinds: str) -> Owners:
+        group = getattr(groups, replicas, None)
+        return Owners(_ranks(name, groups, *kinds), get_pg_rank(group), get_pg_size(group))
+
+    position = _ranks(name, groups, "pp", "tp", "cp", "ep", "expt_tp")
+    return position, owners("dp_cp", "pp", "tp"), owners("expt_dp", "pp", "ep", "expt_tp")
+
+
+def _groups(module: Any) -> Any:
+    from megatron.core.process_groups_config import ProcessGroupCollection
+    from megatron.core.utils import unwrap_model
+
+    own = getattr(unwrap_model(module), "pg_collection", None)
+    return own or ProcessGroupCollection.use_mpu_process_groups()
+
+
+def _shards_weights(groups: Any) -> bool:
+    """Generalized tensor parallelism does."""
+    from megatron.core.utils import get_pg_size
+
+    return any(get_pg_size(getattr(groups, k, None)) > 1 for k in ("gtp_remat", "expt_gtp_remat"))
+
+
+def _ranks(name: str, groups: Any, *kinds: str) -> str:
+    from megatron.core.utils import get_pg_rank
+
+    return name + "".join(f" ({kind} {get_pg_rank(getattr(groups, kind, None))})" for kind in kinds)
