@@ -71,7 +71,7 @@ def throughput(shape: JobShape, ranks: Collection[int]) -> float:
     return _rounds(shape, language.replicas) / (_rounds(shape, counts[language]) * passes)
 
 
-def describe(shape: JobShape, ranks: Collection[int]) -> str:
+def describe_modules(shape: JobShape, ranks: Collection[int]) -> str:
     """The replicas of each module, in words."""
     return ", ".join(
         f"{count} of {each.replicas} {each.name} replicas (TP{each.tensor})"

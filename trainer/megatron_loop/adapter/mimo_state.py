@@ -35,11 +35,11 @@ def state_of(mimo: Any, optimizer: Any) -> tuple[str, OptimizerState]:
     return position, OptimizerState(list(places), as_chain(optimizer), *first, others)
 
 
-def loaders_of(mimo: Any) -> ReplicaLoaders | None:
+def loaders_of(model: list[Any]) -> ReplicaLoaders | None:
     """What keeps the positions of this rank's data loaders, if its module has GPUs of its own."""
-    if mimo.role.mode.value == "colocated":
+    if not has_grids(model) or model[0].role.mode.value == "colocated":
         return None
-    name, module = next(iter(_modules(mimo).items()))
+    name, module = next(iter(_modules(model[0]).items()))
     groups = _groups(module)
     if _shards_weights(groups):
         return None
