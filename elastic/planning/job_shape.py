@@ -11,6 +11,7 @@ from enum import StrEnum
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Unsettled
 from everstep.elastic.planning.megatron_model import MegatronModel
+from everstep.elastic.planning.module_grids import ModuleGrid
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.protocol.updates import Update
 from everstep.health.events import DeviceId
@@ -93,6 +94,8 @@ class MegatronRules:
     everstep's loop. It is one factor for all degrees: a step does not show which guest was late."""
     update: Update | None = None
     """The update of an earlier start of the run, with which this one begins."""
+    modules: tuple[ModuleGrid, ...] = ()
+    """Those of a MIMO model, if they have GPUs of their own (`elastic.planning.module_choice`)."""
 
     @property
     def keeps_every_guest(self) -> bool:

@@ -22,6 +22,7 @@ from everstep.elastic.planning.explain import explain_change, explain_first_plan
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron_choice import MegatronChoice, choose_replicas
 from everstep.elastic.planning.megatron_step import split_samples, whole_microbatches
+from everstep.elastic.planning.module_choice import describe_modules
 from everstep.elastic.planning.planner import layout_of, plan_with_best
 from everstep.elastic.planning.situation import Situation
 from everstep.elastic.planning.whole_replicas import rules_of
@@ -265,6 +266,8 @@ def _guests(shape: JobShape, choice: MegatronChoice) -> Iterator[str]:
 
 
 def _batch(shape: JobShape, choice: MegatronChoice) -> str:
+    if rules_of(shape).modules:
+        return f"the job has {describe_modules(shape, choice.placement.rows)}"
     whole = len(choice.placement.rows) - sum(len(guest.replicas) for guest in choice.guests)
     real, count = whole_microbatches(shape, whole, choice.guests)
     text = f"{_microbatches(count)} a {'whole ' * bool(choice.guests)}replica"

@@ -105,6 +105,25 @@ class GuestsConfig(Settings):
     """null: a guest's pace follows from its degree alone, and memory is not checked."""
 
 
+class ModuleConfig(Settings):
+    """A module of a MIMO model, with the grid of ranks that the script gives it."""
+
+    name: Text
+    """Its name in the script; that of the language model is language."""
+    first: int = Field(ge=0, le=MOST_DEVICES)
+    """Its first rank."""
+    tensor: int = Field(ge=1, le=MOST_DEVICES)
+    """Its tensor-parallel size."""
+    width: int = Field(ge=1, le=MOST_DEVICES)
+    """The ranks of one replica in a pipeline stage: TP x CP."""
+    replicas: int = Field(ge=1, le=MOST_DEVICES)
+    """Its data-parallel size."""
+    stages: int = Field(ge=1, le=MOST_DEVICES)
+    """Its pipeline stages."""
+    together: int = Field(ge=1, le=MOST_DEVICES)
+    """It shrinks by so many replicas at a time, so that expert-parallel groups stay whole."""
+
+
 class MegatronConfig(Settings):
     """For script.loop megatron. You may set snapshots, damaged_replicas and network_gbps. The rest
     follows from the script's flags, and is written by `everstep megatron --dry-run`
@@ -133,6 +152,9 @@ class MegatronConfig(Settings):
     """Virtual pipeline stages of each rank."""
     microbatch_group: int = Field(default=0, ge=0, le=LARGEST)
     """The microbatches that a virtual pipeline stage runs in a row; 0 without virtual stages."""
+    modules: tuple[ModuleConfig, ...] = Field(default=(), max_length=100)
+    """The modules of a MIMO model, by rank, if they have GPUs of their own. Each GPU of such a job
+    counts as one replica in all other settings (docs/multimodal.md)."""
     why_not_fewer: Text | None = None
     """Why the job cannot run on fewer replicas; null: it can."""
     why_no_snapshots: Text | None = None

@@ -27,6 +27,7 @@ FROM_FLAGS: Final = {
     "megatron.adjacent_replicas": "--use-tp-pp-dp-mapping",
     "megatron.virtual_stages": "the script's flags for virtual pipeline stages",
     "megatron.microbatch_group": "--microbatch-group-size-per-virtual-pipeline-stage",
+    "megatron.modules": "the grids that the script builds",
     "megatron.why_not_fewer": "the script's flags",
     "megatron.why_no_snapshots": "the script's flags",
     "megatron.load": "--load, the flags that go with it, and the working directory",

@@ -11,10 +11,12 @@ import msgspec
 
 from everstep.trainer.config.run import MOST_STEPS
 from everstep.trainer.config.script import Script
+from everstep.trainer.examination.megatron_modules import add_grids, of_language_model
 from everstep.trainer.examination.megatron_sizes import expert_layers, model_sizes
 from everstep.trainer.launch.megatron_job import Flags
 from everstep.trainer.megatron_loop.adapter import guest_limits, installation, names, reading
 from everstep.trainer.megatron_loop.adapter.fewer_replicas_limits import why_not
+from everstep.trainer.megatron_loop.adapter.mimo_reading import Grids
 from everstep.trainer.megatron_loop.adapter.snapshot_limits import why_no_snapshots
 
 
@@ -23,7 +25,8 @@ def read(question: bytes) -> Flags:
     script = msgspec.json.decode(question, type=Script)
     before, notes = set(sys.modules), list[str]()
     names.check()
-    args = reading.flags_of(script, notes)
+    grids = Grids()
+    args = of_language_model(reading.flags_of(script, notes), grids)
     train = _train(args, notes)
     tensor, pipeline = args.tensor_model_parallel_size, args.pipeline_model_parallel_size
     settings = {
@@ -37,6 +40,7 @@ def read(question: bytes) -> Flags:
         "train": train,
         "checkpoint": _checkpoint(args, train["steps"], notes),
     }
+    add_grids(settings, args, grids)
     # Asking a lazy module for an attribute may import it.
     modules = (
         getattr(each, "__dict__", {}) for name, each in [*sys.modules.items()] if name not in before

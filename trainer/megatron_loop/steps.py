@@ -36,6 +36,7 @@ from everstep.health.heartbeat import Activity
 from everstep.trainer.megatron_loop.adapter import loggers
 from everstep.trainer.megatron_loop.adapter.bridge_loop import BridgeLoop
 from everstep.trainer.megatron_loop.adapter.loop import Logged, MegatronLoop
+from everstep.trainer.megatron_loop.adapter.mimo_loaders import ReplicaLoaders
 from everstep.trainer.megatron_loop.adapter.state import TrainingState
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 from everstep.trainer.megatron_loop.assignment import Assignment
@@ -130,6 +131,8 @@ class Steps:
             index = restore.index_at(state.position)
             state.load(*restore.values_of(index))
             state.optimizer.load(restore)
+            if isinstance(state.loaders, ReplicaLoaders):
+                state.loaders.values_of_others = restore.values_at(state.loaders.position)
             self._reports.take_over(index.unreported)
             self._owes_checkpoint = index.owes_checkpoint
         self._done = state.iteration - 1

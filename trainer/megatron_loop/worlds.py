@@ -11,9 +11,15 @@ from fractions import Fraction
 import torch.distributed as dist
 
 from everstep.elastic.rendezvous.client import RendezvousStore
-from everstep.trainer.megatron_loop.adapter import bridge_fewer_replicas, fewer_replicas
+from everstep.trainer.megatron_loop.adapter import (
+    bridge_fewer_replicas,
+    fewer_replicas,
+    mimo_fewer_replicas,
+)
 from everstep.trainer.megatron_loop.adapter.fewer_replicas_batch import Guests, Replicas
+from everstep.trainer.megatron_loop.adapter.mimo_grids import SmallerGrids
 from everstep.trainer.megatron_loop.assignment import Assignment
+from everstep.trainer.model.job_shape import module_grids
 
 FOREVER = timedelta(days=365)
 """The health monitor ends a wait that is too long, and knows whom to blame."""
@@ -38,6 +44,10 @@ def share_the_batch(assignment: Assignment) -> Callable[[], Replicas]:
     config, guests, own = assignment.config, assignment.plan.guests, assignment.guest
     if config.megatron.bridge:
         return bridge_fewer_replicas.install(config.parallel.devices)
+    if modules := module_grids(config):
+        return mimo_fewer_replicas.install(modules, assignment.plan.rows)
+    # Those of colocated modules.
+    SmallerGrids({range(config.parallel.devices): range(len(assignment.world))})
     shares = [(len(each.replicas) // config.megatron.context, each.microbatches) for each in guests]
     planned = config.train.global_batch_size // config.train.micro_batch_size
     return fewer_replicas.install(

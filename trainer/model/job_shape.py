@@ -17,6 +17,7 @@ from everstep.elastic.planning.job_shape import (
 from everstep.elastic.planning.job_shape import cluster_devices as devices_of
 from everstep.elastic.planning.megatron_model import MegatronModel
 from everstep.elastic.planning.mirror_ring import with_mirrors_apart
+from everstep.elastic.planning.module_grids import ModuleGrid
 from everstep.elastic.planning.pace import paces
 from everstep.elastic.protocol.data_order import merged
 from everstep.health.events import DeviceId
@@ -130,6 +131,7 @@ def _megatron_shape(config: RunConfig) -> JobShape:
             guests=None if why_no_guests else _guest_rules(config),
             why_no_guests=why_no_guests,
             model=_megatron_model(config),
+            modules=module_grids(config),
         ),
         start_seconds=cluster.start_timeout_seconds,
         return_seconds=cluster.return_timeout_seconds,
@@ -138,6 +140,11 @@ def _megatron_shape(config: RunConfig) -> JobShape:
     ramp = (ramp_steps, samples_before(train, ramp_steps))
     # Megatron decides what skipped updates mean: with float16, a run begins with many.
     return replace(shape, ramp=ramp, chunks=megatron.virtual_stages, max_skipped_updates=MOST_STEPS)
+
+
+def module_grids(config: RunConfig) -> tuple[ModuleGrid, ...]:
+    """The modules of a MIMO model that have GPUs of their own."""
+    return tuple(ModuleGrid(**each.model_dump()) for each in config.megatron.modules)
 
 
 def _why_no_guests(config: RunConfig) -> str:

@@ -147,7 +147,9 @@ def _intercept(script: Script) -> None:
         raise _Pretrain(signature.bind(*given, **named).arguments.get("cfg_container"))
 
     def validate(call: Call) -> Any:
-        _set_world_size(script, call.arguments["args"])
+        # A MIMO script validates its flags for the ranks of the language model alone.
+        if call.arguments["args"].world_size == int(os.environ["WORLD_SIZE"]):
+            _set_world_size(script, call.arguments["args"])
         return call()
 
     training.pretrain = training.training.pretrain = pretrain

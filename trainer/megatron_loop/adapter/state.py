@@ -20,7 +20,7 @@ import torch
 from torch import Tensor, nn
 from xxhash import xxh3_64_hexdigest
 
-from everstep.trainer.megatron_loop.adapter import library
+from everstep.trainer.megatron_loop.adapter import library, mimo_state
 from everstep.trainer.megatron_loop.adapter.external_loaders import ExternalLoaders
 from everstep.trainer.megatron_loop.adapter.fsdp_shards import is_sharded_otherwise
 from everstep.trainer.megatron_loop.adapter.optimizer_state import OptimizerState, Owners, leaves
@@ -76,16 +76,19 @@ class TrainingState:
     """
 
     def __init__(self, model: list[Any], optimizer: Any, scheduler: Any) -> None:
-        self.position, dense, experts = _place_in_the_job(model)
-        self.optimizer = OptimizerState(model, optimizer, dense, experts)
+        if mimo_state.has_grids(model):
+            self.position, self.optimizer = mimo_state.state_of(model[0], optimizer)
+        else:
+            self.position, dense, experts = _place_in_the_job(model)
+            self.optimizer = OptimizerState(model, optimizer, dense, experts)
         self.model, self.iteration, self.flops = model, 0, 0.0
-        self.loaders = ExternalLoaders()
+        self.loaders = mimo_state.loaders_of(model) or ExternalLoaders()
         self._modules = {
             f"chunk {number} {name}": module
             for number, chunk in enumerate(model)
             for name, module in chunk.named_modules()
         }
-        self._leaves, self._scheduler = list(leaves(optimizer)), scheduler
+        self._leaves, self._scheduler = list(leaves(mimo_state.as_chain(optimizer))), scheduler
         self._outermost, self._shapes = optimizer, _shapes_of(model)
         self._places: dict[str, _Place] | None = None
         self._with_extra_state: dict[str, nn.Module] = {}
@@ -263,8 +266,8 @@ class TrainingState:
 def _place_in_the_job(model: list[Any]) -> tuple[str, Owners, Owners]:
     """This rank's position, and who has the same dense and expert parameters.
 
-    Where weights are sharded in other ways, or modules have grids of their own, each rank saves all
-    that it has, and only a job of the same size can load that.
+    Where weights are sharded in other ways, each rank saves all that it has, and only a job of
+    the same size can load that.
     """
     from megatron.core import parallel_state as grid
 
