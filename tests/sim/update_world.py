@@ -1,7 +1,7 @@
 """A simulated job on Megatron's own loop whose user asks for updates while things fail.
 
 Beyond what holds in any such job: the state that a plan loads was made by its command or an earlier
-one, an update that cannot take a step is never applied, and the journal has one true outcome of each.
+one, an update that cannot take a step is never applied, and the journal has one outcome of each.
 """
 
 from __future__ import annotations
