@@ -277,7 +277,7 @@ class JobMetrics:
     def _snapshots(self) -> Iterator[Metric]:
         figures = self._figures
         if copies := figures.plan and figures.plan.get("snapshot_copies"):
-            text = "Megatron's loop: nodes that have each snapshot; 1: a single node; 0: none is taken."
+            text = "Megatron's loop: nodes that have each snapshot; 1: a single node; 0: none."
             yield gauge("snapshot_copies", text, 0 if figures.why_no_snapshots else copies)
             text = "Megatron's loop: steps from one snapshot to the next; above 1, copies lag."
             yield gauge("snapshot_interval_steps", text, figures.snapshot_interval)
