@@ -127,7 +127,10 @@ def _read(asked: RunConfig, code: Snapshot, *, keeps_code: bool) -> tuple[RunCon
 def _check_state_fits(running: RunConfig, meant: RunConfig) -> None:
     """Raises ValueError if the job that the new flags amount to cannot load the snapshot."""
     # --load and its like say only how a new run starts.
-    for name in (name for name in FROM_FLAGS if name not in (*BY_FLAGS, "megatron.load")):
+    free = {*BY_FLAGS, "megatron.load"}
+    if not (running.checkpoint.is_on or meant.checkpoint.is_on):
+        free.add("checkpoint.location")
+    for name in (name for name in FROM_FLAGS if name not in free):
         if (before := value_of(running, name)) != (after := value_of(meant, name)):
             raise ValueError(
                 f"{name} would change from {before} to {after}, by {FROM_FLAGS[name]}, which a "
