@@ -103,17 +103,11 @@ def test_a_job_that_cannot_run_is_refused_once(tmp_path, options, flags, words):
     assert run.exit_code == 2 and run.output.count(words) == 1, run.output
 
 
-@pytest.mark.parametrize(
-    ("text", "words"),
-    [
-        ("import everstep; everstep.train(model=0, data=0, loss=0, config={})", "everstep.train"),
-        ("from megatron.bridge.training.pretrain import pretrain; pretrain(0, 0)", "Bridge"),
-    ],
-)
-def test_other_kinds_of_scripts_are_for_eversteps_loop(tmp_path, text, words):
+def test_a_script_that_calls_everstep_train_is_for_eversteps_loop(tmp_path):
+    text = "import everstep; everstep.train(model=0, data=0, loss=0, config={})"
     (tmp_path / "mine.py").write_text(text)
     run = run_script(tmp_path, "--loop megatron", tmp_path / "mine.py")
-    assert run.exit_code == 2 and words in run.output and "needs --loop everstep" in run.output
+    assert run.exit_code == 2 and "everstep.train, which needs --loop everstep" in run.output
 
 
 ON_THE_OLDEST = """

@@ -13,7 +13,7 @@ import typer
 from everstep.elastic.config.limits import MOST_SAMPLED_TOKENS, read_limited
 from everstep.trainer.cli.exit_codes import refuse
 
-Format = StrEnum("Format", ["hf", "torch_dist"])
+Format = StrEnum("Format", ["hf", "torch_dist", "peft"])
 Precision = StrEnum("Precision", ["bfloat16", "float16", "float32", "float64"])
 RunDir = Annotated[Path, typer.Argument(help="Directory of a run.")]
 Tokenizer = Annotated[
@@ -26,17 +26,30 @@ def export(
         Path, typer.Argument(help="Directory of a run, Megatron's --save, or an iter_N in that.")
     ],
     out: Annotated[Path, typer.Argument(help="The folder to make.")],
-    to: Annotated[Format, typer.Option(help="For Hugging Face, or for Megatron.")],
+    to: Annotated[
+        Format, typer.Option(help="For Hugging Face, for Megatron, or LoRA and DoRA adapters.")
+    ],
     dtype: Annotated[Precision | None, typer.Option(help="By default that of training.")] = None,
     tokenizer: Tokenizer = None,
     optimizer: Annotated[bool, typer.Option(help="Adam's state too, for torch_dist.")] = False,
+    base: Annotated[
+        str | None,
+        typer.Option(help="For peft: the Hugging Face base model; by default that of the run."),
+    ] = None,
 ) -> None:
     """Write the weights of the newest checkpoint for other programs."""
+    if to == "peft" and (dtype or tokenizer or optimizer):
+        refuse("--to peft takes none of --dtype, --tokenizer and --optimizer")
+    if base and to != "peft":
+        refuse(f"--base is only for --to peft, and this is --to {to}")
     from everstep.trainer.weights import commands
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
-        commands.export(run_dir, out, to, dtype, tokenizer, optimizer=optimizer)
+        if to == "peft":
+            commands.export_adapters(run_dir, out, base)
+        else:
+            commands.export(run_dir, out, to, dtype, tokenizer, optimizer=optimizer)
     except (ValueError, OSError) as error:
         refuse(str(error))
 

@@ -29,6 +29,7 @@ from everstep.trainer.data.samples import read_record
 from everstep.trainer.model.described import described
 from everstep.trainer.model.megatron_import import import_megatron
 from everstep.trainer.model.request import request_of
+from everstep.trainer.weights.adapters import Adapters
 from everstep.trainer.weights.hf_export import copy_tokenizer, write_hf
 from everstep.trainer.weights.megatron_checkpoints import (
     TORCH_DIST,
@@ -58,6 +59,8 @@ def export(
     if (iteration := _megatron_checkpoint(run)) is None:
         config, source = _opened(run)
         tokenizer = tokenizer or _tokenizer_of(config)
+    elif Adapters.of(iteration):
+        raise ModelRefused(f"{iteration} has only adapters; export them --to peft")
     elif to == "hf":
         config, source = _opened_megatron(iteration)
     else:
@@ -85,6 +88,19 @@ def export(
         if has_tokenizer:
             copy_tokenizer(Path(file).expanduser(), config, folder)
     print(f"wrote {out}, {'with its' if has_tokenizer else 'without a'} tokenizer")
+
+
+def export_adapters(run: Path, out: Path, base: str | None) -> None:
+    """Write the newest LoRA or DoRA adapters of a run of Megatron Bridge into the new `out`."""
+    iteration = _megatron_checkpoint(run)
+    if iteration is None or (adapters := Adapters.of(iteration)) is None:
+        raise ModelRefused(
+            f"{iteration or run} has no adapters of Megatron Bridge; export a whole model --to hf"
+        )
+    print(f"reading {iteration} with Megatron Bridge, and its base model", file=sys.stderr)
+    with _whole_or_absent(out, 0) as folder:
+        adapters.write(base, folder)
+    print(f"wrote {out}, for peft.PeftModel.from_pretrained")
 
 
 def sample(

@@ -200,15 +200,20 @@ def _of_arguments(folder: Path) -> dict[str, Any]:
     }
 
 
-def _of_run_config(path: Path) -> dict[str, Any]:
+def read_run_config(path: Path) -> dict[str, Any]:
+    """A checkpoint's run_config.yaml; empty if it has none. Raises ModelRefused or OSError."""
     if not path.exists():
         return {}
     try:
         found = yaml.safe_load(read_limited(path))
     except yaml.YAMLError as error:
         raise ModelRefused(f"{path} cannot be read: {error}") from None
+    return found if isinstance(found, dict) else {}
+
+
+def _of_run_config(path: Path) -> dict[str, Any]:
     # It has no model if the script gives pretrain a function that builds one.
-    if not isinstance(found, dict) or not isinstance(model := found.get("model"), dict):
+    if not isinstance(model := read_run_config(path).get("model"), dict):
         return {}
     settings: dict[str, Any] = (model.get("transformer") or {}) | model
     is_silu = "silu" in str(settings.get("activation_func"))

@@ -6,7 +6,6 @@ and the data loaders and the schedule make up the difference.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Iterator
 from copy import copy
 from itertools import chain, islice, repeat
@@ -45,8 +44,6 @@ def install(full_world_size: int) -> Callable[[], Replicas]:
         call.arguments["world_size"] = full_world_size
         return call()
 
-    if not 0 < (real := int(os.environ["WORLD_SIZE"])) <= full_world_size:
-        raise ValueError(f"A job of {full_world_size} ranks cannot shrink to WORLD_SIZE={real}.")
     around(config.ConfigContainer, "get_data_parallel_size", full_size)
     around(pretrain, "runtime_config_update", _pin_bucket_size)
     around(train, "get_data_distribution_group", _counted_group)

@@ -1,0 +1,60 @@
+"""Has Megatron Bridge write the adapters in a checkpoint in the format of Hugging Face's peft."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from pathlib import Path
+from pkgutil import resolve_name
+from typing import Any, Final
+from unittest.mock import patch
+
+import torch
+from safetensors.torch import load_file, save_file
+
+from everstep.trainer.megatron_loop.adapter import workarounds
+from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+
+PRIVATE = (
+    "megatron.bridge.peft.dora_layers:ParallelLinearDoRAAdapter.weight_magnitude",
+    "megatron.bridge.peft.lora:LoRA",
+)
+
+LORA: Final = ("megatron.bridge.peft.lora.LoRA", "megatron.bridge.peft.lora.VLMLoRA")
+DORA: Final = "megatron.bridge.peft.dora.DoRA"
+KINDS: Final = (*LORA, "megatron.bridge.peft.canonical_lora.CanonicalLoRA", DORA)
+WEIGHTS: Final = "adapter_model.safetensors"
+
+
+def write_adapters(checkpoint: Path, kind: str, base: str, out: Path) -> None:
+    """Export the folder of an iteration, whose adapters are of one of the `KINDS`. `base` is the
+    Hugging Face model that they were trained on."""
+    from megatron.bridge import AutoBridge
+    from megatron.bridge.peft import lora
+
+    workarounds.install()
+    exporter = AutoBridge.from_hf_pretrained(base)
+    with ExitStack() as patches:
+        if kind not in LORA:
+            # Bridge takes the adapters of any checkpoint for those of its class LoRA.
+            patches.enter_context(patch.object(lora, "LoRA", resolve_name(kind)))
+        if kind == DORA:
+            around(exporter, "save_hf_adapter", lambda call: _with_magnitudes(exporter, call))
+        exporter.export_adapter_ckpt(checkpoint, out, show_progress=False)
+
+
+@torch.no_grad()
+def _with_magnitudes(exporter: Any, call: Call) -> None:
+    """Bridge leaves out the magnitudes of DoRA. They have one value for each row of the matrix B,
+    so a second export with them in its place splits and names them as peft needs."""
+    call()
+    model, file = call.arguments["model"], Path(call.arguments["path"], WEIGHTS)
+    for module in (each for chunk in model for each in chunk.modules()):
+        if hasattr(module, "weight_magnitude"):
+            module.linear_out.weight.copy_(module.weight_magnitude[:, None])
+    tensors = {name: tensor.clone() for name, tensor in load_file(file).items()}
+    call()
+    for name, tensor in load_file(file).items():
+        if name.endswith("lora_B.weight"):
+            tensors[name.replace("lora_B.weight", "lora_magnitude_vector")] = tensor[:, 0].clone()
+    file.unlink()
+    save_file(tensors, file)

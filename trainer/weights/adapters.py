@@ -1,0 +1,68 @@
+"""The LoRA or DoRA adapters in a checkpoint of Megatron Bridge, and whether peft can have them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, Final
+
+from everstep.ntp.layout.description import ModelRefused
+from everstep.trainer.megatron_loop.adapter import bridge_export
+from everstep.trainer.weights.megatron_model import read_run_config
+
+ROW_PARALLEL: Final = ("linear_proj", "linear_fc2")
+
+
+@dataclass(frozen=True, slots=True)
+class Adapters:
+    """Those in `folder`, which was saved with the ConfigContainer `config`."""
+
+    folder: Path
+    config: dict[str, Any]
+
+    @classmethod
+    def of(cls, folder: Path) -> Adapters | None:
+        """None if the folder of an iteration has a whole model. Raises ModelRefused or OSError."""
+        config = read_run_config(folder / "run_config.yaml")
+        return cls(folder, config) if isinstance(config.get("peft"), dict) else None
+
+    def write(self, base: str | None, out: Path) -> None:
+        """Write them for the Hugging Face model `base`, by default the one that the run names."""
+        kind = str(self.config["peft"].get("_target_"))
+        if kind not in bridge_export.KINDS:
+            known = ", ".join(each.rpartition(".")[2] for each in bridge_export.KINDS)
+            raise ModelRefused(f"{self.folder} has adapters of {kind}; everstep exports {known}")
+        if kind == bridge_export.DORA:
+            self._check_dora()
+        if not (base := base or self._base()):
+            raise ModelRefused(
+                f"{self.folder} does not name the Hugging Face model that its adapters were "
+                "trained on; give its folder or name with --base"
+            )
+        if find_spec("megatron.bridge") is None:
+            raise ModelRefused(
+                "Megatron Bridge exports adapters, and is not installed here; run this command in "
+                "the environment of the job"
+            )
+        bridge_export.write_adapters(self.folder, kind, base, out)
+
+    def _base(self) -> str | None:
+        model, checkpoint = self.config.get("model") or {}, self.config.get("checkpoint") or {}
+        pretrained = checkpoint.get("pretrained_checkpoint")
+        if pretrained and Path(pretrained, "config.json").exists():
+            return str(pretrained)
+        named = (model.get("extra_checkpoint_metadata") or {}) | model
+        return checkpoint.get("hf_source_path") or named.get("hf_model_id")
+
+    def _check_dora(self) -> None:
+        model, targets = self.config.get("model") or {}, self.config["peft"].get("target_modules")
+        tensor = model.get("transformer", model).get("tensor_model_parallel_size", 1)
+        # A pattern may match any layer.
+        cut = [each for each in targets or ROW_PARALLEL if each.endswith((*ROW_PARALLEL, "*"))]
+        if tensor > 1 and cut:
+            raise ModelRefused(
+                f"{self.folder} has DoRA on {', '.join(cut)} at TP{tensor}. Bridge normalizes the "
+                "columns of each rank by themselves there, so peft would compute another model; "
+                "train at TP1, or leave these layers out of target_modules"
+            )
