@@ -14,6 +14,13 @@ def why_no_snapshots(args: Namespace) -> str:
     """Why the job with Megatron's validated `args` takes no snapshots, as a clause for a message.
     It is empty if the job takes them."""
     flags = vars(args)
+    if flags.get("perform_rl_step"):
+        return (
+            "--perform-rl-step reloads its weights from checkpoints when training begins, and has "
+            "rollouts that a recovery loses (redone steps sample new ones)"
+        )
+    if flags.get("logits_save_dir") or flags.get("logits_save_directory"):
+        return "--logits-save-dir keeps the logits since the last save in the ranks' memory"
     for state in "exp_avg", "exp_avg_sq":
         if str(flags.get(f"{state}_dtype")) in ("fp8", "torch.uint8"):
             return f"--{state.replace('_', '-')}-dtype fp8 keeps optimizer state in FP8 tensors"
