@@ -239,7 +239,7 @@ chaos: $(STAMP) planted s3-test conda-test loaders-install nvrx-install ## Kill 
 		tests/unit/burn_in tests/store tests/gloo tests/scripts tests/weights tests/observe tests/released \
 		tests/allocation tests/slurm tests/cuda tests/chaos
 	$(CONDA_PYTEST) -m chaos tests/engine tests/stock tests/megatron_loop
-	$(OLDEST_PYTEST) -m chaos tests/megatron_loop/test_muon.py
+	$(OLDEST_PYTEST) -m chaos tests/megatron_loop/test_muon.py tests/megatron_loop/test_reference_model.py
 	PYTHONPATH=$(CURDIR)/$(NVRX):$(CURDIR)/src $(CONDA)/bin/python -m pytest -q -m chaos \
 		tests/megatron_loop/test_asynchronous_saves.py
 	$(BIN)/python -m tests.emulator --gpus 16 -- \

@@ -86,6 +86,14 @@ class Listener(Protocol):
         """Nothing is left to do for this step; returns whether Megatron is to exit."""
 
 
+def _saves_only_progress(args: Namespace) -> bool:
+    """From 0.20 on, a frozen model saves its iteration and no weights, as in a dump of logits."""
+    from megatron.training import checkpointing
+
+    is_frozen = getattr(args, "freeze_all_layers", False)
+    return is_frozen and hasattr(checkpointing, "read_frozen_resume_iteration")
+
+
 class MegatronLoop:
     """Megatron's loop in this process. Make it before the script runs.
 
@@ -129,6 +137,9 @@ class MegatronLoop:
         """Have Megatron load all of this iteration from --save, whatever the flags say."""
 
         def edit(args: Namespace) -> None:
+            if _saves_only_progress(args):
+                args.override_ckpt_iteration = iteration
+                return
             args.load, args.ckpt_step = args.save, iteration
             args.finetune = args.moe_use_upcycling = False
             args.no_load_optim = args.no_load_rng = None
@@ -147,8 +158,7 @@ class MegatronLoop:
                 raise CheckpointUnusable(f"Megatron found iteration {loaded[0]} there")
             return loaded
 
-        edit_arguments(edit)
-        around(self._training, "load_checkpoint", load)
+        self._edit_own_loads(edit, load)
 
     def load_as_at_first(self, iteration: int) -> None:
         """Have Megatron start as the flags say, though its --load is its --save: the job may have
@@ -164,7 +174,35 @@ class MegatronLoop:
             elif iteration == 0 and latest_iteration(args.load):
                 args.load = None
 
-        edit_arguments(edit)
+        self._edit_own_loads(edit, lambda call: call())
+
+    def _edit_own_loads(
+        self, edit: Callable[[Namespace], None], load: Callable[[Call], Any]
+    ) -> None:
+        """Have `edit` change the flags, and `load` wrap the loads, of the job's own checkpoint.
+
+        Megatron then loads a distillation's teacher and the reference model of RL with some of the
+        same flags, which they must find as they were given.
+        """
+        given: dict[str, Any] = {}
+        edited: dict[str, Any] = {}
+
+        def note_and_edit(args: Namespace) -> None:
+            given.update(ckpt_step=args.ckpt_step, pretrained_checkpoint=args.pretrained_checkpoint)
+            edit(args)
+            edited.update({name: getattr(args, name) for name in given})
+
+        def load_own(call: Call) -> Any:
+            args = self._training.get_args()
+            if getattr(args, "perform_rl_step", False) and args.load is None:
+                return call()
+            vars(args).update(edited)
+            loaded = load(call)
+            vars(args).update(given)
+            return loaded
+
+        edit_arguments(note_and_edit)
+        around(self._training, "load_checkpoint", load_own)
 
     @staticmethod
     def _without_non_persistent_checkpoints() -> AbstractContextManager[Any]:
