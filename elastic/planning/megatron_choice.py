@@ -14,7 +14,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 
+from everstep.elastic.planning import module_choice
 from everstep.elastic.planning.guest_costs import (
     GuestSize,
     guest_memory_problem,
@@ -68,12 +70,14 @@ def choose_replicas(
     """The whole replicas and the guests that `workers` make. `before` are the rows of the newest
     plan, if there is one. `refused` says why there must be no guests now, if so."""
     rules = rules_of(shape)
+    if rules.modules:
+        return _choose_modules(shape, workers, homes)
     why_no_guests = rules.why_no_guests or refused
     has_guests = rules.guests is not None and not why_no_guests
     regrouping = Regrouping(shape, before, workers, homes, intact_first=has_guests)
     whole = regrouping.place_most()
     if whole is None:
-        return _no_plan(shape, len(workers))
+        return _no_plan(shape, fewest_replicas(shape), len(workers))
     if len(whole) == shape.replicas:
         return MegatronChoice(_placement(shape, whole), (), guests=(), throughput=1.0)
     lack = shortage(shape, shape.replicas, len(workers))
@@ -106,6 +110,9 @@ def choose_replicas(
 
 def is_worth_a_restart(shape: JobShape, choice: MegatronChoice, present: Plan) -> bool:
     """Whether all ranks of the `present` plan should restart for `choice`."""
+    if rules_of(shape).modules:
+        preference = partial(module_choice.preference, shape)
+        return preference(choice.placement.rows) > preference(present.rows)
     if rules_of(shape).keeps_every_guest and (choice.guests or present.guests):
         return sum(map(len, choice.placement.rows.values())) > len(present.placement)
     # The pace of guests may have been corrected since the plan was made.
@@ -114,6 +121,17 @@ def is_worth_a_restart(shape: JobShape, choice: MegatronChoice, present: Plan) -
         return gain > shape.rules.least_gain / shape.replicas
     # The throughput of a job without guests depends on no estimate.
     return gain > 0 or (gain == 0 and bool(present.guests))
+
+
+def _choose_modules(shape: JobShape, workers: Workers, homes: Devices) -> MegatronChoice | NoPlan:
+    """The choice for a MIMO job whose modules have GPUs of their own. It has no guests."""
+    rows = module_choice.place_modules(shape, workers, homes)
+    if rows is None:
+        return _no_plan(shape, module_choice.smallest_job(shape), len(workers))
+    lack = shortage(shape, shape.replicas, len(workers))
+    alternatives = (Alternative(Action.SWAP_SPARE, 1.0, lack),) * (len(rows) < shape.replicas)
+    throughput = module_choice.least_throughput(shape, rows)
+    return MegatronChoice(_placement(shape, rows), alternatives, guests=(), throughput=throughput)
 
 
 def _options(shape: JobShape, regrouping: Regrouping, dropping: _Option) -> Iterator[_Option]:
@@ -218,7 +236,7 @@ def _placement(shape: JobShape, rows: Mapping[int, Row]) -> Placement:
     return Placement(dict(sorted(rows.items())), active, (), ())
 
 
-def _no_plan(shape: JobShape, workers: int) -> NoPlan:
+def _no_plan(shape: JobShape, fewest: int, workers: int) -> NoPlan:
     why = rules_of(shape).why_not_fewer
-    lack = shortage(shape, fewest_replicas(shape), workers)
+    lack = shortage(shape, fewest, workers)
     return NoPlan(lack + (f"; it cannot run with fewer replicas: {why}" if why else ""))

@@ -8,6 +8,8 @@ from dataclasses import dataclass
 from everstep.elastic.planning.guest_costs import GuestSize
 from everstep.elastic.planning.job_shape import JobShape, home_devices
 from everstep.elastic.planning.megatron_choice import choose_replicas
+from everstep.elastic.planning.module_choice import describe_modules
+from everstep.elastic.planning.whole_replicas import rules_of
 from everstep.elastic.protocol.plan import Action, NoPlan
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
@@ -16,13 +18,22 @@ from everstep.health.events import DeviceId
 @dataclass(frozen=True, slots=True)
 class Outcome:
     """The job continues with so many `whole` replicas and these `guests`, at this `throughput`.
-    It would have `dropping` without guests. `why_no_guest` is that of a job that drops GPUs."""
+    It would have `dropping` without guests. `why_no_guest` is that of a job that drops GPUs.
+    `modules` describes those of a MIMO model, if they have GPUs of their own."""
 
     whole: int
     guests: tuple[GuestSize, ...]
     throughput: float
     dropping: float
     why_no_guest: str
+    modules: str = ""
+
+
+def single_losses(shape: JobShape, devices: Sequence[DeviceId]) -> dict[str, DeviceId]:
+    """One GPU of each kind, by the words for it. Only the modules of a MIMO model differ."""
+    modules = rules_of(shape).modules
+    of_modules = {f"a GPU of the {each.name} module": devices[each.first] for each in modules}
+    return of_modules or {"a GPU": devices[0]}
 
 
 def outcome_of_loss(
@@ -46,4 +57,5 @@ def outcome_of_loss(
         throughput=after.throughput,
         dropping=next(dropping, after.throughput),
         why_no_guest=after.remark,
+        modules=describe_modules(shape, active),
     )

@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from everstep.elastic.planning.guest_costs import GuestSize, pace, transfer_time
 from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.module_choice import least_throughput
 from everstep.elastic.planning.placement import Row
 from everstep.elastic.planning.whole_replicas import rules_of
 from everstep.elastic.protocol.plan import Plan
@@ -105,6 +106,9 @@ def slowed_time(
 ) -> float:
     """The time of a step on these `rows`, relative to full strength, if some GPUs take so many
     times as long. A slow GPU holds up all whole replicas, or else its guest."""
+    if rules_of(shape).modules:
+        slowest = max(slowness.get(row[0].member.device, 1.0) for row in rows.values())
+        return slowest / least_throughput(shape, rows)
     together = rules_of(shape).replicas_together
     groups: defaultdict[int, list[Row]] = defaultdict(list)
     for replica, row in rows.items():

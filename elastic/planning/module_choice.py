@@ -28,8 +28,8 @@ from everstep.ntp.layout.groups import Coordinate
 MOST_PASSES: Final = 2
 """An encoder replica keeps the activations of all batches that it runs in a round."""
 MOST_READS: Final = 4
-"""A rank reads all batches of each data loader that it needs some of: so many for each that it takes.
-From 8 replicas to 7, that would be 7."""
+"""A rank reads all batches of each data loader that it needs some of, and may read so many for each
+one that it takes. From 8 replicas to 7, that would be 7."""
 
 Counts = Mapping[ModuleGrid, int]
 """The replicas of each module."""
@@ -57,13 +57,13 @@ def smallest_job(shape: JobShape) -> int:
     return min(map(_size, _best_first(shape)))
 
 
-def worth(shape: JobShape, ranks: Collection[int]) -> list[int]:
+def preference(shape: JobShape, ranks: Collection[int]) -> list[int]:
     """Is greater for the plan that `place_modules` prefers, of two with these `ranks`."""
     counts = _counts(shape, ranks)
     return [counts[each] for each in _language_first(shape)]
 
 
-def throughput(shape: JobShape, ranks: Collection[int]) -> float:
+def least_throughput(shape: JobShape, ranks: Collection[int]) -> float:
     """A lower bound, which holds if the encoders are as busy as the language model at first."""
     counts, (language, *encoders) = _counts(shape, ranks), _language_first(shape)
     bridges = (_bridge(each, language, counts[each], counts[language]) for each in encoders)

@@ -10,7 +10,9 @@ from rich.text import Text
 
 from everstep.elastic.planning.guest_costs import guest_bytes, whole_bytes
 from everstep.elastic.planning.job_shape import JobShape, home_devices
-from everstep.elastic.planning.megatron_forecast import Outcome, outcome_of_loss
+from everstep.elastic.planning.megatron_forecast import Outcome, outcome_of_loss, single_losses
+from everstep.elastic.planning.module_grids import ModuleGrid
+from everstep.elastic.planning.whole_replicas import rules_of
 from everstep.elastic.protocol.plan import NoPlan
 from everstep.health.events import DeviceId
 from everstep.health.words import counted, duration
@@ -28,6 +30,10 @@ MODEL = (
     " from the number of microbatches a replica runs. A guest's pace is estimated from its matrix"
     " multiplications and from its transfers at megatron.network_gbps; other communication is left"
     " out. Memory is an estimate for the fullest GPU, without activations."
+)
+OF_MODULES = (
+    "After any failure all ranks restart from the last snapshot in host memory. The throughput is a"
+    " lower bound: it takes the encoders to be as busy as the language model."
 )
 
 
@@ -48,7 +54,7 @@ def forecast_losses(
         draws = [[homes[p] for p in random_places(shape, lose, seed)] for seed in range(seeds)]
         losses = {f"without {counted(lose, 'random GPU')}": draws}
     else:
-        losses = {"if a GPU is lost": [[devices[0]]]}
+        losses = {f"if {gpu} is lost": [[it]] for gpu, it in single_losses(shape, devices).items()}
         if config.cluster.nodes > 1:
             losses["if a node is lost"] = [[each for each in devices if each.node == 0]]
     figures, waits = list[Figure](), False
@@ -61,14 +67,20 @@ def forecast_losses(
             if len(results) == 1 and isinstance(result, Outcome):
                 figures += _memory(shape, result)
     grid = f"TP{shape.tensor} x PP{shape.stages} x {counted(shape.replicas, 'replica')}"
+    grid = ", ".join(map(_grid_of, rules_of(shape).modules)) or grid
     spares = counted(len(devices) - shape.workers, "spare GPU")
     forecast = Group(
         Text(f"{config.job}: Megatron's loop, {grid}, {spares}", style="bold"),
         figure_table((*figures, *_state(config, shape, waits))),
         Text(),
-        Text(MODEL, style="dim"),
+        Text(OF_MODULES if rules_of(shape).modules else MODEL, style="dim"),
     )
     return forecast, not (failed and waits)
+
+
+def _grid_of(module: ModuleGrid) -> str:
+    replicas = counted(module.replicas, "replica")
+    return f"{module.name} TP{module.tensor} x PP{module.stages} x {replicas}"
 
 
 def _results(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 
@@ -10,7 +10,7 @@ from everstep.elastic.planning.explain import slot_name
 from everstep.elastic.planning.forecast import Forecast, ReplicasAlike
 from everstep.elastic.planning.guest_costs import GuestSize
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.megatron_forecast import Outcome, outcome_of_loss
+from everstep.elastic.planning.megatron_forecast import Outcome, outcome_of_loss, single_losses
 from everstep.elastic.protocol.plan import NoPlan
 from everstep.health.events import DeviceId
 from everstep.health.words import counted
@@ -76,8 +76,10 @@ def _failures(forecast: Forecast) -> Iterator[str]:
 
 def after_a_loss(shape: JobShape, devices: Sequence[DeviceId], saves: bool = True) -> str:
     """What a lost GPU leads to on Megatron's own loop. `saves`: the script has a --save."""
-    result = outcome_of_loss(shape, devices, devices[:1])
-    return f"if a GPU is lost, {loss_outcome(shape, result, saves)}"
+    names = defaultdict[str, list[str]](list)
+    for name, lost in single_losses(shape, devices).items():
+        names[loss_outcome(shape, outcome_of_loss(shape, devices, [lost]), saves)].append(name)
+    return "; ".join(f"if {' or '.join(lost)} is lost, {then}" for then, lost in names.items())
 
 
 def loss_outcome(shape: JobShape, outcome: Outcome | NoPlan, saves: bool) -> str:
@@ -87,6 +89,9 @@ def loss_outcome(shape: JobShape, outcome: Outcome | NoPlan, saves: bool) -> str
         return f"the job {waits}: {outcome.reason}"
     if outcome.whole == shape.replicas:
         return "spares take the lost ranks, and the job continues at full speed"
+    if outcome.modules:
+        speed = f"at {outcome.throughput:.0%} of its throughput or more"
+        return f"the job continues with {outcome.modules} and the same global batch, {speed}"
     replicas = f"the job continues with {outcome.whole} of {shape.replicas} replicas"
     speed = f"and the same global batch, at {outcome.throughput:.0%} of its throughput"
     if not outcome.guests:

@@ -10,6 +10,8 @@ from everstep.trainer.config.run import RunConfig
 
 def why_fixed(config: RunConfig) -> str:
     """Why the job cannot change its size; empty if it can."""
+    if config.megatron.modules:
+        return "each module of its MIMO model has a number of its own"
     return config.megatron.why_not_fewer or ""
 
 

@@ -57,7 +57,7 @@ def encoder_step(
 
 
 def _join(outputs: Mapping[int, Tensor], deliveries: Deliveries, parts: int, bridge: Any) -> Tensor:
-    """In the full job, each of the `outputs` goes to so many language replicas as it has `parts`."""
+    """In the full job, each of the `outputs` is split into so many `parts`."""
     axis = bridge._batch_dim
 
     def rows(piece: Piece) -> Tensor:

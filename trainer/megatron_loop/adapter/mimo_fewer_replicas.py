@@ -34,7 +34,7 @@ PRIVATE = (
 
 
 def install(modules: Sequence[ModuleGrid], kept: Collection[int]) -> Callable[[], Replicas]:
-    """Make the script train as the job of these `modules` would, on the ranks that are `kept` of it.
+    """Make the script train as the job of `modules` would, on those of its ranks that are `kept`.
     Call this before the script is imported. Returns what says which microbatches this rank takes.
     """
     from megatron.core.models.mimo import MimoModel

@@ -56,7 +56,7 @@ class Grids:
 
     @property
     def ranks_together(self) -> int:
-        """The number of ranks is a multiple of this, or the grids of colocated modules do not fit."""
+        """The grids of colocated modules need a multiple of so many ranks."""
         return lcm(*(_ranks_together(grid) for grid in self.all))
 
     def why_not_fewer(self, args: Namespace) -> str:
@@ -118,6 +118,6 @@ def _module(name: str, grid: Any) -> ModuleGrid:
 
 
 def _ranks_together(grid: Any) -> int:
-    """The ranks of a stage that make one replica in each of the grid's views, such as the experts'."""
+    """The ranks of a stage that make whole replicas in all views, such as that of the experts."""
     views = grid._views.values()
     return lcm(*(prod(view.shape[: replica_axis(view.dim_names)]) for view in views))
