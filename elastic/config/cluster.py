@@ -85,6 +85,10 @@ class ClusterConfig(Settings):
         """Number of devices in the cluster, spares included."""
         return self.nodes * self.devices_per_node
 
+    def nodes_with(self, further: int) -> int:
+        """The nodes for so many `further` devices than these, which may be negative."""
+        return self.nodes + -(-further // self.devices_per_node)
+
 
 class ParallelConfig(Settings):
     """The shape of the job at full strength."""
@@ -142,10 +146,10 @@ class ParallelConfig(Settings):
         return self.max_replicas or self.replicas
 
 
-def most_nodes(cluster: ClusterConfig, parallel: ParallelConfig) -> int:
-    """The nodes of the job at its largest size."""
-    further = (parallel.most_replicas - parallel.replicas) * parallel.tensor * parallel.pipeline
-    return cluster.nodes + -(-further // cluster.devices_per_node)
+def nodes_for(cluster: ClusterConfig, parallel: ParallelConfig, replicas: int = 0) -> int:
+    """The nodes of the job and its spares with so many `replicas`; 0: at its largest size."""
+    further = (replicas or parallel.most_replicas) - parallel.replicas
+    return cluster.nodes_with(further * parallel.tensor * parallel.pipeline)
 
 
 def check_cluster(cluster: ClusterConfig, parallel: ParallelConfig) -> None:

@@ -291,7 +291,7 @@ def plan_entry(
                 for each in plan.alternatives
             ],
             "digest": plan.digest,
-            **({"resized_to": plan.resized_to} if plan.resized_to else {}),
+            **({"full_replicas": plan.full_replicas} if plan.full_replicas else {}),
             **_teams(plan),
             **_snapshots(plan),
         },
@@ -333,6 +333,10 @@ def _teams(plan: Plan) -> dict[str, object]:
         return {}
     members = (plan.by_team.get(team, ()) for team in range(teams.replicas // teams.size))
     active = [sum(each.degree for each in team) for team in members]
+    # Below its largest size, the job does not lack the teams that it has no room for.
+    empty = [team for team, slots in enumerate(active) if not slots]
+    for team in empty[::-1][: len(active) - (plan.full_replicas or teams.replicas) // teams.size]:
+        del active[team]
     return {"teams": active, "team_slots": teams.size * plan.layout.tp_base}
 
 

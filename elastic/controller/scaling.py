@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from everstep.elastic.controller.events import Effect, JournalEntry, Send
-from everstep.elastic.planning.job_shape import JobShape, ReplicaRange, home_devices
+from everstep.elastic.planning.job_shape import ReplicaRange, home_devices
 from everstep.elastic.planning.sizes import (
     nodes_to_keep,
     range_of,
@@ -63,7 +63,7 @@ class Scaling:
         self._state = ScaleState(replicas=self._range.first)
         self._packed_for: tuple[str, int] | None = None
         self.vacated: frozenset[DeviceId] = frozenset()
-        job.shape = self._sized(job.plan.resized_to if job.plan else 0)
+        job.shape = dataclasses.replace(job.shape, replicas=self._planned_size)
         first = devices[: self._needed_devices]
         self.nodes_at_start = len({device.node for device in first})
         job.members.expect(home_devices(job.shape, first), self.nodes_at_start)
@@ -73,7 +73,7 @@ class Scaling:
     ) -> list[Effect]:
         """Continue from what an earlier leader stored, once the job's members are known."""
         self._state = state or self._state
-        if self._job.plans and (state or self._job.shape.resized_to):
+        if self._job.plans and (state or self._planned_size != self._range.first):
             self._choose_nodes(now)
         known: list[Effect] = [scale_entry(state)] if state else []
         return known + (self.record_request(request) if request else [])
@@ -94,7 +94,7 @@ class Scaling:
     def resize(self, now: float) -> None:
         """Give the generation that is being announced the size that the job should have now."""
         if (replicas := self._target(now)) != self._job.shape.replicas:
-            self._job.shape = self._sized(replicas)
+            self._job.shape = dataclasses.replace(self._job.shape, replicas=replicas)
             self._pack(now)
 
     def announce_if_due(self, now: float) -> list[Effect]:
@@ -120,15 +120,15 @@ class Scaling:
     def hand_to(self, plan: Plan) -> Plan:
         """`plan` with the job's size. If that is new, its action and its reason say so."""
         job = self._job
-        before, size = job.plan.resized_to if job.plan else 0, job.shape.resized_to
-        if size == before:
-            return replace(plan, resized_to=size) if size else plan
-        change = self._change(before or self._range.first, job.shape.replicas)
+        before, size = self._planned_size, job.shape.full_replicas
+        if before == job.shape.replicas:
+            return replace(plan, full_replicas=size) if size else plan
+        change = self._change(before, job.shape.replicas)
         if len(plan.placement) == job.shape.workers:
             # The reason begins with the places that changed, as if they had failed or returned.
             plan = replace(plan, reason=plan.reason.partition("; ")[2], throughput=1.0)
         action = plan.action if plan.goes_back else Action.RESIZE
-        return replace(plan, resized_to=size, action=action, reason=f"{change}; {plan.reason}")
+        return replace(plan, full_replicas=size, action=action, reason=f"{change}; {plan.reason}")
 
     def _target(self, now: float) -> int:
         """The size that the job should have now."""
@@ -159,6 +159,11 @@ class Scaling:
     def _range(self) -> ReplicaRange:
         assert self._job.shape.scaling is not None
         return self._job.shape.scaling
+
+    @property
+    def _planned_size(self) -> int:
+        plan = self._job.plan
+        return (plan.full_replicas if plan else 0) or self._range.first
 
     @property
     def may_change(self) -> bool:
@@ -206,11 +211,6 @@ class Scaling:
         nodes = {device.node for device in devices[: self._needed_devices]}
         job.members.expect(home_devices(job.shape, devices), len(nodes))
         return kept
-
-    def _sized(self, replicas: int) -> JobShape:
-        """The job with so many replicas; 0: with its first size."""
-        replicas = replicas or self._range.first
-        return dataclasses.replace(self._job.shape, replicas=replicas)
 
     def _change(self, before: int, after: int) -> str:
         why = f"nodes have {'joined' if after > before else 'left'}"

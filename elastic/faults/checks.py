@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable
 
 from everstep.elastic.checkpoint.manifest import StateKind
 from everstep.elastic.config.checkpoint import CheckpointConfig
-from everstep.elastic.config.cluster import ClusterConfig, ParallelConfig
+from everstep.elastic.config.cluster import ClusterConfig, ParallelConfig, nodes_for
 from everstep.elastic.config.faults import FaultsConfig
 from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.faults.network import check_network
@@ -169,12 +169,12 @@ def _outside_shape(
     match target:
         case SlotTarget():
             bounds = (
-                ("replica", target.replica, parallel.replicas),
+                ("replica", target.replica, parallel.most_replicas),
                 ("stage", target.stage, parallel.pipeline),
                 ("slot", target.slot, parallel.tensor),
             )
         case NodeTarget() | ComponentTarget():
-            bounds = (("node", target.node or 0, cluster.nodes),)
+            bounds = (("node", target.node or 0, nodes_for(cluster, parallel)),)
         case SampleTarget():
             bounds = (("samples", max(target.samples), samples),)
     for name, value, size in bounds:

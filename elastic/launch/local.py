@@ -11,6 +11,7 @@ import asyncio
 import os
 import signal
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,7 @@ from everstep.elastic.controller.events import Finish
 from everstep.elastic.faults.network import Loopback
 from everstep.elastic.launch.init_process import init_duties
 from everstep.elastic.launch.injections import relayed
+from everstep.elastic.launch.local_nodes import LocalNode, follow_size
 from everstep.elastic.launch.metrics import ProcessMetrics
 from everstep.elastic.launch.run_spec import RunSpec, make_candidate, node_spec
 from everstep.elastic.launch.signals import StopHandler, stop_signals
@@ -67,9 +69,11 @@ async def _run(run: RunSpec, listener: Listener) -> RunResult:
     if run.restart is not None:
         await run.restart.prepare(store, run.job)
         listener("restart", run.restart.record(run.run_dir, len(run.devices), clock))
-    nodes = sorted({device.node for device in run.devices})
-    specs = [node_spec(run, node, LOOPBACK, clock) for node in nodes]
-    agents = [Agent(spec, store, spawner) for spec in specs]
+    agents: list[Agent] = []
+    nodes = [
+        LocalNode(partial(Agent, spec, store, spawner), agents, spec.node < run.cluster.nodes)
+        for spec in (node_spec(run, node, LOOPBACK, clock) for node in run.all_nodes)
+    ]
     metrics = ProcessMetrics(run, run.metrics.port)
     candidate = make_candidate(run, store, "launcher", metrics.beside(listener), clock)
     loop = asyncio.get_running_loop()
@@ -81,9 +85,11 @@ async def _run(run: RunSpec, listener: Listener) -> RunResult:
     served = metrics.served(clock.now, lambda: candidate.leads, agents)
     async with init_duties(), served, spawner, relayed(run, store, lambda: candidate.leads):
         striking = asyncio.create_task(_strike(run, store, clock))
-        finish = await _run_all(candidate, agents, run.logs)
+        scaling = asyncio.create_task(follow_size(run, store, lambda n, on: nodes[n].switch(on)))
+        finish = await _run_all(candidate, nodes, run.logs)
         metrics.job_is_over = True
         striking.cancel()
+        scaling.cancel()
     return RunResult(finish.outcome, finish.reason, read_summary(run.run_dir))
 
 
@@ -95,10 +101,10 @@ async def _strike(run: RunSpec, store: Store, clock: JobClock) -> None:
         await follow(tail, strikes)
 
 
-async def _run_all(candidate: Candidate, agents: list[Agent], logs: Path) -> Finish:
+async def _run_all(candidate: Candidate, nodes: list[LocalNode], logs: Path) -> Finish:
     """Run the candidate and the agents until it ends; an agent that fails first ends the run."""
     leading = asyncio.create_task(candidate.run())
-    serving = [asyncio.create_task(agent.run()) for agent in agents]
+    serving = [asyncio.create_task(node.run()) for node in nodes]
     try:
         await asyncio.wait([leading, *serving], return_when=asyncio.FIRST_COMPLETED)
         for task in serving:
@@ -107,6 +113,8 @@ async def _run_all(candidate: Candidate, agents: list[Agent], logs: Path) -> Fin
                 candidate.stop(StopRequested(log_error(error, logs), "failed"))
         return await leading
     finally:
+        for node in nodes:
+            node.end()
         # Agents end by themselves when the controller ends the job; cancelling covers the rest.
         if leading.done() and not leading.cancelled() and leading.exception() is None:
             await asyncio.wait(serving, timeout=AGENT_STOP_SECONDS)

@@ -35,11 +35,12 @@ class ProcessMetrics:
         """To be set when the job has ended: Prometheus is to see that."""
         self._run = run
         self._port = port
+        self._flops = run.flops_per_token, run.peak_flops, run.shape.replicas
         self._job: JobMetrics | None = None
         if port:
             from everstep.elastic.metrics.job_metrics import JobMetrics
 
-            self._job = JobMetrics(version("everstep"), run.flops_per_token, run.peak_flops)
+            self._job = JobMetrics(version("everstep"), *self._flops)
 
     def beside(self, listener: Listener) -> Listener:
         """A listener of the leader's recorder that also tells the metrics."""
@@ -73,7 +74,7 @@ class ProcessMetrics:
         """
         run = self._run
         curves = [
-            CurveLog(tool, run.run_dir, leads, run.flops_per_token, run.peak_flops)
+            CurveLog(tool, run.run_dir, leads, *self._flops)
             for tool in run.curves
             if leads is not None and find_spec(tool) is not None
         ]

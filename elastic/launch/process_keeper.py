@@ -3,7 +3,8 @@
 Restart policy. A process that exits by itself is not started again: either the job is over, or it
 cannot take part, and its log says why. One that was killed by a signal is started again after
 RESTART_SECONDS, as under any cluster manager, unless its restart is held back (`hold_restart`) or
-the job is over (`end_restarts`).
+the job is over (`end_restarts`). The agent of a node that the job does not need at its present size
+is switched off.
 """
 
 from __future__ import annotations
@@ -54,15 +55,21 @@ class ProcessKeeper:
         self._process: asyncio.subprocess.Process | None = None
         self._may_start = asyncio.Event()
         self._may_start.set()
-        self._restarts_ended = False
+        self._is_on = asyncio.Event()
+        self._is_on.set()
+        self._restarts_ended = self._is_leaving = False
 
     async def run(self) -> None:
         """Keep it running; kill it when cancelled. Raises ProcessRefused if it cannot take part."""
         while True:
             await self._may_start.wait()
+            await self._is_on.wait()
             if self._restarts_ended:
                 return
             status = await self._run_once()
+            if self._is_leaving:
+                self._is_leaving = False
+                continue
             leave_codes = self.spec.leave_codes
             self.has_left = status in leave_codes
             if status == REFUSED or (status > 0 and leave_codes and not self.has_left):
@@ -79,6 +86,13 @@ class ProcessKeeper:
         """Whether its process runs, or is stopped by SIGSTOP."""
         return self._process is not None and self._process.returncode is None
 
+    def switch(self, on: bool) -> None:
+        """Start it, once it has ended; or ask it to end, and leave it down."""
+        self._is_on.set() if on or self._restarts_ended else self._is_on.clear()
+        if not on and self.is_up and not self._is_leaving:
+            self._is_leaving = True
+            self.send(signal.SIGTERM)
+
     def hold_restart(self) -> None:
         """Do not start it again until `allow_restart`."""
         self._may_start.clear()
@@ -90,6 +104,7 @@ class ProcessKeeper:
     def end_restarts(self) -> None:
         """Do not start it again, as the job is over."""
         self._restarts_ended = True
+        self._is_on.set()
         self._may_start.set()
 
     def send(self, number: signal.Signals) -> None:

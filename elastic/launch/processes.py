@@ -3,7 +3,7 @@
 The launcher starts what would be started on many hosts elsewhere, the same commands with the same
 arguments, and does what a cluster manager does there: it restarts a process that is killed before
 the job is over (`elastic.launch.process_keeper`). An agent that left on request is not restarted,
-and the job goes on without it; the launcher itself requests none to leave. Besides, it injects the
+and the job goes on without it, unless the launcher asked as the job was scaled down. It injects the
 faults of components (`elastic.launch.strikes`) and shows the progress that the run's files record.
 A slow launcher slows nothing. If it dies, all its processes end with it.
 
@@ -28,6 +28,7 @@ from everstep.elastic.launch.init_process import init_duties
 from everstep.elastic.launch.injections import pass_injected
 from everstep.elastic.launch.job_end import END_SECONDS, JobEnd, cancel
 from everstep.elastic.launch.local import RunResult
+from everstep.elastic.launch.local_nodes import follow_size
 from everstep.elastic.launch.metrics import ProcessMetrics
 from everstep.elastic.launch.notices import pass_notices
 from everstep.elastic.launch.process_keeper import ProcessKeeper, ProcessRefused, ProcessSpec
@@ -70,7 +71,7 @@ def run_processes(
 
 def _network(run: RunSpec) -> Network:
     cuts = run.may_be_cut or any(fault.kind is FaultInjection.PARTITION for fault in run.faults)
-    return PrivateNetwork({device.node for device in run.devices}) if cuts else Loopback()
+    return PrivateNetwork(set(run.all_nodes)) if cuts else Loopback()
 
 
 async def _run(
@@ -111,11 +112,18 @@ async def _run(
             spec.name: ProcessKeeper(spec, run.logs, whole)
             for spec in make_specs(endpoints, network)
         }
+
+        def switch(node: int, on: bool) -> None:
+            processes[f"agent{node}"].switch(on)
+
+        for node in run.all_nodes[run.cluster.nodes :]:
+            switch(node, False)
         strikes = ComponentStrikes(run.faults_left, run.job, store, processes, etcd, network, clock)
         metrics = ProcessMetrics(run, run.metrics.port)
         noting = pass_notices(store, run.job, metrics.beside(listener))
         beside = [
             asyncio.create_task(noting),
+            asyncio.create_task(follow_size(run, store, switch)),
             asyncio.create_task(pass_injected(store, run.job, strikes.add)),
         ]
         if etcd is not None:

@@ -77,8 +77,18 @@ class RunSpec:
 
     @property
     def devices(self) -> tuple[DeviceId, ...]:
-        """All devices, in order; those beyond the grid are spares."""
+        """The devices that the job starts with, in order; those beyond the grid are spares."""
         return cluster_devices(self.cluster.nodes, self.cluster.devices_per_node)
+
+    @property
+    def all_nodes(self) -> range:
+        """The nodes of the job at its largest size."""
+        return range(self.nodes_for(self.shape.most_replicas))
+
+    def nodes_for(self, replicas: int) -> int:
+        """How many nodes the job and its spares need with so many replicas."""
+        shape = self.shape
+        return self.cluster.nodes_with((replicas - shape.replicas) * shape.tensor * shape.stages)
 
     @property
     def faults_left(self) -> tuple[Fault, ...]:
@@ -104,7 +114,7 @@ def node_spec(run: RunSpec, node: int, host: str, clock: JobClock, kube_node: st
         job=run.job,
         node=node,
         host=host,
-        devices=tuple(device for device in run.devices if device.node == node),
+        devices=tuple(DeviceId(node, index) for index in range(run.cluster.devices_per_node)),
         health=run.health,
         faults=run.faults,
         logs=run.logs,
@@ -134,7 +144,8 @@ def make_candidate(
     checkpoint = run.checkpoint
 
     def make_controller(recorded: JobSnapshot, now: float) -> Controller:
-        return Controller(run.shape, run.devices, run.health, now, recorded, checkpoint, run.rerun)
+        devices = cluster_devices(len(run.all_nodes), run.cluster.devices_per_node)
+        return Controller(run.shape, devices, run.health, now, recorded, checkpoint, run.rerun)
 
     def open_recorder(controller: Controller) -> Recorder:
         faults = tuple(fault.id for fault in run.faults)

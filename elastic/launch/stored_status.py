@@ -51,6 +51,7 @@ async def stored_status(store: Store, job: str, now: float) -> JobStatus:
         condition, reason = Condition(slow.activity), described(slow)
     placed = {each.member for each in plan.placement} if plan is not None else set()
     snapshots = plan.snapshots if plan is not None else None
+    asked = snapshot.scale if snapshot.scale and snapshot.scale.wanted else None
     return JobStatus(
         job=job,
         condition=condition,
@@ -86,6 +87,9 @@ async def stored_status(store: Store, job: str, now: float) -> JobStatus:
         snapshot_copies=None if snapshots is None else 2 if snapshots.buddies else 1,
         guests=tuple(guests_of(plan)) if plan is not None else (),
         why_no_guests=_why_no_guests(snapshot, snapshots.why_no_guests if snapshots else ""),
+        replicas=plan.full_replicas or None if plan is not None else None,
+        wanted_replicas=asked.wanted if asked else None,
+        wanted_reason=asked.reason if asked else None,
     )
 
 

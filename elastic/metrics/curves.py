@@ -32,7 +32,8 @@ _log = logging.getLogger(__name__)
 class CurveLog(threading.Thread):
     """Writes the curves of the run in `run_dir` for `tool` while `leads` says so, until `finish`.
 
-    `flops_per_token` and `peak_flops` are those of `elastic.launch.run_spec.RunSpec`.
+    `flops_per_token` and `peak_flops` are those of `elastic.launch.run_spec.RunSpec`, for the
+    `replicas` that the job starts with.
     """
 
     def __init__(
@@ -42,11 +43,13 @@ class CurveLog(threading.Thread):
         leads: Callable[[], bool],
         flops_per_token: float,
         peak_flops: float | None,
+        replicas: int = 1,
     ) -> None:
         super().__init__(name=tool, daemon=True)
         self._run_dir = run_dir
         self._leads = leads
         self._flops_per_token, self._peak_flops = flops_per_token, peak_flops
+        self._first_replicas = self._replicas = replicas
         self._reader = RunReader(run_dir)
         self._is_over = threading.Event()
         self._job = "job"
@@ -127,6 +130,8 @@ class CurveLog(threading.Thread):
         batch = next(self._reader.batches(), None)
         if batch is not None and batch[0] == "start":
             self._job = batch[1][0].get("job", self._job)
+        if batch is not None and batch[0] == "plan":
+            self._replicas = batch[1][-1].get("full_replicas", self._first_replicas)
         return batch
 
     def _read_batch(self) -> bool:
@@ -157,7 +162,8 @@ class CurveLog(threading.Thread):
                     yield "speed/tokens_per_second", fields["tokens"] / seconds
                     if self._peak_flops is not None:
                         done = self._flops_per_token * fields["tokens"] / seconds
-                        yield "speed/model_flops_utilization", done / self._peak_flops
+                        size = self._replicas / self._first_replicas
+                        yield "speed/model_flops_utilization", done / self._peak_flops / size
             case "checkpoint":
                 yield f"saves/{fields['tier']}_seconds", fields["seconds"]
                 yield f"saves/{fields['tier']}_seconds_standing_still", fields["stall_seconds"]

@@ -48,13 +48,15 @@ NO_COPY, ROLLBACK = "no_copy", "rollback"
 
 class JobMetrics:
     """The series of one job. `flops_per_token` are those of forward and backward, and `peak_flops`
-    what all devices of the job could do in a second; None if that is not known.
+    what the devices of its first `replicas` could do in a second; None if that is not known.
 
     One thread may add entries while others read.
     """
 
-    def __init__(self, version: str, flops_per_token: float, peak_flops: float | None) -> None:
-        self._version = version
+    def __init__(
+        self, version: str, flops_per_token: float, peak_flops: float | None, replicas: int = 1
+    ) -> None:
+        self._version, self._replicas = version, replicas
         self._flops_per_token, self._peak_flops = flops_per_token, peak_flops
         self._lock = threading.Lock()
         self._figures = JobFigures()
@@ -190,7 +192,8 @@ class JobMetrics:
             if self._peak_flops is not None and line["seconds"]:
                 done = self._flops_per_token * line["tokens"] / line["seconds"]
                 text = "Operations that the newest step needed over what all devices could do."
-                yield gauge("model_flops_utilization_ratio", text, done / self._peak_flops)
+                size = (self._figures.replicas or self._replicas) / self._replicas
+                yield gauge("model_flops_utilization_ratio", text, done / self._peak_flops / size)
         # Where saves have only failed so far, the job's start stands for the last one.
         saved = dict.fromkeys(self._unsaved, self._figures.started_at)
         saved |= {tier: entry["at"] for tier, entry in self._figures.saved.items()}
@@ -297,11 +300,10 @@ class JobMetrics:
         figures, plan = self._figures, self._figures.plan
         ready = sum(map(len, figures.ready.values()))
         # Without spare devices, a worker has no slot only until the next plan.
-        has_spares = figures.workers > len(figures.members)
         slots = {
             "active": figures.active,
             "vacant": len(figures.members) - figures.active,
-            "spare": max(0, ready - figures.active) if has_spares else 0,
+            "spare": max(0, ready - figures.active) if figures.has_spares else 0,
             "quarantined": len(figures.quarantined),
         }
         text = "Slots with and without a worker, workers without a slot, devices in quarantine."

@@ -171,9 +171,10 @@ class JobShape:
         return self.scaling.most if self.scaling else self.replicas
 
     @property
-    def resized_to(self) -> int:
+    def full_replicas(self) -> int:
         """As in a plan."""
-        return self.replicas if self.scaling and self.replicas != self.scaling.first else 0
+        first = self.scaling.first if self.scaling else self.replicas
+        return 0 if first == self.replicas == self.most_replicas else self.replicas
 
     @property
     def workers(self) -> int:

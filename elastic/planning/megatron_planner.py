@@ -168,7 +168,7 @@ def _plan(shape: JobShape, situation: Situation, restart: Restart) -> Plan | NoP
     refused = rules_of(shape).why_no_guests or situation.guests_refused
     paused = "the ranks only save" if restart.saves_first else situation.guests_paused
     # At a new size the ranks are placed anew, so that those of a group are next to each other.
-    staying = before if previous and previous.resized_to == shape.resized_to else {}
+    staying = before if previous and previous.full_replicas == shape.full_replicas else {}
     choice = choose_replicas(shape, staying, workers, situation.homes, refused or paused)
     if isinstance(choice, NoPlan):
         return choice

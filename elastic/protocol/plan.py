@@ -186,7 +186,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
     long as no step leaves any to the next one (`elastic.protocol.data_order`). `teams` are those of
     the job, if it has any: a context group then computes the shares of all its replicas together.
     Only plans for Megatron's own loop have `snapshots`. Nothing moves between their workers.
-    `resized_to` is the job's number of replicas at full strength; 0 while it has its first size.
+    `full_replicas` is the job's present size; 0 if that is both its first and its largest.
 
     Processes of two versions work together while a new one is rolled out, and fields are known by
     their places. So none is removed; a new one comes last, here and in
@@ -207,7 +207,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
     first_sample: int | None = None
     teams: Teams | None = None
     snapshots: SnapshotPlan | None = None
-    resized_to: int = 0
+    full_replicas: int = 0
 
     def __post_init__(self) -> None:
         # A job may have a hundred thousand places, so the loops over them are left to C.
@@ -280,8 +280,8 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
             del encoded["teams"]
         if self.snapshots is None:
             del encoded["snapshots"]
-        if not self.resized_to:
-            del encoded["resized_to"]
+        if not self.full_replicas:
+            del encoded["full_replicas"]
         encoded["layout"] = _brief(self.layout)
         encoded["source_layout"] = _brief(self.source_layout, self.layout)
         # The places follow from the layout.

@@ -61,7 +61,7 @@ class PlanChange(Decision, frozen=True, tag=True, array_like=True, kw_only=True)
     draws_by_counters: bool = False
     first_sample: int | None = None
     snapshots: SnapshotPlan | None = None
-    resized_to: int = 0
+    full_replicas: int = 0
 
 
 def difference(base: Plan, plan: Plan) -> PlanChange | None:
@@ -86,7 +86,7 @@ def difference(base: Plan, plan: Plan) -> PlanChange | None:
         draws_by_counters=plan.draws_by_counters,
         first_sample=plan.first_sample,
         snapshots=plan.snapshots,
-        resized_to=plan.resized_to,
+        full_replicas=plan.full_replicas,
     )
 
 
@@ -115,7 +115,7 @@ def changed(base: Plan, change: PlanChange) -> Plan:
         first_sample=change.first_sample,
         teams=base.teams,
         snapshots=change.snapshots,
-        resized_to=change.resized_to,
+        full_replicas=change.full_replicas,
     )
     if plan.digest != change.digest:
         raise ValueError(

@@ -7,7 +7,7 @@ report all take what they show from here, so that no two of them disagree.
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 
@@ -75,6 +75,15 @@ _AT_ITS_STEP = ("resumed", "non_finite")
 _NEXT_PHASE = {"rebuild": "resharding", "reshard": "resuming"}
 
 
+def of_size(members: Mapping[str, str | None], replicas: int) -> dict[str, str | None]:
+    """The workers by slot of a job with so many replicas. Those that it had at a larger size are
+    not vacant."""
+    numbers = {place: int(place.split()[1]) for place in members}
+    active = {numbers[place] for place, member in members.items() if member}
+    kept = set(sorted(set(numbers.values()), key=lambda n: (n not in active, n))[:replicas])
+    return {place: member for place, member in members.items() if numbers[place] in kept}
+
+
 @dataclass(slots=True)
 class JobFigures:
     """The figures of one run.
@@ -125,6 +134,12 @@ class JobFigures:
     """Why damaged replicas are dropped under Megatron's loop; None: they may run as guests."""
     updated: Entry = field(default_factory=dict)
     """The settings that `everstep update` has changed, by their dotted names."""
+    replicas: int | None = None
+    """The job's present size, unless that is both its first and its largest."""
+    asked: Entry | None = None
+    """The entry of the request for a size that holds, if there is one."""
+    has_spares: bool = False
+    """Whether the job was started with more devices than its first plan uses."""
     waits_until: float = 0.0
     """Until when the job waits for devices, if it does."""
     unknown: Counter[str] = field(default_factory=Counter)
@@ -201,6 +216,10 @@ class JobFigures:
                 self.script_error = fields
             case "update_applied":
                 self.updated = fields["settings"]
+            case "scale_requested":
+                self.asked = fields if fields["wanted"] else None
+            case "drained":
+                self.ready.pop(fields["node"], None)
             case "guests_refused":
                 self.why_no_guests = fields["reason"]
             case "waiting_for_devices":
@@ -256,6 +275,7 @@ class JobFigures:
         ):
             known.clear()
         self.active, self.slow_user_code = 0, None
+        self.replicas = self.asked = None
         reason = "it was started again" if event == "restart" else self.reason
         self._enter(Condition.STARTING, fields["at"], reason, PHASES[0])
 
@@ -266,9 +286,15 @@ class JobFigures:
         self.plan, self.phase = plan, "rebuilding"
         self.snapshot_interval, self.waits_until = 1.0, 0.0
         self.why_no_guests = plan.get("why_no_guests")
+        is_first = not self.members
         for place, member in plan["slots"].items():
             self.active += (member is not None) - (self.members.get(place) is not None)
             self.members[place] = member
+        if is_first:
+            self.has_spares = self.workers > len(self.members)
+        self.replicas = plan.get("full_replicas")
+        if self.replicas:
+            self.members = of_size(self.members, self.replicas)
 
     def _add_steps(self, lines: Sequence[Entry]) -> None:
         """Take steps into account, and keep the accounts of each minute of the last hour."""

@@ -9,7 +9,8 @@ when the next one is known; by then all marks of its time are there, in whatever
 
 Validation aside, the time left between two commits is work. Up to the median of steps with all
 devices it is productive. The rest is the price of missing devices, or the job was slow. Work that a
-failure threw away is redone, and so is that of committed steps which a restore took back.
+failure threw away is redone, and so is that of committed steps which a restore took back. The
+median begins anew when the job is scaled.
 """
 
 from __future__ import annotations
@@ -137,6 +138,9 @@ class Ledger:
     # Seconds that training stood still for the save of a step.
     _stalls: dict[int, float] = field(default_factory=dict)
     _throughputs: dict[int, float] = field(default_factory=dict)
+    # The job's size by generation, and that of the steps in `_usual`; 0 for a job of one size.
+    _sizes: dict[int, int] = field(default_factory=dict)
+    _size: int = 0
     _usual: RunningMedian = field(default_factory=RunningMedian)
     # By committed step, what its work was worth. Python 3.11 cannot evaluate `array[float]`.
     _worth: dict[State, array] = field(  # type: ignore[type-arg]
@@ -229,6 +233,7 @@ class Ledger:
     def _plan(self, plan: Entry) -> None:
         # Plans of earlier versions lack some of these.
         self._throughputs[plan["generation"]] = plan.get("throughput", 1.0)
+        self._sizes[plan["generation"]] = plan.get("full_replicas", 0)
         self.late_steps = LATE_STEPS if "snapshot_copies" in plan else 0.0
         if not self._has_begun:
             self._settled_to = min(self._launched_at, plan["at"])
@@ -250,6 +255,8 @@ class Ledger:
         self._settle_next(
             _Commit(line["at"], step, has_all, valid_seconds=valid, save_seconds=save)
         )
+        if (size := self._sizes.get(line["generation"], 0)) != self._size:
+            self._size, self._usual = size, RunningMedian()
 
     def _start_again(self, at: float) -> None:
         """The job was started again, after an end or none."""

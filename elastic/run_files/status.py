@@ -46,7 +46,8 @@ class JobStatus(msgspec.Struct, frozen=True):
     `snapshot_copies` nodes and are taken every `snapshot_interval` steps, and `script_error` is the
     last exception of the script. `guests` are as in the journal's entry of the plan, and
     `why_no_guests` says why damaged replicas are dropped instead. A job that takes no snapshots has
-    0 copies, and `why_no_snapshots`.
+    0 copies, and `why_no_snapshots`. `replicas` is the size of a job that has a range or was
+    scaled, and `wanted_replicas` the size that was asked for, for `wanted_reason`.
     """
 
     job: str
@@ -82,6 +83,9 @@ class JobStatus(msgspec.Struct, frozen=True):
     guests: tuple[dict[str, Any], ...] = ()
     why_no_guests: str | None = None
     why_no_snapshots: str | None = None
+    replicas: int | None = None
+    wanted_replicas: int | None = None
+    wanted_reason: str | None = None
 
 
 def job_status(figures: JobFigures, now: float, steps: int | None = None) -> JobStatus:
@@ -139,6 +143,9 @@ def job_status(figures: JobFigures, now: float, steps: int | None = None) -> Job
         guests=tuple(plan.get("guests", ())) if plan is not None else (),
         why_no_guests=figures.why_no_guests,
         why_no_snapshots=figures.why_no_snapshots,
+        replicas=figures.replicas,
+        wanted_replicas=figures.asked["wanted"] if figures.asked else None,
+        wanted_reason=figures.asked["reason"] if figures.asked else None,
     )
 
 

@@ -214,7 +214,7 @@ def _patience(job: RunningJob) -> float:
 def _drawn(job: RunningJob, name: str, rng: Random) -> tuple[dict[str, Any], frozenset[str]]:
     """A fault as an entry of a file, and the devices that it is meant for."""
     kind, parallel = KINDS[name], job.config.parallel
-    sizes = parallel.replicas, parallel.pipeline, parallel.tensor
+    sizes = parallel.most_replicas, parallel.pipeline, parallel.tensor
     place = Coordinate(*map(rng.randrange, sizes))
     while not job.figures.members.get(str(place)):
         place = Coordinate(*map(rng.randrange, sizes))

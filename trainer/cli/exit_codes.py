@@ -16,10 +16,10 @@ class ExitCode(IntEnum):
     faults file, run directory or arguments cannot be used. HALTED, FAILED, INTERRUPTED: how a job
     ended; `plan`: HALTED if it would. UNDRAINED: an agent left before its node's work was handed
     over, as nobody took it in time, or as a second signal ended it at once. UNANSWERED: a job that
-    was asked to end does not. RESUME_TO_DISAMBIGUATE: a wrong result can only be explained by other
-    devices, on which the same command goes on. FAILED_ON_RESULT_VALIDATION: data or model gave a
-    wrong result, and the job is set to end then. SAVED: a job was asked to end, and saved a
-    checkpoint first, from which the same command goes on.
+    was asked to end, or to scale, does not. RESUME_TO_DISAMBIGUATE: a wrong result can only be
+    explained by other devices, on which the same command goes on. FAILED_ON_RESULT_VALIDATION: data
+    or model gave a wrong result, and the job is set to end then. SAVED: a job was asked to end, and
+    saved a checkpoint first, from which the same command goes on.
     """
 
     COMPLETED = 0

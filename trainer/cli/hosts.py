@@ -68,7 +68,8 @@ def agent(
         str | None,
         typer.Option(
             metavar="NUMBER|auto",
-            help="Number of this node, from 0 to cluster.nodes - 1. auto: EVERSTEP_NODE, "
+            help="Number of this node, from 0 to cluster.nodes - 1, or higher for the optional "
+            "nodes of parallel.max_replicas. auto: EVERSTEP_NODE, "
             "JOB_COMPLETION_INDEX, SLURM_NODEID, or the number at the end of the "
             "host's name.",
         ),

@@ -111,7 +111,7 @@ def _run(run: RunSpec, config: RunConfig, found: Resumable, title: str) -> RunRe
                 raise
     except OSError as error:
         raise RunRefused(str(error)) from None
-    with shown_job(config, title, run.logs, range(config.cluster.nodes)) as listener:
+    with shown_job(config, title, run.logs, run.all_nodes) as listener:
         if sentence := found.describe(run_dir):
             listener("launcher", {"says": sentence})
         try:
@@ -164,10 +164,9 @@ def _run_on_etcd(run: RunSpec, config: RunConfig, listener: Listener) -> RunResu
         # The launcher has the figures of the job, whoever leads it.
         silent = ("--set", "metrics.port=0")
         names = [f"controller{number}" for number in range(config.store.controllers)]
-        nodes = sorted({device.node for device in run.devices})
         return [
             *(ProcessSpec(name, line("controller", "--name", name, *silent)) for name in names),
-            *(agent(node) for node in nodes),
+            *(agent(node) for node in run.all_nodes),
         ]
 
     return run_processes(run, config.store, make_specs, environment, listener)

@@ -37,6 +37,8 @@ from everstep.trainer.cli.progress_words import (
     line_of,
     no_guests,
     no_snapshots,
+    size_asked,
+    size_reached,
     snapshots_of,
 )
 from everstep.trainer.cli.update_words import sentence_of
@@ -60,6 +62,7 @@ SENTENCES = {
         "and none is started before the next one is ready"
     ),
     "fork_server_ready": "node{node} can start workers again",
+    "scale_refused": "a request for another size is refused: {reason}",
     "late_start": "begins late: {reason}",
     "drained": "node{node} may leave: nothing of it is in use",
     "pod_trouble": "node{node} has no agent; its pod: {reason}",
@@ -181,6 +184,7 @@ class _Panel:
         self._parallel = parallel
         self._steps = steps
         self._slots: dict[str, str] = {}
+        self._replicas: Sequence[int] = range(parallel.replicas)
         self._recent = RecentSteps()
         self._failure: str | None = None
         self._generation = 0
@@ -206,6 +210,9 @@ class _Panel:
                 slots = {**self._slots, **fields["slots"]}
                 self._slots = {place: member for place, member in slots.items() if member}
                 self._generation = fields["generation"]
+                active = {int(place.split()[1]) for place in self._slots}
+                ranked = sorted(range(self._parallel.most_replicas), key=lambda n: n not in active)
+                self._replicas = sorted(ranked[: fields.get("full_replicas")])
                 self._decision = f"{fields['action']}: {fields['reason']}"
                 self._snapshot_copies, self._snapshot_interval = fields.get("snapshot_copies"), 1.0
                 self._guests = fields.get("guests", ())
@@ -277,7 +284,7 @@ class _Panel:
         parallel, slots = self._parallel, self._slots
         rows = {
             place: [str(Coordinate(*place, slot)) in slots for slot in range(parallel.tensor)]
-            for place in product(range(parallel.replicas), range(parallel.pipeline))
+            for place in product(self._replicas, range(parallel.pipeline))
         }
         guests = {each: guest["degree"] for guest in self._guests for each in guest["replicas"]}
         reduced = {at: held for at, held in rows.items() if not all(held) or at[0] in guests}
@@ -374,6 +381,10 @@ def describe(event: str, fields: Mapping[str, Any], loop: str = "everstep") -> s
         case "replacement_awaited":
             devices = ", ".join(fields["devices"])
             return f"waiting up to {fields['seconds']:.0f} s for new workers on {devices}"
+        case "scale_requested":
+            return size_asked(fields["wanted"], fields["reason"])
+        case "scaled":
+            return size_reached(fields)
         case "drain_requested":
             if not fields["reason"]:
                 return f"node{fields['node']} may work again"

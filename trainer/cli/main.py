@@ -28,6 +28,7 @@ from everstep.trainer.cli.health import app as health
 from everstep.trainer.cli.megatron import megatron
 from everstep.trainer.cli.options import TORCHRUN, ConfigFile, Overrides, load_job, refusing
 from everstep.trainer.cli.run import run
+from everstep.trainer.cli.scale import scale
 from everstep.trainer.cli.torchrun_options import InPlaceOfTorchrun
 from everstep.trainer.cli.update import update
 from everstep.trainer.cli.weights import export, sample
@@ -330,6 +331,7 @@ for command in (
     hosts.stop,
     hosts.drain,
     update,
+    scale,
     inject,
     chaos,
     sample,

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from everstep.elastic.agent.events import Departure
 from everstep.elastic.agent.fork_server import leave_signals_to_parent
+from everstep.elastic.config.cluster import nodes_for
 from everstep.elastic.controller.events import Finish
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.launch.signals import outlive_terminal
@@ -151,9 +152,11 @@ def drain_node(config: RunConfig, node: int, reason: str) -> None:
 
 
 def _check_node(config: RunConfig, node: int) -> None:
-    if not 0 <= node < config.cluster.nodes:
+    nodes, most = config.cluster.nodes, nodes_for(config.cluster, config.parallel)
+    if not 0 <= node < most:
+        further = f", and up to {most} with parallel.max_replicas" * (most > nodes)
         raise ValueError(
-            f"node {node}: the job has cluster.nodes = {config.cluster.nodes}, numbered from 0"
+            f"node {node}: the job has cluster.nodes = {nodes}{further}, numbered from 0"
         )
 
 

@@ -67,6 +67,33 @@ def replicas_of(degrees: Sequence[Sequence[int]], guests: Sequence[Entry] = ()) 
     return f"{text}, and {counted(len(guests), 'guest')}" if guests else text
 
 
+def size_asked(wanted: int, reason: str) -> str:
+    """A request for a size that the job has accepted."""
+    size = counted(wanted, "replica") if wanted else "as many replicas as its nodes hold"
+    return f"the job is to have {size} ({reason})"
+
+
+def size_of(replicas: int, wanted: int | None, reason: str | None) -> str:
+    """The size of a job that has a range of them, or was asked for one."""
+    size = counted(replicas, "replica")
+    if not wanted:
+        return f"{size}; it takes the nodes that join, up to parallel.max_replicas"
+    if wanted == replicas:
+        return f"{size}, as requested ({reason})"
+    waits = ", and it waits for nodes" * (wanted > replicas)
+    return f"{size}; {wanted} are requested ({reason}){waits}"
+
+
+def size_reached(entry: Entry) -> str:
+    """The journal's entry of a job that trains at a new size."""
+    text, free = f"the job trains with {counted(entry['replicas'], 'replica')}", entry["free"]
+    if entry["wanted"] > entry["replicas"]:
+        return f"{text}, and waits for nodes to reach {entry['wanted']}"
+    if len(free) > 1:
+        return f"{text}; nodes {_numbers(free)} are free"
+    return f"{text}; node {free[0]} is free" if free else text
+
+
 def guest_of(guest: Entry) -> str:
     """A guest, as the journal's entry of a plan has it."""
     replicas = guest["replicas"]

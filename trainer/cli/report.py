@@ -325,7 +325,7 @@ def _drawings(run_dir: Path, plans: Sequence[Entry]) -> str:
     for plan in plans:
         vacant |= {place for place, who in plan["slots"].items() if who is None}
         vacant -= {place for place, who in plan["slots"].items() if who is not None}
-        if vacant:
+        if vacant and plan.get("full_replicas", shape.replicas) == shape.replicas:
             generations[frozenset(vacant)].append(plan["generation"])
     degrees = {plan["generation"]: plan["degrees"] for plan in plans}
     drawn = []

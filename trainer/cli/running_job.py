@@ -65,9 +65,10 @@ class RunningJob:
     def has(self) -> set[str]:
         """What it has of all that faults need (`elastic.faults.campaign.LACKS`)."""
         config = self.config
-        copies = min(config.parallel.replicas, config.train.optimizer_copies or 3)
+        replicas = self.figures.replicas or config.parallel.replicas
+        copies = min(replicas, config.train.optimizer_copies or 3)
         if (parallel := config.parallel).shares_experts:
-            teams = parallel.replicas // parallel.team
+            teams = replicas // parallel.team
             copies = min(copies, teams if teams > 1 else 1 + config.train.optimizer_mirrors)
         is_launched = config.store.kind == "etcd" and (self.run_dir / LOCK).exists()
         has_store = is_launched and not config.store.endpoints
@@ -100,7 +101,8 @@ class RunningJob:
                 touched[int(member[4:].partition("/")[0])].add(int(place.split()[1]) // size)
         if self.config.on_megatron_loop:
             return sorted(touched) if len(touched) > 1 else []
-        return sorted(n for n, own in touched.items() if len(own) < parallel.replicas // size)
+        replicas = self.figures.replicas or parallel.replicas
+        return sorted(n for n, own in touched.items() if len(own) < replicas // size)
 
     def inject(self, entry: Mapping[str, Any]) -> int:
         """Give it an entry of a faults file; returns the fault's number once the job has it.

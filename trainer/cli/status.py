@@ -30,6 +30,7 @@ from everstep.trainer.cli.progress_words import (
     line_of,
     no_guests,
     replicas_of,
+    size_of,
     snapshots_of,
 )
 
@@ -150,6 +151,9 @@ def _rows(status: JobStatus, now: float) -> Iterator[tuple[str, str]]:
         figures = {"step": str(status.step)} | figures_of(status.progress, status.loop)
         figures["step"] += f" (from 0), committed {ago} ago, generation {status.generation}"
         yield from (figures | delays_of(status.progress, status.slowest_nodes)).items()
+    if status.replicas or status.wanted_replicas:
+        size = status.replicas or len(status.degrees)
+        yield "size", size_of(size, status.wanted_replicas, status.wanted_reason)
     if status.degrees and is_megatrons:
         yield "layout", replicas_of(status.degrees, status.guests)
         for guest in few(map(guest_of, status.guests)):

@@ -92,7 +92,14 @@ def _accelerators(start: Start) -> Iterator[str]:
             "Megatron's loop runs on GPUs, and torch would find none here; start the job where "
             "there are some, or give `everstep megatron` the option --loop everstep"
         )
-    is_short = start.whole and 0 < present < cluster.devices and not cluster.share_gpus
+    needs_all = start.whole and not cluster.share_gpus
+    is_short = needs_all and 0 < present < cluster.devices
+    most = len(start.nodes) * cluster.devices_per_node
+    if needs_all and cluster.devices <= present < most:
+        yield (
+            f"parallel.max_replicas: this machine has {present} GPUs, and the job would need "
+            f"{most} with {config.parallel.most_replicas} replicas; lower it, or use more hosts"
+        )
     if is_short and config.on_megatron_loop:
         yield (
             f"this machine has {present} GPUs for {cluster.devices} ranks and spares (--nnodes x "

@@ -19,6 +19,7 @@ import yaml
 
 from everstep.elastic.checkpoint.folder import list_checkpoints
 from everstep.elastic.checkpoint.manifest import CheckpointId
+from everstep.elastic.config.cluster import nodes_for
 from everstep.elastic.faults.schema import Fault, dump_faults
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.planning.explain import few
@@ -84,7 +85,8 @@ class Role:
     @classmethod
     def launcher(cls, config: RunConfig, existing: Existing) -> Role:
         """The role of `everstep run`, which has all nodes and controllers on this machine."""
-        return cls(range(config.cluster.nodes), LOOPBACK, has_controller=True, existing=existing)
+        nodes = range(nodes_for(config.cluster, config.parallel))
+        return cls(nodes, LOOPBACK, has_controller=True, existing=existing)
 
 
 class Prepared(NamedTuple):

@@ -1,0 +1,66 @@
+"""The nodes of a run on one machine, which its launcher starts and stops as the job is scaled."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from itertools import islice
+
+from everstep.elastic.agent.agent import Agent
+from everstep.elastic.agent.events import Departure
+from everstep.elastic.launch.run_spec import RunSpec
+from everstep.elastic.protocol.keys import decode, key_of
+from everstep.elastic.protocol.messages import ScaleState
+from everstep.elastic.store.port import Store
+
+
+async def follow_size(run: RunSpec, store: Store, switch: Callable[[int, bool], None]) -> None:
+    """Switch on the nodes for each size that is asked for, and off those that the job has freed.
+    Runs until it is cancelled."""
+    running = set(range(run.cluster.nodes))
+    async for change in store.watch(key_of(run.job, ScaleState())):
+        state = decode(run.job, change.key, change.value) if change.value else None
+        if not isinstance(state, ScaleState) or state.refused:
+            continue
+        if state.generation:
+            changed = running.intersection(state.free)
+        else:
+            lacking = run.nodes_for(state.wanted or run.shape.replicas) - len(running)
+            stopped = (node for node in run.all_nodes if node not in running)
+            changed = set(islice(stopped, max(0, lacking)))
+        running ^= changed
+        for node in sorted(changed):
+            switch(node, node in running)
+
+
+class LocalNode:
+    """A node whose agents run in the launcher's process. `running` has the agent while there is
+    one, beside those of other nodes."""
+
+    def __init__(self, make: Callable[[], Agent], running: list[Agent], is_on: bool) -> None:
+        self._make, self._running = make, running
+        self._agent: Agent | None = None
+        self._is_over = False
+        self._is_on = asyncio.Event()
+        self.switch(is_on)
+
+    def switch(self, on: bool) -> None:
+        """Start an agent, once the last one has left; or have the present one drain."""
+        self._is_on.set() if on else self._is_on.clear()
+        if not on and self._agent is not None:
+            self._agent.drain()
+
+    def end(self) -> None:
+        """Start no further agent, as the job is over."""
+        self._is_over = True
+        self._is_on.set()
+
+    async def run(self) -> None:
+        """Return once the job is over."""
+        while await self._is_on.wait() and not self._is_over:
+            self._agent = agent = self._make()
+            self._running.append(agent)
+            if await agent.run() in (Departure.JOB_OVER, Departure.SAVED):
+                return
+            self._running.remove(agent)
+            self._agent = None
