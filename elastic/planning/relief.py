@@ -57,6 +57,8 @@ def _roles(shape: JobShape, plan: Plan) -> Sequence[Hashable]:
     whole team, and which of its experts are here."""
     teams = plan.teams
     if (rules := shape.megatron) is not None:
+        if rules.modules:
+            return [next(m for m in rules.modules if rank in m.ranks) for rank in plan.rows]
         # All run as many microbatches, but some experts get more tokens than others.
         kinds = rules.replicas_together if rules.replicas_together > rules.context else 1
         return [replica % kinds for replica in plan.rows]
