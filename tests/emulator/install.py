@@ -9,6 +9,7 @@ PARTS = (
     ("torch._C", "driver"),
     ("torch", "torch_python"),
     ("torch", "nccl.c10d"),
+    ("torch", "recurrent"),
     ("megatron.core", "megatron_kernels"),
 )
 """After the module on the left is imported, `install` of the part on the right is called."""
