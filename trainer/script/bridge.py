@@ -1,4 +1,7 @@
-"""Our `pretrain` in the place of Megatron Bridge's. Nothing of that is imported before a call."""
+"""Runs a recipe of Megatron Bridge on everstep's loop, by taking the place of Bridge's `pretrain`.
+
+Nothing of Bridge is imported before a call.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ LEFT_OUT = ("comm_overlap", "straggler", "nvrx_straggler")
 REFUSED = {
     "ft": "everstep finds failures by itself",
     "inprocess_restart": "everstep recovers by itself",
-    "peft": "all weights are trained",
+    "peft": "all weights are trained here; adapters need --loop megatron",
     "dpo": "a step calls the model once",
 }
 

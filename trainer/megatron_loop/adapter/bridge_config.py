@@ -12,14 +12,18 @@ from collections.abc import Callable, Iterator
 from dataclasses import fields
 from importlib.util import find_spec
 from pathlib import Path
-from types import ModuleType, SimpleNamespace
+from types import SimpleNamespace
 from typing import Any, Final, NoReturn
 
+from everstep.ntp.layout.description import ModelRefused
 from everstep.trainer.config.run import MOST_STEPS
 from everstep.trainer.megatron_loop.adapter import arguments, names
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 
-PRIVATE = ("megatron.bridge.training.pretrain:runtime_config_update",)
+PRIVATE = (
+    "megatron.bridge.training.pretrain:runtime_config_update",
+    "megatron.bridge.training.pretrain_megatron_mimo:megatron_mimo_runtime_config_update",
+)
 
 PRETRAIN: Final = "megatron.bridge.training.pretrain"
 _SECTIONS: Final = ("rng", "dist", "optimizer", "ddp", "train", "validation", "checkpoint")
@@ -62,7 +66,14 @@ def intercept(set_world_size: Callable[[Namespace], None], notes: list[str]) -> 
             flags.train_iters = MOST_STEPS
         raise Configured(flags)
 
-    _once_imported(PRETRAIN, lambda module: around(module, "runtime_config_update", read))
+    def refuse(_: Call) -> NoReturn:
+        raise ModelRefused(
+            "the script calls Bridge's pretrain_megatron_mimo, whose loop everstep does not run; "
+            "train the MIMO model with Megatron-LM's pretrain"
+        )
+
+    _wrap_once_imported(PRETRAIN, "runtime_config_update", read)
+    _wrap_once_imported(f"{PRETRAIN}_megatron_mimo", "megatron_mimo_runtime_config_update", refuse)
 
 
 def switch_off(config: Any) -> list[str]:
@@ -130,14 +141,14 @@ def _obstacles(config: Any) -> Iterator[str]:
         yield "without dataset.drop_last, the last batch depends on the number of replicas"
 
 
-def _once_imported(name: str, change: Callable[[ModuleType], None]) -> None:
+def _wrap_once_imported(name: str, function: str, wrapper: Callable[[Call], Any]) -> None:
     if name in sys.modules:
-        change(sys.modules[name])
+        around(sys.modules[name], function, wrapper)
         return
 
     def execute(call: Call) -> None:
         call()
-        change(call.arguments["module"])
+        around(call.arguments["module"], function, wrapper)
 
     def find(wanted: str, *_: Any) -> Any:
         if wanted != name:

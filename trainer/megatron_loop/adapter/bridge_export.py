@@ -33,6 +33,8 @@ def write_adapters(checkpoint: Path, kind: str, base: str, out: Path) -> None:
 
     workarounds.install()
     exporter = AutoBridge.from_hf_pretrained(base)
+    around(exporter, "get_model_config", _without_apex)
+    around(exporter, "to_megatron_provider", _without_apex)
     with ExitStack() as patches:
         if kind not in LORA:
             # Bridge takes the adapters of any checkpoint for those of its class LoRA.
@@ -40,6 +42,13 @@ def write_adapters(checkpoint: Path, kind: str, base: str, out: Path) -> None:
         if kind == DORA:
             around(exporter, "save_hf_adapter", lambda call: _with_magnitudes(exporter, call))
         exporter.export_adapter_ckpt(checkpoint, out, show_progress=False)
+
+
+def _without_apex(call: Call) -> Any:
+    """By default Bridge builds its model with a kernel of Apex's, though it computes nothing."""
+    config = call()
+    getattr(config, "transformer", config).gradient_accumulation_fusion = False
+    return config
 
 
 @torch.no_grad()
