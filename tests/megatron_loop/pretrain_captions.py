@@ -232,6 +232,7 @@ def build_model(parts, config, grids, groups):
         "max_sequence_length": args.max_position_embeddings,
         "pre_process": stage == 0,
         "post_process": stage == config.pipeline_model_parallel_size - 1,
+        "share_embeddings_and_output_weights": not args.untie_embeddings_and_output_weights,
         "scatter_embedding_sequence_parallel": False,
         "pg_collection": language,
     }

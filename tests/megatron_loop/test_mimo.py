@@ -113,3 +113,16 @@ def test_with_a_spare_a_job_ends_on_the_bits_of_stock_megatron(stock, tmp_path, 
     job = run_job(tmp_path, flags, gpus=gpus + 1, spares=1, faults=faults, **OPTIONS)
     check_same_bits(job, stock(flags, ranks=gpus, **OPTIONS))
     assert [plan["action"] for plan in job.entries("plan")] == ["CONTINUE", "SWAP_SPARE"]
+
+
+@pytest.mark.chaos
+def test_dinov2_and_distilgpt2_learn_to_caption_shapes_through_two_lost_gpus(stock, tmp_path):
+    flags = f"""{SMALL} {SMOOTH} --modules apart --encoder-dp 2 {TP2} --calculate-per-token-loss
+    --use-distributed-optimizer --num-layers 6 --hidden-size 768 --num-attention-heads 12
+    --vocab-size 16384 --global-batch-size 4 --lr 1e-4 --lr-warmup-iters 0 --eval-iters 0"""
+    options = OPTIONS | {"script": OPTIONS["script"].with_name("finetune_captions.py")}
+    faults = [kill(2, "backward", 1), kill(4, "backward", 2)]
+    job = run_job(tmp_path, flags, gpus=6, faults=faults, **options)
+    assert sizes(job) == [(2, 2), (1, 2), (2, 1)], job.run.output
+    check_like_stock(job, reference := stock(flags, ranks=6, **options))
+    assert reference.losses[-1] < reference.losses[0] - 1
