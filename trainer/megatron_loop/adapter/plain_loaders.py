@@ -1,0 +1,66 @@
+"""Gives a position to the iterator of a plain DataLoader that reads its data set in order.
+
+Megatron's pretrain_mimo.py has such external loaders, and starts them at the first sample whenever
+it runs. Another script may start its data set at the consumed samples. The first batch shows which.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch.utils._pytree import tree_leaves
+from torch.utils.data import BatchSampler, SequentialSampler
+from torch.utils.data.dataloader import _SingleProcessDataLoaderIter
+from xxhash import xxh3_64
+
+PRIVATE: tuple[str, ...] = ()
+
+
+def with_position(iterable: Any) -> Any:
+    """The iterable, with `save_state` and `restore_state` if it is such an iterator. One with
+    workers has read ahead, and a shuffled one would draw another order."""
+    is_plain = type(iterable) is _SingleProcessDataLoaderIter
+    batches: Any = iterable._index_sampler if is_plain else None
+    is_in_order = type(batches) is BatchSampler and type(batches.sampler) is SequentialSampler
+    return _InOrder(iterable) if is_in_order else iterable
+
+
+class _InOrder:
+    def __init__(self, iterator: Any) -> None:
+        self._iterator, self._read_ahead = iterator, list[Any]()
+        self._first_digest, self._given = "", 0
+
+    def __iter__(self) -> _InOrder:
+        return self
+
+    def __next__(self) -> Any:
+        batch = self._read_ahead.pop() if self._read_ahead else next(self._iterator)
+        self._first_digest, self._given = self._first_digest or _digest(batch), self._given + 1
+        return batch
+
+    def save_state(self) -> tuple[str, int] | None:
+        return (self._first_digest, self._given) if self._given else None
+
+    def restore_state(self, state: tuple[str, int]) -> bool:
+        """Skip the batches that were given, without reading them. Returns False, and skips none,
+        if the loader does not begin as it did before."""
+        first = next(self._iterator)
+        if _digest(first) != state[0]:
+            self._read_ahead.append(first)
+            return False
+        self._first_digest, self._given = state
+        for _ in range(self._given - 1):
+            next(self._iterator._sampler_iter)
+        return True
+
+
+def _digest(batch: Any) -> str:
+    digest = xxh3_64()
+    for leaf in tree_leaves(batch):
+        if isinstance(leaf, torch.Tensor):
+            flat = leaf.detach().cpu().flatten().clone(memory_format=torch.contiguous_format)
+            digest.update(flat.view(torch.uint8).numpy().tobytes())
+        elif isinstance(leaf, str | int | float):
+            digest.update(repr(leaf).encode())
+    return digest.hexdigest()
