@@ -18,6 +18,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from everstep.trainer.megatron_loop.adapter.plain_loaders import with_position
 from everstep.trainer.megatron_loop.plain_values import put_together, taken_apart
 
 PRIVATE = ("megatron.core.rerun_state_machine:RerunDataIterator.iterable",)
@@ -67,8 +68,9 @@ class ExternalLoaders:
         """Follow Megatron's training, validation and test `iterators`, which are not yet read."""
         for iterator in _flat(iterators):
             iterable = iterator.iterable
-            if id(iterable) not in self._tracked and (methods := _methods_of(iterable)):
-                self._tracked[id(iterable)] = tracked = _Tracked(iterable, methods)
+            own = with_position(iterable) if is_external else iterable
+            if id(iterable) not in self._tracked and (methods := _methods_of(own)):
+                self._tracked[id(iterable)] = tracked = _Tracked(own, methods)
                 if self._loaded:
                     self._restore(tracked, self._loaded.pop(0))
             iterator.iterable = self._tracked.get(id(iterable), iterable)
@@ -115,7 +117,9 @@ class _Tracked:
             return
         saved = torch.load(io.BytesIO(state.numpy().tobytes()), weights_only=True)
         own, python, numpy, of_torch = put_together(saved)
-        self._methods.restore(own)
+        if self._methods.restore(own) is False:
+            _warn(f"the data loader does not begin with the same batch as before. {_CONSEQUENCE}")
+            return
         # A loader without workers may shuffle with the generators of the process.
         random.setstate(python)
         np.random.set_state(numpy)
