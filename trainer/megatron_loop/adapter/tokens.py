@@ -13,8 +13,11 @@ def tokens_of(samples: int, packed: float | None, args: Namespace, model: Sequen
     """`packed` is what Megatron has counted of packed sequences, if the step had any."""
     from megatron.core.utils import unwrap_model
 
-    if packed:
+    # Without a scheduler, that count includes the evaluation before the step.
+    if packed and getattr(args, "sequence_packing_scheduler", None):
         return round(packed)
+    if getattr(args, "sft", False) and (row := getattr(args, "max_seq_length_per_sample", None)):
+        return int(samples * row)
     encoder, decoder = args.seq_length or 0, getattr(args, "decoder_seq_length", None)
     if decoder and any(kind.__name__ == "T5Model" for kind in type(unwrap_model(model[0])).__mro__):
         return int(samples * (encoder + decoder))
