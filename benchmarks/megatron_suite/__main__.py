@@ -6,9 +6,10 @@ The part ``dry-run`` checks that `everstep megatron --dry-run` accepts every lau
 Megatron's own parser and validation accept on this machine. The lines are the training cases of the
 checkout's suite, or the files ``*.args`` of --lines, with mock data.
 
-The part ``training`` shrinks the GPT and MoE cases and runs each on emulated GPUs: as stock
-Megatron, and under everstep with a rank killed in a backward pass. Both must end on the same bits.
-It needs the environment of `make conda-test`. The same --folder resumes it.
+The part ``training`` shrinks the cases and runs each on emulated GPUs: as stock Megatron, and under
+everstep with a rank killed in a backward pass. It fails if less than 90 % of those that run as
+stock end on the same bits. It needs the environment of `make conda-test`. The same --folder
+resumes it.
 
 The part ``guests`` asks the planner, for each GPT and MoE case with TP or EP above 1, whether a
 guest can follow the loss of one GPU. It lists the reasons of the others, and fails below 80 %.

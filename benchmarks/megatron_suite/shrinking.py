@@ -10,6 +10,7 @@ from dataclasses import replace
 from math import lcm
 from typing import Final
 
+from benchmarks.megatron_suite import families
 from benchmarks.megatron_suite.cases import Case, Flags
 
 STEPS: Final = 4
@@ -22,7 +23,6 @@ _IMPOSSIBLE: Final = {
     r"--cuda-graph-impl (?!none)": "CUDA graphs",
     r"--tp-comm-overlap\b": "Transformer Engine's Userbuffers",
     r"--moe-token-dispatcher-type flex": "needs DeepEP or HybridEP",
-    r"--experimental-attention-variant gated_delta_net": "needs flash-linear-attention",
     r"--experimental-attention-variant dsa": "needs fast-hadamard-transform",
     r"--fine-grained-activation-offloading": "needs cuda-python",
     r"--defer-embedding-wgrad-compute": "needs Apex",
@@ -72,6 +72,11 @@ _WHERE_GIVEN: Final[dict[str, object]] = {
     "--dsa-indexer-head-dim": 16,
     "--dsa-indexer-n-heads": 2,
     "--dsa-indexer-topk": 8,
+    "--linear-attention-freq": 2,
+    "--linear-key-head-dim": 8,
+    "--linear-value-head-dim": 8,
+    "--linear-num-key-heads": 2,
+    "--linear-num-value-heads": 4,
     "--num-experts": 4,
     "--moe-ffn-hidden-size": 16,
     "--moe-shared-expert-intermediate-size": 16,
@@ -107,7 +112,8 @@ _KEPT_VARIABLES: Final = re.compile(
 def why_impossible(case: Case) -> str | None:
     """What the case's flags ask for that the emulator does not have, if anything."""
     line = " ".join(case.arguments)
-    return next((why for flags, why in _IMPOSSIBLE.items() if re.search(flags, line)), None)
+    reasons = (why for flags, why in _IMPOSSIBLE.items() if re.search(flags, line))
+    return next(reasons, families.IMPOSSIBLE.get(case.script))
 
 
 def shrunk(case: Case) -> Case:
@@ -125,6 +131,8 @@ def shrunk(case: Case) -> Case:
         # From the default on, all of these steps would overflow.
         flags["--initial-loss-scale"] = ["4096"]
     _shrink_layers(flags)
+    if rule := families.RULES.get(case.script):
+        rule(flags)
     ranks, replicas = _shrink_parallelism(flags)
     _shrink_batches(flags, replicas)
     _avoid_missing_kernels(flags)
