@@ -29,7 +29,7 @@ CHOICES = {
     "image.pullPolicy": ["Always", "IfNotPresent", "Never"],
     "runDirectory.accessMode": ["ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"],
 }
-LEAST = {"controller.replicas": 1, "agent.maxUnavailable": 0}
+LEAST = {"controller.replicas": 1, "agent.maxUnavailable": 0, "agent.pods": 0}
 OPEN = ("resources", "nodeSelector", "labels", "annotations", "serviceAccountAnnotations")
 """Objects of Kubernetes, which the API server checks."""
 

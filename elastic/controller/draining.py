@@ -71,12 +71,11 @@ class Draining:
 
     def rescale(self, now: float) -> list[Effect]:
         """Announce the next generation if the job is to have another size, or fewer nodes."""
-        job = self._job
-        if not job.scaling.may_change:
-            return []
-        effects = job.scaling.announce_if_due(now)
-        if job.scaling.vacated and not job.phases.is_interrupted:
-            effects += self.improve(now)
+        job, effects = self._job, list[Effect]()
+        if job.scaling.may_change:
+            effects = job.scaling.announce_if_due(now)
+            if job.scaling.vacated and not job.phases.is_interrupted:
+                effects += self.improve(now)
         return effects if job.phases.is_interrupted else effects + job.scaling.settle()
 
     def relieve(self, now: float) -> list[Effect]:

@@ -257,6 +257,7 @@ class Job:
         self._gathers = gathers
         if (exhausted := self._exhausted(cause, urgent)) is not None:
             return self.halt(exhausted, now)
+        reverted = self.scaling.record_failure(cause) if urgent else []
         self.scaling.resize(now)
         if self._announced is not None:
             # Not every agent may have received the announcement that this one replaces.
@@ -267,7 +268,7 @@ class Job:
         quiesce = Quiesce(self.generation, urgent, lost, reason, ask_agents, sever_all)
         entry = self.quiesce(quiesce, now)
         self.phases.move(Move.ANNOUNCE)
-        return [Send(quiesce), entry, *self.plan_if_quiesced(now)]
+        return [*reverted, Send(quiesce), entry, *self.plan_if_quiesced(now)]
 
     def _exhausted(self, cause: str, urgent: bool) -> str | None:
         """Count the recovery that begins; returns why the job halts, if it is one too many."""

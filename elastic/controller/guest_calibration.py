@@ -82,6 +82,9 @@ class GuestCalibration:
         before, finding = self._job.plan, self._finding
         if before is not None and not before.guests and len(self._seconds) >= MEASURED_STEPS:
             self._full_seconds = median(self._seconds) * before.throughput
+        if before is not None and before.full_replicas != (size := self._job.shape.full_replicas):
+            most = self._job.shape.most_replicas
+            self._full_seconds *= (before.full_replicas or most) / (size or most)
         if len(plan.placement) == self._job.shape.workers:
             # Guests that are thought too slow never run, and so could never prove that wrong.
             self._uncorrected = None

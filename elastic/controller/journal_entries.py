@@ -69,6 +69,7 @@ _IDENTIFYING_FIELDS: Mapping[str, tuple[str, ...]] = {
     "drained": ("node", "life"),
     "scale_requested": ("request",),
     "scale_refused": ("request",),
+    "scale_reverted": ("generation",),
     "scaled": ("request", "generation"),
     "damaged_file": ("problem",),
     "checkpoint": ("step", "generation", "tier"),

@@ -390,8 +390,9 @@ class MegatronJob(Job):
 
     def _judge_errors(self, state: State, now: float) -> list[Effect]:
         """Halt if the ranks raised an error again that neither another device nor a plan without
-        guests can cure."""
-        if self.ending is not None:
+        guests can cure. Another size may cure it too."""
+        is_resized = self.plan is not None and self.plan.full_replicas != self.shape.full_replicas
+        if self.ending is not None or is_resized:
             return []
         for error in self._errors.came_in(max(self.plans, default=0)):
             if len(error.generations) < 2:

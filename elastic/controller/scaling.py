@@ -6,6 +6,7 @@ of other sizes. It changes only as a generation is announced, and each plan reco
 - **With a request** the job shrinks at once, and grows as far as there are nodes. It then stays at
   that size whatever fails.
 - **Without one** it follows its nodes, between its first size and its largest.
+- **If it commits no step at a new size**, as for lack of memory, it returns to the one before.
 
 After a request the job is packed onto the fewest nodes. Meanwhile the devices of the others count
 as degraded, so the planner moves work off them unless a place would stay empty. Afterwards they are
@@ -41,12 +42,17 @@ from everstep.health.words import counted
 if TYPE_CHECKING:
     from everstep.elastic.controller.generations import Job
 
+ATTEMPTS = 2
+"""So many generations at a new size may fail before their first step. One may be bad luck."""
+
 
 def scale_entry(state: ScaleState) -> JournalEntry:
     """What the journal says of the newest change to `state`."""
     if state.refused:
         return JournalEntry("scale_refused", {"request": state.request, "reason": state.refused})
     fields = {"request": state.request, "wanted": state.wanted, "reason": state.reason}
+    if state.returns_in and not state.generation:
+        return JournalEntry("scale_reverted", fields | {"generation": state.returns_in})
     if not state.generation:
         return JournalEntry("scale_requested", fields)
     reached = {"generation": state.generation, "replicas": state.replicas, "free": state.free}
@@ -62,6 +68,8 @@ class Scaling:
         job.shape = dataclasses.replace(job.shape, scaling=range_of(job.shape, len(devices)))
         self._state = ScaleState(replicas=self._range.first)
         self._packed_for: tuple[str, int] | None = None
+        self._failed: set[int] = set()
+        """The generations at the present size that failed before they committed a step."""
         self.vacated: frozenset[DeviceId] = frozenset()
         job.shape = dataclasses.replace(job.shape, replicas=self._planned_size)
         first = devices[: self._needed_devices]
@@ -72,11 +80,14 @@ class Scaling:
         self, state: ScaleState | None, request: ScaleRequested | None, now: float
     ) -> list[Effect]:
         """Continue from what an earlier leader stored, once the job's members are known."""
-        self._state = state or self._state
-        if self._job.plans and (state or self._planned_size != self._range.first):
+        job, self._state = self._job, state or self._state
+        effects: list[Effect] = [scale_entry(state)] if state else []
+        effects += self.record_request(request) if request else []
+        if job.plans and (state or self._planned_size != self._range.first):
             self._choose_nodes(now)
-        known: list[Effect] = [scale_entry(state)] if state else []
-        return known + (self.record_request(request) if request else [])
+        if job.generation not in job.plans:
+            self.resize(now)
+        return effects
 
     def record_request(self, request: ScaleRequested) -> list[Effect]:
         """Accept a request or refuse it, unless it was answered before."""
@@ -91,10 +102,27 @@ class Scaling:
         self.vacated = frozenset()
         return self._store(ScaleState(request.id, wanted, request.reason, self._state.replicas))
 
+    def record_failure(self, cause: str) -> list[Effect]:
+        """The newest plan is interrupted. Give a new size up if that happens again and again."""
+        job, state, size = self._job, self._state, self._job.shape.replicas
+        is_chosen = size > state.replicas or state.wanted == size < state.replicas
+        if not is_chosen or self._planned_size != size or self._has_trained or job.ending:
+            return []
+        self._failed.add(max(job.plans))
+        if len(self._failed) < ATTEMPTS:
+            return []
+        reason = job.with_first_failure(f"it could not train with {size}: {cause}")
+        back = ScaleState(state.request, state.replicas, reason, state.replicas)
+        job.shape = dataclasses.replace(job.shape, replicas=state.replicas)
+        self.vacated = frozenset()
+        return self._store(replace(back, returns_in=job.generation))
+
     def resize(self, now: float) -> None:
         """Give the generation that is being announced the size that the job should have now."""
-        if (replicas := self._target(now)) != self._job.shape.replicas:
-            self._job.shape = dataclasses.replace(self._job.shape, replicas=replicas)
+        job, replicas = self._job, self._target(now)
+        if replicas != job.shape.replicas or replicas != self._planned_size:
+            job.shape = dataclasses.replace(job.shape, replicas=replicas)
+            self._failed.clear()
             self._pack(now)
 
     def announce_if_due(self, now: float) -> list[Effect]:
@@ -108,12 +136,13 @@ class Scaling:
         return []
 
     def settle(self) -> list[Effect]:
-        """The job runs, and no further move is due: say which size it has reached, if it is new."""
+        """No further move is due: say which size the job has reached, once it trains there."""
         job, state = self._job, self._state
-        if not self._is_unsettled:
+        is_packed = self._packed_for == (state.request, job.shape.replicas)
+        if not (self._is_unsettled and is_packed and self._has_trained):
             return []
         free = tuple(sorted({device.node for device in self.vacated} - job.nodes_in_use()))
-        self.vacated, self._packed_for = frozenset(), None
+        self.vacated, self._packed_for, self._failed = frozenset(), None, set()
         reached = {"replicas": job.shape.replicas, "generation": job.generation, "free": free}
         return self._store(replace(state, refused="", **reached))
 
@@ -164,6 +193,12 @@ class Scaling:
     def _planned_size(self) -> int:
         plan = self._job.plan
         return (plan.full_replicas if plan else 0) or self._range.first
+
+    @property
+    def _has_trained(self) -> bool:
+        """Whether the newest plan has committed a step."""
+        plan = self._job.plan
+        return plan is not None and self._job.step_in_flight() > plan.resume_step
 
     @property
     def may_change(self) -> bool:

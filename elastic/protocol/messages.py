@@ -201,7 +201,8 @@ class ScaleState(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
     `request` is the newest one, and `refused` says why it changed nothing, if so. `replicas` is the
     size that the job reached last: in `generation`, or before it was asked if that is 0. It did not
-    need the nodes `free` then.
+    need the nodes `free` then. `returns_in` is the generation that returns to that size, if the job
+    could not train at another one.
     """
 
     request: str = ""
@@ -211,6 +212,7 @@ class ScaleState(msgspec.Struct, frozen=True, tag=True, array_like=True):
     generation: int = 0
     free: tuple[int, ...] = ()
     refused: str = ""
+    returns_in: int = 0
 
 
 class Ready(msgspec.Struct, frozen=True, tag=True, array_like=True):

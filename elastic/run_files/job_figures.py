@@ -35,7 +35,7 @@ _NAMES = """
     replacement_awaited script_error snapshot_damaged snapshot_interval snapshot_not_written
     snapshot_written steps_corrupt waiting_for_devices guests_refused no_snapshots
     update_requested update_checked update_applied update_reverted update_refused update_skipped
-    scale_requested scale_refused scaled
+    scale_requested scale_refused scale_reverted scaled
 """
 EVENTS = frozenset(_NAMES.split())
 """What a journal of this version may tell of."""
@@ -216,7 +216,7 @@ class JobFigures:
                 self.script_error = fields
             case "update_applied":
                 self.updated = fields["settings"]
-            case "scale_requested":
+            case "scale_requested" | "scale_reverted":
                 self.asked = fields if fields["wanted"] else None
             case "drained":
                 self.ready.pop(fields["node"], None)

@@ -58,6 +58,9 @@ controller:
 agent:
   # -- What makes the pods of the nodes: statefulset; job (Indexed, from Kubernetes 1.29 on); jobset.
   workload: statefulset
+  # -- Pods of nodes; 0: job.cluster.nodes. With job.parallel.max_replicas a running job takes more,
+  # and after everstep scale it needs fewer. Only for a statefulset.
+  pods: 0
   # -- Resource name of the devices; empty for CPUs.
   deviceResource: nvidia.com/gpu
   # -- Further resources of each pod, such as rdma/hca.

@@ -184,6 +184,8 @@ FEWER: Values = {"controller": {"replicas": 1}, "runDirectory": {"accessMode": "
             {"job": {"kubernetes": {"replace_lost_pods_after_seconds": 60}}},
             "set job.kubernetes.watch: true",
         ),
+        ({"agent": {"pods": 99}}, "agent.pods is 99, .* raise job.parallel.max_replicas"),
+        ({"agent": {"pods": 1, "workload": "job"}}, "the pods of a job are fixed"),
         (FEWER, "agents cannot write checkpoints .* set job.checkpoint.location"),
         ({"etcd": {"mode": "external"}}, "list host:port of its members, or set etcd.mode"),
         (
@@ -195,6 +197,16 @@ FEWER: Values = {"controller": {"replicas": 1}, "runDirectory": {"accessMode": "
 def test_what_cannot_work_is_refused_with_the_remedy(changes: Any, message: str) -> None:
     with pytest.raises(helm.HelmError, match=message):
         render(merged(CPU, changes))
+
+
+def test_a_job_with_a_range_gets_further_pods_and_keeps_its_configuration() -> None:
+    ranged = merged(
+        CPU, {"job": {"parallel": {"max_replicas": 2 * CPU["job"]["parallel"]["replicas"]}}}
+    )
+    more = 2 * CPU["job"]["cluster"]["nodes"]
+    before, after = objects(ranged), objects(merged(ranged, {"agent": {"pods": more}}))
+    (changed,) = (each for each in after if each not in before and each["kind"] != "Secret")
+    assert (changed["kind"], changed["spec"]["replicas"]) == ("StatefulSet", more)
 
 
 def test_one_controller_serves_a_volume_of_one_node() -> None:

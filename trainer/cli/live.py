@@ -63,6 +63,7 @@ SENTENCES = {
     ),
     "fork_server_ready": "node{node} can start workers again",
     "scale_refused": "a request for another size is refused: {reason}",
+    "scale_reverted": "the job returns to its size of {wanted}, as {reason}",
     "late_start": "begins late: {reason}",
     "drained": "node{node} may leave: nothing of it is in use",
     "pod_trouble": "node{node} has no agent; its pod: {reason}",

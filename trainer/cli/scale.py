@@ -59,7 +59,8 @@ def scale(
     moves onto the fewest nodes, and the others are named as free.
 
     Exit codes: 0 the job has that size, or has accepted with `--no-wait` or auto; 2 refused, and
-    nothing changed; 6 it did not get there before the timeout, its end, or another request.
+    nothing changed; 4 it could not train at that size, and returns to the one before; 6 it did not
+    get there before the timeout, its end, or another request.
     """
     from everstep.elastic.protocol.messages import ScaleRequested
 
@@ -89,8 +90,8 @@ class _Answers:
     def __init__(self, request: ScaleRequested, waits: bool, seconds: float) -> None:
         self.request, self._waits = request, waits
         self.code: ExitCode | None = None
-        self.is_launched = False
-        """Whether a launcher starts and stops the job's nodes."""
+        self.adds_agents = True
+        """Whether the user starts and stops the job's agents, and no launcher or allocation."""
         self.free: list[int] = []
         self._is_accepted = False
         self._began, self._seconds = time.monotonic(), seconds
@@ -111,6 +112,9 @@ class _Answers:
             return
         elif event == "scale_requested":
             self.give_up(f"another request has replaced this one ({fields['reason']})")
+        elif event == "scale_reverted":
+            typer.echo(describe(event, fields), err=True)
+            self.code = ExitCode.FAILED
         elif event == "scaled":
             typer.echo(describe(event, fields))
             if fields["replicas"] == wanted:
@@ -125,7 +129,7 @@ class _Answers:
 
         self._is_accepted, wanted = True, self.request.replicas
         typer.echo(size_asked(wanted, self.request.reason))
-        for line in _consequences(self.config, wanted, self.is_launched) if wanted else ():
+        for line in _consequences(self.config, wanted, self.adds_agents) if wanted else ():
             typer.echo(line)
         if not (wanted and self._waits):
             self.code = ExitCode.COMPLETED
@@ -151,14 +155,14 @@ class _Answers:
         self.code = ExitCode.UNANSWERED
 
 
-def _consequences(config: RunConfig, replicas: int, is_launched: bool) -> Iterator[str]:
+def _consequences(config: RunConfig, replicas: int, adds_agents: bool) -> Iterator[str]:
     """What a user must do or know about a size."""
     from everstep.elastic.config.cluster import nodes_for
     from everstep.health.words import counted
 
     cluster, parallel = config.cluster, config.parallel
     nodes, last = nodes_for(cluster, parallel, replicas), nodes_for(cluster, parallel) - 1
-    if not is_launched:
+    if adds_agents:
         yield (
             f"that takes {counted(nodes, 'node')}; if the job has fewer, start "
             f"`everstep agent --node N` on others, with an unused N up to {last}"
@@ -182,7 +186,8 @@ def _through_directory(run_dir: Path, answers: _Answers) -> None:
 
     job = RunningJob(run_dir)
     figures, answers.config, job.listener = job.figures, job.config, answers.listen
-    answers.is_launched = (run_dir / LOCK).exists()
+    is_launched = (run_dir / LOCK).exists()
+    answers.adds_agents = not is_launched and not (run_dir / "allocations").exists()
     job.request(answers.request)
     while not job.wait(lambda: answers.code is not None, answers.patience):
         if job.is_over:
@@ -190,11 +195,11 @@ def _through_directory(run_dir: Path, answers: _Answers) -> None:
         else:
             nodes = counted(sum(map(bool, figures.ready.values())), "node")
             answers.still_waiting(f"the job is {figures.condition}, with ready workers on {nodes}")
-    if answers.free and answers.is_launched:
+    if answers.free and is_launched:
         seconds = job.config.health.drain_timeout_seconds
         has_left = job.wait(lambda: not any(map(figures.ready.get, answers.free)), seconds)
         typer.echo(f"the launcher {'has stopped' if has_left else 'stops'} the free nodes")
-    elif answers.free:
+    elif answers.free and answers.adds_agents:
         _say_how_to_free()
 
 

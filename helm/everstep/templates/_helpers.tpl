@@ -191,6 +191,15 @@ readinessProbe:
 {{- if ne $needed $there -}}
 {{- fail (printf "the job needs %d devices (tensor %d x pipeline %d x replicas %d, and %d spares), and there are %d (%v nodes x %v devices); change job.parallel, or job.cluster" $needed $tensor $pipeline $replicas $spares $there $cluster.nodes $cluster.devices_per_node) -}}
 {{- end -}}
+{{- $perNode := $cluster.devices_per_node | int -}}
+{{- $most := add (mul $tensor $pipeline ($parallel.max_replicas | default $replicas | int)) $spares -}}
+{{- $mostPods := div (add $most $perNode -1) $perNode -}}
+{{- if gt (.Values.agent.pods | int64) $mostPods -}}
+{{- fail (printf "agent.pods is %v, and the job can use %d nodes; lower it, or raise job.parallel.max_replicas" .Values.agent.pods $mostPods) -}}
+{{- end -}}
+{{- if and .Values.agent.pods (ne .Values.agent.workload "statefulset") -}}
+{{- fail (printf "agent.pods is %v, and the pods of a %s are fixed; set it to 0, or agent.workload to statefulset" .Values.agent.pods .Values.agent.workload) -}}
+{{- end -}}
 {{- if not (include "everstep.isShared" .) -}}
 {{- if gt (.Values.controller.replicas | int) 1 -}}
 {{- fail (printf "controller.replicas is %v, and a volume that is %s serves one; set runDirectory.accessMode to ReadWriteMany, or controller.replicas to 1" .Values.controller.replicas .Values.runDirectory.accessMode) -}}

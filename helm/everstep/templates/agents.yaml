@@ -19,7 +19,7 @@ metadata:
   labels: {{- include "everstep.labels" (list . "agent") | nindent 4 }}
 spec:
   serviceName: {{ $name }}
-  replicas: {{ .Values.job.cluster.nodes }}
+  replicas: {{ .Values.agent.pods | default .Values.job.cluster.nodes }}
   podManagementPolicy: Parallel
   # All processes of a job run the same configuration, so nothing replaces pods one by one.
   updateStrategy: {type: OnDelete}
