@@ -22,23 +22,23 @@ def _convolved(x, weight, bias):
 
 
 def mamba_split_conv1d_scan_combined(
-    zxbcdt, weight, bias, dt_bias, A, D, *, headdim, ngroups, seq_idx=None, **_
+    zxbcdt, weight, bias, dt_bias, rates, *, headdim, ngroups, seq_idx=None, **named
 ):
     """Mamba-2 in its quadratic form (Dao and Gu 2024), with the gate and without the norm."""
     assert seq_idx is None, "The emulator's Mamba takes no packed sequences."
-    heads, length = len(A), zxbcdt.shape[1]
-    inner = heads * (headdim or D.shape[1])
+    heads, length, skip = len(rates), zxbcdt.shape[1], named["D"]
+    inner = heads * (headdim or skip.shape[1])
     z, xbc, dt = zxbcdt.split([inner, len(weight), heads], -1)
     xbc = _convolved(xbc, weight, bias)
     x = xbc[..., :inner].unflatten(-1, (heads, -1))
     b, c = xbc[..., inner:].unflatten(-1, (2, ngroups, -1)).unbind(2)
     dt = functional.softplus(dt.float() + dt_bias)
     is_past = torch.ones(length, length, device=x.device).tril()
-    decayed = (is_past @ (dt * A)).transpose(1, 2)
+    decayed = (is_past @ (dt * rates)).transpose(1, 2)
     decay = (decayed[..., :, None] - decayed[..., None, :]).masked_fill(is_past == 0, -torch.inf)
     scores = torch.einsum("bign,bjgn->bgij", c, b)[:, :, None]
     scores = (scores * decay.exp().unflatten(1, (ngroups, -1))).flatten(1, 2)
-    y = torch.einsum("bhij,bjhp->bihp", scores, x * dt[..., None]) + x * D.view(heads, -1)
+    y = torch.einsum("bhij,bjhp->bihp", scores, x * dt[..., None]) + x * skip.view(heads, -1)
     return (y.flatten(2) * functional.silu(z.float())).to(zxbcdt.dtype)
 
 

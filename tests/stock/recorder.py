@@ -76,6 +76,9 @@ class Recorder:
         return result
 
     def _copy_state(self, model, optimizer):
+        for chunk in model:
+            # Megatron-FSDP then gives the modules its shards, for parameters that have no memory.
+            getattr(chunk, "synchronize_param_gather", lambda: None)()
         tensors = dict(_named_tensors(model))
         self._weights = _on_host(tensors.items())
         self._optimizer_state = _on_host(_optimizer_tensors(optimizer, tensors))
@@ -128,12 +131,7 @@ def _master_weight(part, parameter):
         place = part.model_param_group_index_map.get(parameter)
         return groups[place[0]][place[1]] if place else None
     candidates = parameter, getattr(parameter, "main_param", None)
-    weights = (each for group in groups for each in group)
-    # Megatron-FSDP's modules have either its shards or the parameters that these were cut from.
-    for each in weights:
-        if _is_among(each, candidates) or getattr(each, "orig_param", None) is parameter:
-            return each
-    return None
+    return next((each for group in groups for each in group if _is_among(each, candidates)), None)
 
 
 def _is_among(tensor, others):
