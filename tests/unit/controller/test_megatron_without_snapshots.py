@@ -1,0 +1,21 @@
+"""The controller of a job on Megatron's own loop whose ranks take no snapshots."""
+
+import pytest
+from megatron_stage import SAVES, MegatronStage
+
+from everstep.elastic.protocol.messages import Quiesce, SnapshotInterval, StopRequested
+
+
+@pytest.mark.parametrize("successors", [False, True], ids=["one leader", "new leaders"])
+def test_a_stop_leaves_all_of_the_grace_period_to_megatrons_save(successors):
+    stage = MegatronStage(successors=successors)
+    for rank in stage.ranks[:2]:
+        stage.report(rank.device.node, SnapshotInterval(1, rank, 0, 1.0, "its state is odd"))
+    assert [each["reason"] for each in stage.entries("no_snapshots")] == ["its state is odd"]
+    stage.commit(4)
+    stage.handle(StopRequested("SIGTERM", save=True))
+    stage.wait(0.9 * SAVES.grace_seconds)
+    assert not stage.sent(Quiesce)
+    stage.seal(4)
+    stage.script_ends(4, is_early=True)
+    assert stage.finish.outcome == "saved"
