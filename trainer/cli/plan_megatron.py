@@ -110,7 +110,11 @@ def _state(config: RunConfig, shape: JobShape, waits: bool) -> Iterator[Figure]:
         yield "if no GPU comes back", f"it {ends} after {seconds} (cluster.return_timeout_seconds)"
     has_buddies = shape.workers > config.cluster.devices_per_node
     back = "it resumes from Megatron's newest checkpoint"
-    yield (
-        "if a node and its buddy are lost" if has_buddies else "if the ranks' node is lost",
-        back if saves else "all steps are lost, as the script has no --save",
-    )
+    back = back if saves else "all steps are lost, as the script has no --save"
+    if why := config.megatron.without_snapshots:
+        yield "after any failure", f"{back}; it takes no snapshots, as {why}"
+    else:
+        yield (
+            "if a node and its buddy are lost" if has_buddies else "if the ranks' node is lost",
+            back,
+        )
