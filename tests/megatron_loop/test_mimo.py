@@ -126,3 +126,14 @@ def test_dinov2_and_distilgpt2_learn_to_caption_shapes_through_two_lost_gpus(sto
     assert sizes(job) == [(2, 2), (1, 2), (2, 1)], job.run.output
     check_like_stock(job, reference := stock(flags, ranks=6, **options))
     assert reference.losses[-1] < reference.losses[0] - 1
+
+
+@pytest.mark.chaos
+def test_the_dry_run_says_why_a_job_cannot_shrink(tmp_path):
+    flags = f"{SMALL} --modules apart --encoder-dp 2 {TP2}"
+    job = run_job(tmp_path, flags, gpus=6, options="--loop megatron --dry-run", **OPTIONS)
+    said = " ".join(job.run.output.replace("#", " ").split())
+    assert (
+        "a GPU of the images module or a GPU of the language module is lost, the job waits" in said
+    )
+    assert "without --calculate-per-token-loss, each module averages" in said

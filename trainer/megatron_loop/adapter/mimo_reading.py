@@ -50,7 +50,7 @@ class Grids:
     @property
     def modules(self) -> list[ModuleGrid]:
         """The modules with GPUs of their own, by rank. Encoders that share a grid are one."""
-        named = self._communicator.module_to_grid_map if self._communicator else {}
+        named = self._communicator.module_to_grid_map if self._communicator else self._unnamed()
         by_rank = {grid.rank_offset: _module(name, grid) for name, grid in named.items()}
         return [by_rank[first] for first in sorted(by_rank)]
 
@@ -72,8 +72,8 @@ class Grids:
                 if replica_axis(view.dim_names) is None:
                     yield f"a HyperCommGrid with the dimensions {view.dim_names} has no single dp"
         if self._communicator is None:
-            if any(grid.size < args.world_size for grid in self.all):
-                yield "the script has not joined its grids in a MultiModulePipelineCommunicator"
+            if self.modules:
+                yield "the script was not seen to join its grids in a pipeline communicator"
             return
         yield from fewer_replicas_limits.given_flags(vars(args), _FLAGS)
         if args.dataloader_type != "external":
@@ -87,6 +87,14 @@ class Grids:
                 yield f"{ends} does not lead to the language model"
             if getattr(bridge, "skip_shape_exchange", False):
                 yield f"{ends} skips the exchange of shapes"
+
+    def _unnamed(self) -> dict[str, Any]:
+        """Grids that follow each other, of a script that was not read up to its communicator."""
+        grids = sorted(self.all, key=lambda grid: grid.rank_offset)
+        ends = [0, *(grid.rank_offset + grid.size for grid in grids)]
+        if len(grids) < 2 or [grid.rank_offset for grid in grids] != ends[:-1]:
+            return {}
+        return {f"encoder {n}": grid for n, grid in enumerate(grids[:-1])} | {LANGUAGE: grids[-1]}
 
     def _note_grid(self, call: Call) -> None:
         call()
