@@ -168,7 +168,7 @@ $(WHEELS)/unpacked:
 
 # With those wheels and no environment, it runs on the machine's own Python.
 BARE := $(if $(wildcard $(STAMP)),,$(wildcard $(WHEELS)))
-gpu-check: $(if $(CPU)$(DRIVER),$(if $(BARE),$(WHEELS)/unpacked,$(STAMP))) ## Check the guarantees on this machine's GPUs (15 minutes), or with CPU=1 on emulated ones
+gpu-check: $(if $(CPU)$(DRIVER),$(if $(BARE),$(WHEELS)/unpacked,$(STAMP))) ## Check the guarantees on this machine's GPUs (25 minutes), or with CPU=1 on emulated ones
 	$(if $(CPU)$(DRIVER),,$(error no NVIDIA GPU here; make gpu-check CPU=1 runs the same checks on emulated GPUs))
 	@$(if $(BARE),PYTHONPATH=$(CURDIR)/src:$(CURDIR)/$(WHEELS)/unpacked$${PYTHONPATH:+:$$PYTHONPATH} $(PYTHON),$(BIN)/python) \
 		-m benchmarks.gpu_check $(if $(CPU),--cpu --seconds 1500)

@@ -296,7 +296,9 @@ def _place_in_the_job(model: list[Any]) -> tuple[str, Owners, Owners]:
 
 def _shapes_of(model: list[Any]) -> str:
     """The names and shapes of the parameters, in a few words."""
-    shapes = [(name, each.shape) for chunk in model for name, each in chunk.named_parameters()]
+    # Megatron-FSDP's modules have either its DTensors or the parameters that these were cut from.
+    named = (each for chunk in model for each in chunk.named_parameters())
+    shapes = [(name, getattr(each, "orig_param", each).shape) for name, each in named]
     elements, digest = sum(s.numel() for _, s in shapes), xxh3_64_hexdigest(repr(shapes).encode())
     return f"{len(shapes)} tensors with {elements:,} parameters (shapes {digest[:8]})"
 
