@@ -113,3 +113,20 @@ def cut_checkpoint(iteration):
         load(loop, wanted)
 
     MegatronLoop.load_checkpoint = loading
+
+
+def wait_for_updates(step):
+    """From `step` on the ranks take a step only to pause for an update, or to try it, until a file
+    `go` exists. A job that has had an update does not wait."""
+    from everstep.trainer.megatron_loop.steps import Steps
+    from tests.allocation.jobs import until
+
+    begin = Steps.step_begins
+
+    def beginning(steps, number):
+        plan = steps._assignment.snapshots
+        if number >= step and plan.command is None:
+            until(lambda: steps._wants_pause or Path("go").exists())
+        begin(steps, number)
+
+    Steps.step_begins = beginning
