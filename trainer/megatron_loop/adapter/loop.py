@@ -6,9 +6,10 @@ Nothing here launches a kernel or a collective, or waits for the GPU, unless it 
 from __future__ import annotations
 
 import inspect
+from abc import ABC, abstractmethod
 from argparse import Namespace
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 from unittest.mock import patch
@@ -16,6 +17,7 @@ from unittest.mock import patch
 from torch import Tensor
 
 from everstep.elastic.checkpoint.megatron_tracker import latest_iteration
+from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.state import TrainingState, counters
 from everstep.trainer.megatron_loop.adapter.tokens import tokens_of
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around, edit_arguments
@@ -34,7 +36,6 @@ PRIVATE = (
     "megatron.training.training:train_step",
     "megatron.training.training:training_log",
     "megatron.training.checkpointing:_get_non_persistent_iteration",
-    "megatron.training.async_utils:is_empty_async_queue",
     "megatron.training.async_utils:maybe_finalize_async_save",
 )
 
@@ -94,28 +95,103 @@ def _saves_only_progress(args: Namespace) -> bool:
     return is_frozen and hasattr(checkpointing, "read_frozen_resume_iteration")
 
 
-class MegatronLoop:
-    """Megatron's loop in this process. Make it before the script runs.
+@contextmanager
+def loading_checkpoint() -> Iterator[None]:
+    """Turns the errors that a checkpoint causes into CheckpointUnusable."""
+    try:
+        yield
+    # torch's CheckpointException is no Exception, and Megatron exits on some errors.
+    except BaseException as error:
+        if is_lost_peer(error) or is_device_error(error):
+            raise
+        raise CheckpointUnusable(f"{type(error).__name__}: {error}") from error
+
+
+class TrainingLoop(ABC):
+    """What the loops of Megatron-LM and Megatron Bridge have in common. Make it before the script
+    runs.
 
     `job_started` is the time, by the wall clock, from which --exit-duration-in-mins counts.
     `has_exited`: the loop has ended before its last step.
     """
 
     def __init__(self, listener: Listener, job_started: float) -> None:
-        from megatron.training import training
-
         self.has_exited = False
-        self._listener, self._job_started, self._training = listener, job_started, training
+        self._listener, self._job_started = listener, job_started
         self._state: TrainingState
         self._train_arguments: dict[str, Any] = {}
-        self._consumed = 0
+        self._library = loop = library.current()
+        loop.around("build_train_valid_test_data_iterators", self._build_iterators)
+        loop.around("train", self._train)
+        loop.around("train_step", self._train_step)
+        loop.around("evaluate", self._evaluate)
+        loop.around("save_checkpoint_and_time", self._save)
+
+    @property
+    def training_callback(self) -> str:
+        """The first event of training for which the script has a callback. 0.19 has none."""
+        callbacks = self._train_arguments.get("callback_manager")
+        events = ("on_train_start", "on_train_step_start", "on_train_step_end")
+        return next((event for event in events if callbacks and callbacks.has_callbacks(event)), "")
+
+    @property
+    def is_saving(self) -> bool:
+        """Whether an asynchronous save is under way. All ranks get the same answer."""
+        return self._library.is_saving()
+
+    @abstractmethod
+    def _is_finished(self) -> bool:
+        """Whether the last step is done."""
+
+    def _build_iterators(self, call: Call) -> Any:
+        is_external = self._library.arguments().dataloader_type == "external"
+        self._state.loaders.track(iterators := call(), is_external=is_external)
+        return iterators
+
+    def _train(self, call: Call) -> Any:
+        self._train_arguments = dict(call.arguments)
+        self._listener.training_begins()
+        try:
+            return call()
+        except SystemExit:
+            self.has_exited = not self._is_finished()
+            raise
+
+    def _train_step(self, call: Call) -> Any:
+        passes: Callable[..., Any] = call.arguments["forward_backward_func"]
+
+        def run_passes(*given: Any, **named: Any) -> Any:
+            losses = passes(*given, **named)
+            self._listener.update_begins()
+            return losses
+
+        call.arguments["forward_backward_func"] = run_passes
+        self._listener.step_begins(self._library.iteration(call))
+        return call()
+
+    def _evaluate(self, call: Call) -> Any:
+        with self._listener.evaluating():
+            result = call()
+        self._listener.evaluated(result[0] or {})
+        return result
+
+    def _save(self, call: Call) -> Any:
+        if call.arguments.get("non_persistent_ckpt"):
+            return call()
+        with self._listener.saving(self._library.iteration(call) - 1):
+            return call()
+
+
+class MegatronLoop(TrainingLoop):
+    """Megatron-LM's loop in this process."""
+
+    def __init__(self, listener: Listener, job_started: float) -> None:
+        from megatron.training import training
+
+        super().__init__(listener, job_started)
+        self._training, self._consumed = training, 0
         around(training, "setup_model_and_optimizer", self._set_up)
-        around(training, "build_train_valid_test_data_iterators", self._build_iterators)
-        around(training, "train", self._train)
-        around(training, "train_step", self._train_step)
         around(training, "training_log", self._log)
-        around(training, "evaluate", self._evaluate)
-        around(training, "save_checkpoint_and_time", self._save)
         around(training, "checkpoint_and_decide_exit", self._end_step)
 
     def load_nothing(self) -> None:
@@ -146,14 +222,8 @@ class MegatronLoop:
             args.pretrained_checkpoint = args.override_ckpt_iteration = None
 
         def load(call: Call) -> Any:
-            try:
-                with self._without_non_persistent_checkpoints():
-                    loaded = call()
-            # torch's CheckpointException is no Exception, and Megatron exits on some errors.
-            except BaseException as error:
-                if is_lost_peer(error) or is_device_error(error):
-                    raise
-                raise CheckpointUnusable(f"{type(error).__name__}: {error}") from error
+            with loading_checkpoint(), self._without_non_persistent_checkpoints():
+                loaded = call()
             if loaded[0] != iteration:
                 raise CheckpointUnusable(f"Megatron found iteration {loaded[0]} there")
             return loaded
@@ -220,20 +290,6 @@ class MegatronLoop:
         }
         save(**{name: known[name] for name in inspect.signature(save).parameters if name in known})
 
-    @property
-    def training_callback(self) -> str:
-        """The first event of training for which the script has a callback. 0.19 has none."""
-        callbacks = self._train_arguments.get("callback_manager")
-        events = ("on_train_start", "on_train_step_start", "on_train_step_end")
-        return next((event for event in events if callbacks and callbacks.has_callbacks(event)), "")
-
-    @property
-    def is_saving(self) -> bool:
-        """Whether an asynchronous save is under way. All ranks get the same answer."""
-        from megatron.training.async_utils import is_empty_async_queue
-
-        return not is_empty_async_queue()
-
     def finish_saving(self) -> None:
         """Wait for asynchronous saves, before an exit that is not Megatron's. All ranks call it."""
         from megatron.training.async_utils import maybe_finalize_async_save
@@ -248,35 +304,15 @@ class MegatronLoop:
         self._listener.model_built(state)
         return built
 
-    def _build_iterators(self, call: Call) -> Any:
-        is_external = self._training.get_args().dataloader_type == "external"
-        self._state.loaders.track(iterators := call(), is_external=is_external)
-        return iterators
-
     def _train(self, call: Call) -> Any:
-        self._train_arguments = dict(call.arguments)
         # A restart is no new job for the time limit.
         started = min(self._training._TRAIN_START_TIME, self._job_started)
         self._training._TRAIN_START_TIME = started
-        self._listener.training_begins()
-        try:
-            return call()
-        except SystemExit:
-            self.has_exited = not self._is_finished()
-            raise
+        return super()._train(call)
 
     def _train_step(self, call: Call) -> Any:
-        passes: Callable[..., Any] = call.arguments["forward_backward_func"]
-
-        def run_passes(*given: Any, **named: Any) -> Any:
-            losses = passes(*given, **named)
-            self._listener.update_begins()
-            return losses
-
-        call.arguments["forward_backward_func"] = run_passes
         self._consumed = counters().consumed_train_samples
-        self._listener.step_begins(call.arguments["iteration"])
-        return call()
+        return super()._train_step(call)
 
     def _log(self, call: Call) -> Any:
         from megatron.training import get_args
@@ -296,18 +332,6 @@ class MegatronLoop:
         )
         self._listener.step_logged(given["iteration"] - 1, logged)
         return call()
-
-    def _evaluate(self, call: Call) -> Any:
-        with self._listener.evaluating():
-            result = call()
-        self._listener.evaluated(result[0] or {})
-        return result
-
-    def _save(self, call: Call) -> Any:
-        if call.arguments.get("non_persistent_ckpt"):
-            return call()
-        with self._listener.saving(call.arguments["iteration"] - 1):
-            return call()
 
     def _end_step(self, call: Call) -> bool:
         state = self._state
