@@ -20,6 +20,8 @@ from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 PRIVATE = (
     "megatron.bridge.data.batch_utils:prepare_finetuning_batch",
     "megatron.bridge.data.loaders:build_pretraining_data_loader",
+    "megatron.bridge.data.samplers:"
+    "MegatronPretrainingBatchSampler._global_batch_size_on_this_data_parallel_rank",
     "megatron.bridge.training.eval:get_data_distribution_group",
     "megatron.bridge.training.eval:get_forward_backward_func",
     "megatron.bridge.training.eval:prepare_finetuning_batch",
@@ -145,7 +147,10 @@ class DealtSampler:
             return
         # A sampler for each replica would hold the whole shuffled data set as many times.
         for batch in self._batches(
-            data_parallel_rank=0, data_parallel_size=1, micro_batch_size=size * full
+            data_parallel_rank=0,
+            data_parallel_size=1,
+            micro_batch_size=size * full,
+            _global_batch_size_on_this_data_parallel_rank=size * full * self._count,
         ):
             if self._kind == "single":
                 yield from (batch[first : first + size] for first in range(0, len(batch), size))

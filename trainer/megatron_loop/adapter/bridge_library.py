@@ -20,6 +20,7 @@ PRIVATE = (
     "megatron.bridge.training.pretrain:setup",
     "megatron.bridge.training.pretrain:train",
     "megatron.bridge.training.setup:_build_distributed_model",
+    "megatron.bridge.training.setup:setup_data_iterators",
     "megatron.bridge.training.train:check_param_hashes_across_dp_replicas",
     "megatron.bridge.training.train:checkpoint_and_decide_exit",
     "megatron.bridge.training.train:save_checkpoint_and_time",
@@ -33,6 +34,9 @@ class Bridge(library.Library):
     LOOP: ClassVar[str] = "megatron.bridge.training.train"
     ELSEWHERE: ClassVar[dict[str, str]] = {
         "setup_model_and_optimizer": "megatron.bridge.training.setup:_build_distributed_model",
+        "build_train_valid_test_data_iterators": (
+            "megatron.bridge.training.setup:setup_data_iterators"
+        ),
         "train": "megatron.bridge.training.pretrain:train",
         "evaluate": "megatron.bridge.training.eval:evaluate",
         "save_checkpoint": "megatron.bridge.training.checkpointing:save_checkpoint",

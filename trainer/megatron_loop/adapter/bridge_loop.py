@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -12,12 +11,16 @@ from torch import Tensor
 
 from everstep.elastic.checkpoint.megatron_tracker import latest_iteration
 from everstep.trainer.megatron_loop.adapter.bridge_library import bridge, edit_config
-from everstep.trainer.megatron_loop.adapter.loop import CheckpointUnusable, Listener, Logged
+from everstep.trainer.megatron_loop.adapter.loop import (
+    CheckpointUnusable,
+    Listener,
+    Logged,
+    TrainingLoop,
+    loading_checkpoint,
+)
 from everstep.trainer.megatron_loop.adapter.optimizer_state import IS_RELOADED
 from everstep.trainer.megatron_loop.adapter.state import TrainingState
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
-from everstep.trainer.megatron_loop.errors import is_lost_peer
-from everstep.trainer.script.tracebacks import is_device_error
 
 PRIVATE = (
     "megatron.bridge.training.setup:_load_checkpoint_from_path",
@@ -25,7 +28,6 @@ PRIVATE = (
     "megatron.bridge.training.setup:_update_model_config_funcs",
     "megatron.bridge.training.setup:create_checkpoint_manager",
     "megatron.bridge.training.setup:maybe_load_dataloader_state",
-    "megatron.bridge.training.setup:setup_data_iterators",
     "megatron.bridge.training.setup:setup_optimizer",
 )
 SAMPLED_ELEMENTS = 256
@@ -60,31 +62,21 @@ class BridgeState(TrainingState):
         super().load(values, tensors)
 
 
-class BridgeLoop:
-    """Bridge's loop in this process, with the methods of `MegatronLoop`."""
-
-    training_callback = ""
-    """Only guests care, and Bridge's jobs have none."""
+class BridgeLoop(TrainingLoop):
+    """Bridge's loop in this process."""
 
     def __init__(self, listener: Listener, job_started: float) -> None:
         from megatron.bridge.training import setup
 
-        self.has_exited = False
-        self._listener, self._job_started, self._bridge = listener, job_started, bridge()
-        self._state: TrainingState
+        super().__init__(listener, job_started)
+        self._bridge = bridge()
         self._manager: Any = None
         self._scheduler: Any = None
-        self._train_arguments: dict[str, Any] = {}
         around(setup, "create_checkpoint_manager", self._create_manager)
         around(setup, "_load_checkpoint_from_path", _load_base_model)
         around(setup, "setup_optimizer", self._set_up_optimizer)
         # This is Bridge's first call after it has loaded a checkpoint, or would have.
         around(setup, "_update_model_config_funcs", self._model_built)
-        around(setup, "setup_data_iterators", self._build_iterators)
-        self._bridge.around("train", self._train)
-        self._bridge.around("train_step", self._train_step)
-        self._bridge.around("evaluate", self._evaluate)
-        self._bridge.around("save_checkpoint_and_time", self._save)
         self._bridge.around("checkpoint_and_decide_exit", self._end_step)
 
     def load_nothing(self) -> None:
@@ -105,13 +97,8 @@ class BridgeLoop:
             checkpoint.load_optim = checkpoint.load_rng = True
 
         def load(call: Call) -> Any:
-            try:
+            with loading_checkpoint():
                 loaded = call()
-            # torch's CheckpointException is no Exception, and Bridge exits on some errors.
-            except BaseException as error:
-                if is_lost_peer(error) or is_device_error(error):
-                    raise
-                raise CheckpointUnusable(f"{type(error).__name__}: {error}") from error
             if (found := self._bridge.counters().step) != iteration:
                 raise CheckpointUnusable(f"Megatron Bridge found iteration {found} there")
             return loaded
@@ -156,11 +143,6 @@ class BridgeLoop:
             callback_manager=given.get("callback_manager"),
         )
 
-    @property
-    def is_saving(self) -> bool:
-        """Whether an asynchronous save is under way. All ranks get the same answer."""
-        return self._bridge.is_saving()
-
     def finish_saving(self) -> None:
         """Wait for asynchronous saves, before an exit that is not Bridge's. All ranks call it."""
         self._manager.finalize_async_saves(state=self._bridge.state, blocking=True, terminate=True)
@@ -180,38 +162,18 @@ class BridgeLoop:
         self._listener.model_built(self._state)
         call()
 
-    def _build_iterators(self, call: Call) -> Any:
-        is_external = self._bridge.arguments().dataloader_type == "external"
-        self._state.loaders.track(iterators := call(), is_external=is_external)
-        return iterators
-
     def _train(self, call: Call) -> Any:
-        self._train_arguments, state = dict(call.arguments), self._bridge.state
         # A restart is no new job for the time limit.
+        state = self._bridge.state
         state.start_time = min(state.start_time, self._job_started)
-        self._listener.training_begins()
-        try:
-            return call()
-        except SystemExit:
-            self.has_exited = not self._is_finished()
-            raise
+        return super()._train(call)
 
     def _train_step(self, call: Call) -> Any:
-        passes: Callable[..., Any] = call.arguments["forward_backward_func"]
-
-        def run_passes(*given: Any, **named: Any) -> Any:
-            losses = passes(*given, **named)
-            self._listener.update_begins()
-            return losses
-
-        call.arguments["forward_backward_func"] = run_passes
-        step = self._bridge.iteration(call)
-        self._listener.step_begins(step)
-        losses, is_skipped, _, should_exit, _, grad_norm, *_ = result = call()
+        losses, is_skipped, _, should_exit, _, grad_norm, *_ = result = super()._train_step(call)
         # Bridge's own logging may be switched off, so the figures are taken here.
         if not should_exit:
             logged = self._logged(call.arguments["optimizer"], losses, grad_norm, bool(is_skipped))
-            self._listener.step_logged(step, logged)
+            self._listener.step_logged(self._bridge.iteration(call), logged)
         return result
 
     def _logged(self, optimizer: Any, losses: Any, grad_norm: Any, is_skipped: bool) -> Logged:
@@ -229,18 +191,6 @@ class BridgeLoop:
             samples,
             len(samples) * model.seq_length,
         )
-
-    def _evaluate(self, call: Call) -> Any:
-        with self._listener.evaluating():
-            result = call()
-        self._listener.evaluated(result[0] or {})
-        return result
-
-    def _save(self, call: Call) -> Any:
-        if call.arguments.get("non_persistent_ckpt"):
-            return call()
-        with self._listener.saving(self._bridge.iteration(call) - 1):
-            return call()
 
     def _end_step(self, call: Call) -> bool:
         self._count()
