@@ -111,7 +111,7 @@ def test_two_bad_updates_and_a_lower_learning_rate(tmp_path):
 
 @pytest.mark.chaos
 def test_the_same_command_resumes_with_the_update(tmp_path):
-    new = "--train-iters 20 --iterations-to-skip 12 --global-batch-size 4 --weight-decay 0.02"
+    new = "--train-iters 20 --iterations-to-skip 12 --global-batch-size 12 --weight-decay 0.02"
     new += " --lr-decay-style cosine"
     flags = *FLAGS, "--lr-decay-style constant", SAVES, "--exit-interval 18"
 

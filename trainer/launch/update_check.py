@@ -10,6 +10,7 @@ import re
 import sys
 from typing import Final
 
+from everstep.elastic.config.differences import differing
 from everstep.elastic.planning.command_shape import command_shape
 from everstep.elastic.protocol.updates import CheckUpdate, Update, UpdateChecked, UpdateRequested
 from everstep.trainer.config.file import load_settings
@@ -137,12 +138,16 @@ def _check_state_fits(running: RunConfig, meant: RunConfig) -> None:
                 f"running job cannot change; {RESTART}"
             )
     old, new = (value_of(each, "megatron.guests")["model"] or {} for each in (running, meant))
-    for name in sorted(old.keys() & new.keys() - {*_SHAPES_NO_WEIGHT}):
-        if old[name] != new[name]:
-            raise ValueError(
-                f"the new flags change the model or its optimizer ({name}: {old[name]} -> "
-                f"{new[name]}), so the job's state would not fit; leave these flags as they are"
-            )
+    sizes = [
+        f"{name}: {before} -> {after}"
+        for name, (before, after) in differing(old, new)
+        if name not in _SHAPES_NO_WEIGHT
+    ]
+    if sizes:
+        raise ValueError(
+            f"the new flags change the model or its optimizer ({', '.join(sizes)}), so the job's "
+            "state would not fit; leave these flags as they are"
+        )
 
 
 def _check_syntax(code: Snapshot, new_code: Snapshot) -> None:
