@@ -86,6 +86,7 @@ class RunningJob:
         if config.on_megatron_loop:
             # The snapshots are the second copy. A NaN spreads to all GPUs of its replica.
             reruns = parallel.tensor * parallel.pipeline * config.megatron.replicas_together == 1
+            reruns = reruns and not config.megatron.modules
             facts |= {"replicas": True, "nodes": self.dispensable_nodes(), "reruns": reruns}
         return {name for name, holds in facts.items() if holds}
 
