@@ -58,7 +58,7 @@ def _hybrid(flags: Flags) -> None:
     kept = "|".join("".join(dict.fromkeys(stage)) for stage in stages[:count])
     flags["--hybrid-layer-pattern"] = ["/".join([kept, *predicting])]
     flags |= {"--mamba-state-dim": ["8"], "--mamba-head-dim": ["8"], "--mamba-num-groups": ["2"]}
-    for flag in "--num-layers", "--mamba-num-heads":
+    for flag in "--num-layers", "--mamba-num-heads", "--lr-warmup-iters":
         flags.pop(flag, None)
 
 

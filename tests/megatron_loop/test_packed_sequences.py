@@ -44,7 +44,7 @@ def record_random_states():
 
 @pytest.mark.chaos
 def test_each_replica_gets_its_own_random_state_back(stock, tmp_path):
-    """On a GPU, unequally many tokens make the states differ. The emulator needs a flag for that."""
+    """On GPUs, unequally many tokens make the states differ. The emulator needs a flag."""
     flags = f"{VARLEN} --data-parallel-random-init"
     job = on_a_spare(stock, tmp_path, flags, patches=[record_random_states])
     assert not torch.equal(*(torch.load(tmp_path / f"random-{rank}") for rank in (0, 1)))
