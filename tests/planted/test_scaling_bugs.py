@@ -1,0 +1,15 @@
+"""A planted bug in the scaling of a job is found, on either loop."""
+
+import pytest
+from scaling_world import ScaledMegatronWorld, ScaledWorld
+from violations import first_violation
+
+from everstep.elastic.controller.scaling import Scaling
+
+
+@pytest.mark.parametrize("world", [ScaledWorld, ScaledMegatronWorld])
+def test_a_leader_that_knows_only_the_newest_request_is_found(monkeypatch, world):
+    """If that one was refused, the job forgets the size that it was asked for."""
+    take_over = Scaling.take_over
+    monkeypatch.setattr(Scaling, "take_over", lambda self, _, *more: take_over(self, None, *more))
+    assert "a refusal changes" in first_violation(world=world)[0]
