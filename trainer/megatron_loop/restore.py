@@ -51,6 +51,9 @@ class Restore:
     def __init__(self, reader: Reader, rank: int, world_size: int) -> None:
         self._reader = reader
         middle = (rank + 0.5) * reader.world_size / world_size - 0.5
+        if rank == world_size - 1:
+            # Only the index of the last rank has the losses of steps that are not yet reported.
+            middle = reader.world_size - 1
         self._unopened = iter(sorted(range(reader.world_size), key=lambda r: abs(r - middle)))
         self._indexes: list[Index] = []
         self._entries: defaultdict[str, list[tuple[int, Entry]]] = defaultdict(list)
