@@ -9,16 +9,30 @@ from types import ModuleType
 
 import torch
 from torch.nn import functional
+from torch.nn.modules.utils import _single
 
 from tests.emulator.imports import after_import, before_import
 
 
 def _convolved(x, weight, bias):
     """SiLU of the causal convolution of each channel of `x`, which is [batch, time, channels]."""
-    length, width = x.shape[1], weight.shape[1]
-    padded = functional.pad(x.float(), (0, 0, width - 1, 0))
-    total = sum(padded[:, at : at + length] * weight[:, at] for at in range(width))
-    return functional.silu(total if bias is None else total + bias)
+    padded = functional.pad(x.float(), (0, 0, weight.shape[1] - 1, 0))
+    return functional.silu(_depthwise(padded, weight, bias))
+
+
+def _depthwise(x, weight, bias):
+    length = x.shape[1] - weight.shape[1] + 1
+    total = sum(x[:, at : at + length] * weight[:, at] for at in range(weight.shape[1]))
+    return total if bias is None else total + bias
+
+
+def _conv1d(input, weight, bias=None, stride=1, padding=0, dilation=1, groups=1):
+    """torch has a depthwise kernel of its own for CUDA, and none of that name for CPUs."""
+    is_depthwise = input.is_cuda and 1 < groups == len(weight) == input.shape[1]
+    if not (is_depthwise and _single(stride) == _single(dilation) == (1,)):
+        return torch.conv1d(input, weight, bias, stride, padding, dilation, groups)
+    padded = functional.pad(input.float(), _single(padding) * 2).transpose(1, 2)
+    return _depthwise(padded, weight[:, 0], bias).transpose(1, 2).contiguous().to(input.dtype)
 
 
 def mamba_split_conv1d_scan_combined(
@@ -95,6 +109,7 @@ KERNELS = {
 
 
 def install():
+    functional.conv1d = _conv1d
     for user, modules in KERNELS.items():
         before_import(user, lambda modules=modules: _provide(modules))
         after_import(user, lambda _, modules=modules: [sys.modules.pop(name) for name in modules])
