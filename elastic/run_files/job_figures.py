@@ -139,13 +139,14 @@ class JobFigures:
     asked: Entry | None = None
     """The entry of the request for a size that holds, if there is one."""
     has_spares: bool = False
-    """Whether the job was started with more devices than its first plan uses."""
+    """Whether the job was started with more devices than it has slots at its first size."""
     waits_until: float = 0.0
     """Until when the job waits for devices, if it does."""
     unknown: Counter[str] = field(default_factory=Counter)
     clock_skew: float = 0.0
     """Seconds by which times went back from one entry to the next, or a wall clock was set, at
     most."""
+    _first_replicas: int | None = None
     _journal_at: float = 0.0
     _hour: deque[tuple[float, dict[State, float]]] = field(default_factory=deque)
 
@@ -286,15 +287,16 @@ class JobFigures:
         self.plan, self.phase = plan, "rebuilding"
         self.snapshot_interval, self.waits_until = 1.0, 0.0
         self.why_no_guests = plan.get("why_no_guests")
-        is_first = not self.members
+        self.replicas = plan.get("full_replicas")
+        if not self.members:
+            self._first_replicas = self.replicas
         for place, member in plan["slots"].items():
             self.active += (member is not None) - (self.members.get(place) is not None)
             self.members[place] = member
-        if is_first:
-            self.has_spares = self.workers > len(self.members)
-        self.replicas = plan.get("full_replicas")
         if self.replicas:
             self.members = of_size(self.members, self.replicas)
+        if self.replicas == self._first_replicas:
+            self.has_spares = self.workers > len(self.members)
 
     def _add_steps(self, lines: Sequence[Entry]) -> None:
         """Take steps into account, and keep the accounts of each minute of the last hour."""

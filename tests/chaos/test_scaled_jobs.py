@@ -112,8 +112,9 @@ def test_on_many_hosts_the_job_takes_an_agent_that_joins_and_lets_it_go(tmp_path
         job.trains_on(0, 1)
         agents.append(start("agent", "--node", "3", "--host", "127.0.0.1"))
         job.trains_on(0, 1, 3)
-        late = call("scale", job.config, "--replicas", 4, "--timeout", 1)
-        assert late.exit_code == 6 and "everstep agent --node N" in late.output, late.output
+        assert "everstep agent --node N" in scale(job.config, 4, "--no-wait")
+        assert "4 are requested" in call("status", job.config).output
+        assert call("scale", job.config, "--replicas", 4, "--timeout", 0).exit_code == 6
         assert "node 3 is free" in scale(job.config, 2)
         agents[2].process.terminate()
         assert agents[2].process.wait() == 0
