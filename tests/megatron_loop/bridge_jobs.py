@@ -33,9 +33,12 @@ def run_recipe(folder, *overrides, **options):
 def everstep(folder, *line):
     """The exit code and output of a command in `folder`, on a machine with Bridge and a GPU."""
     (log := folder / "command.log").unlink(missing_ok=True)
-    with bridge.with_bridge(), patch.dict(os.environ, variables(1, transformer_engine=True)):
-        with chdir(folder):
-            code, _ = run_everstep(words(*line), log)
+    with (
+        bridge.with_bridge(),
+        patch.dict(os.environ, variables(1, transformer_engine=True)),
+        chdir(folder),
+    ):
+        code, _ = run_everstep(words(*line), log)
     return code, log.read_text()
 
 

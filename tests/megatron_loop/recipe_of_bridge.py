@@ -9,6 +9,7 @@ import ast
 import os
 import sys
 from functools import reduce
+from pathlib import Path
 
 import torch
 from megatron.bridge import AutoBridge
@@ -85,7 +86,7 @@ def fine_tuning(kind, base):
         tokenizer_type="HuggingFaceTokenizer", tokenizer_model=base
     )
     config.dataset = GPTSFTDatasetConfig(
-        seq_length=LENGTH, dataset_root=os.path.dirname(base), num_workers=0, do_test=False
+        seq_length=LENGTH, dataset_root=str(Path(base).parent), num_workers=0, do_test=False
     )
     return config
 
