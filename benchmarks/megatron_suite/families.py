@@ -30,6 +30,7 @@ def _bert(flags: Flags) -> None:
     """Its output layer always has the local layer norm, which is torch's without Apex."""
     _with_word_pieces(flags)
     flags["--no-persist-layer-norm"] = []
+    flags.pop("--use-checkpoint-args", None)
     if flags.get("--spec") == ["local"]:
         flags["--no-masked-softmax-fusion"] = []
 
