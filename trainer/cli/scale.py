@@ -195,6 +195,8 @@ def _through_directory(run_dir: Path, answers: _Answers) -> None:
         else:
             nodes = counted(sum(map(bool, figures.ready.values())), "node")
             answers.still_waiting(f"the job is {figures.condition}, with ready workers on {nodes}")
+    if answers.code is ExitCode.COMPLETED and figures.condition == "degraded":
+        typer.echo(f"WARNING: the job lacks GPUs; see everstep status {run_dir}")
     if answers.free and is_launched:
         seconds = job.config.health.drain_timeout_seconds
         has_left = job.wait(lambda: not any(map(figures.ready.get, answers.free)), seconds)
