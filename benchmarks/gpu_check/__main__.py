@@ -1,4 +1,4 @@
-"""Check everstep's guarantees on the NVIDIA GPUs of this machine, in at most 15 minutes.
+"""Check everstep's guarantees on the NVIDIA GPUs of this machine, in at most 25 minutes.
 
 It prints a table and writes it to a file. The exit code is 0 if all checks pass, 1 if one fails,
 and 2 if there is no GPU. With --cpu it is 3 if the emulator reports a fault, such as a race.
@@ -28,7 +28,7 @@ from benchmarks.gpu_check.session import Row, Session, Verdict, is_emulated
 from benchmarks.ranks import rank_server
 from everstep.trainer.launch.preflight import count_accelerators
 
-LIMIT_SECONDS = 890.0
+LIMIT_SECONDS = 1490.0
 NO_GPU = "torch finds no NVIDIA GPU here. Use --cpu to run the checks on emulated GPUs."
 EMULATED_GPUS = 4
 Check = Callable[[Session], Iterator[Row]]
@@ -105,6 +105,10 @@ def _checks() -> dict[str, Check]:
         "Megatron's loop, delayed scaling": beside_stock.delayed_fp8,
         "Megatron's loop, CUDA graphs": beside_stock.cuda_graphs,
         "Megatron's loop, guest": guests.beside_dropping,
+        **{
+            f"state of {name}": partial(beside_stock.rarer_state, name=name)
+            for name in beside_stock.RARER_STATE
+        },
     }
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from importlib import import_module
 
 from benchmarks.gpu_check.session import Row, Session, measured, needs, promise
 from benchmarks.megatron_jobs import launchers
@@ -25,6 +26,17 @@ DELAYED_FP8 = """--fp8-format hybrid --fp8-recipe delayed --fp8-amax-history-len
 """The history is longer than the steps that follow the kill, so its loss would show."""
 CUDA_GRAPHS = "--cuda-graph-impl transformer_engine --te-rng-tracker --cuda-graph-warmup-steps 2"
 """The graphs are captured in both processes, while snapshots are under way."""
+PRECISION_AWARE = "--use-precision-aware-optimizer"
+RARER_STATE = {
+    "precision-aware optimizer": f"{PRECISION_AWARE} --exp-avg-dtype bf16 --exp-avg-sq-dtype fp16",
+    "CPU offload": f"{PRECISION_AWARE} --optimizer-cpu-offload --overlap-cpu-optimizer-d2h-h2d",
+    "FP8 parameter gather": f"{DELAYED_FP8} --fp8-param-gather",
+    "FP8 moments": f"{PRECISION_AWARE} --exp-avg-dtype fp8 --exp-avg-sq-dtype fp8",
+    "FSDP": """--use-megatron-fsdp --data-parallel-sharding-strategy optim_grads_params
+        --ckpt-format fsdp_dtensor --megatron-fsdp-main-grads-dtype fp32""",
+    "Muon": "--optimizer muon",
+}
+"""Jobs that keep their state in ways of their own. The one with FP8 moments takes no snapshots."""
 
 
 def bfloat16(session: Session) -> Iterator[Row]:
@@ -58,6 +70,23 @@ def cuda_graphs(session: Session) -> Iterator[Row]:
     return _killed(session, "graphs", CUDA_GRAPHS, can_run, "a real GPU")
 
 
+def rarer_state(session: Session, name: str) -> Iterator[Row]:
+    """A job of `RARER_STATE` survives a kill."""
+    can_run, needed = launchers.has_engine(), "a GPU"
+    if "FP8" in name:
+        can_run = session.machine.has_fp8 and not session.machine.is_emulated
+        needed = "a real GPU with FP8"
+    elif name == "Muon":
+        needed = "an emerging-optimizers that this megatron-core accepts"
+        can_run = can_run and launchers.has_megatron_training() and _has_muon()
+    return _killed(session, name.replace(" ", "-"), RARER_STATE[name], can_run, needed)
+
+
+def _has_muon() -> bool:
+    muon = import_module("megatron.core.optimizer.emerging_optimizers")
+    return bool(muon.HAVE_EMERGING_OPTIMIZERS)
+
+
 def _killed(session: Session, name: str, flags: str, can_run: bool, gpu: str) -> Iterator[Row]:
     if not launchers.has_megatron_training():
         yield needs(launchers.NEEDED)
@@ -87,6 +116,7 @@ def _run(
     most, sizes = (
         (MOST_EMULATED_GPUS, launchers.TINY) if machine.is_emulated else (MOST_GPUS, LARGE)
     )
+    connections = "8" if any("--use-megatron-fsdp" in each for each in flags) else "1"
     return launchers.run(
         launcher,
         folder,
@@ -96,5 +126,5 @@ def _run(
         launchers.kill_between_checkpoints(folder, SAVE_INTERVAL) if is_killed else "",
         *flags,
         limit_seconds=session.limit_seconds,
-        environment=DETERMINISTIC,
+        environment=DETERMINISTIC | {"CUDA_DEVICE_MAX_CONNECTIONS": connections},
     )

@@ -86,7 +86,10 @@ def _train(call: Callable[[], Any], model: list[Any], optimizer: Any, **_: Any) 
     result = call()
     peak_bytes, digest = torch.cuda.max_memory_allocated(), hashlib.sha256()
     for tensor in _state(model, optimizer):
-        digest.update(tensor.detach().cpu().flatten().view(torch.uint8).numpy().tobytes())
+        # Of FSDP's DTensors this is the rank's shard, and FP8 tensors become plain ones.
+        values = getattr(tensor, "_local_tensor", tensor).detach()
+        values = values.dequantize() if hasattr(values, "_quantizer") else values
+        digest.update(values.cpu().flatten().view(torch.uint8).numpy().tobytes())
     _record("end", peak_bytes=peak_bytes, digest=digest.hexdigest())
     return result
 
@@ -95,10 +98,18 @@ def _state(model: list[Any], optimizer: Any) -> Iterator[Tensor]:
     """Weights, master weights and moments."""
     for chunk in model:
         yield from chunk.parameters()
-    for part in getattr(optimizer, "chained_optimizers", [optimizer]):
+    for part in _parts(optimizer):
         for weight in (each for group in part.optimizer.param_groups for each in group["params"]):
-            moments = part.optimizer.state[weight]
-            yield from (weight, moments["exp_avg"], moments["exp_avg_sq"])
+            state = part.optimizer.state.get(weight, {})
+            yield weight
+            yield from (state[key] for key in sorted(state) if isinstance(state[key], Tensor))
+
+
+def _parts(optimizer: Any) -> list[Any]:
+    """The layer-wise optimizer is a chain within a chain."""
+    if not hasattr(optimizer, "chained_optimizers"):
+        return [optimizer]
+    return [part for each in optimizer.chained_optimizers for part in _parts(each)]
 
 
 def _wrap(name: str, wrapper: Callable[..., Any]) -> None:
