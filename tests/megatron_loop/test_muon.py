@@ -13,10 +13,10 @@ from tests.stock.jobs import SMALL
 
 pytestmark = pytest.mark.skipif(not find_spec("emerging_optimizers"), reason="needs Muon's package")
 
-MUON = "--optimizer muon --muon-fp32-matmul-prec highest"
+MUON = "--optimizer muon --muon-fp32-matmul-prec high"
 LAYER_WISE = f"{MUON} --use-distributed-optimizer"
 QK_CLIP = "--qk-clip --qk-clip-threshold 0.01"
-SHORT = f"{SMALL} --bf16 --train-iters 4 --global-batch-size 4 --eval-iters 0"
+SHORT = f"{SMALL} --bf16 --train-iters 4 --global-batch-size 4 --eval-iters 0 --samples 64"
 
 
 def check_with_a_spare(stock, folder, flags):
@@ -45,10 +45,16 @@ def test_other_forms_of_muon_do_too(stock, tmp_path, flags):
     check_with_a_spare(stock, tmp_path, flags)
 
 
+# Megatron's layer-wise optimizer needs bfloat16. Without clipping, and with sizes that are powers
+# of two, the gradients are exact enough for the weights to round alike.
+IN_BFLOAT16 = f"""{LAYER_WISE} {EXPERTS} {QK_CLIP} --bf16 --clip-grad 0
+--expert-model-parallel-size 2"""
+
+
 @pytest.mark.chaos
 @pytest.mark.parametrize(
     ("flags", "full", "fewer"),
-    [(f"{LAYER_WISE} {EXPERTS} {QK_CLIP} --save saved --save-interval 5", 3, 2), (MUON, 2, 1)],
+    [(IN_BFLOAT16, 4, 2), (MUON, 2, 1)],
     ids=["layer-wise", "replicated"],
 )
 def test_the_job_shrinks_and_grows_again(stock, tmp_path, flags, full, fewer):
