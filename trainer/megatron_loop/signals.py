@@ -6,8 +6,9 @@ checkpoint. Ignoring the signal would also make every program deaf that the scri
 
 from __future__ import annotations
 
+import atexit
 import signal
-from multiprocessing.process import BaseProcess
+from multiprocessing.popen_fork import Popen
 
 from torch.utils.data._utils import signal_handling
 
@@ -25,8 +26,10 @@ def outlive_managers_signals() -> None:
         _do_nothing_on_them()
 
     signal_handling._set_worker_signal_handlers = in_a_data_loader
-    # Pools and data loaders end their processes with SIGTERM, and then wait for them.
-    BaseProcess.terminate = BaseProcess.kill  # type: ignore[method-assign]
+    # Pools, data loaders and Python's exit end their processes with SIGTERM, and wait for them.
+    Popen.terminate = Popen.kill  # type: ignore[method-assign]
+    # torch would raise for each worker of a data loader that is killed at the exit.
+    atexit.register(signal.signal, signal.SIGCHLD, signal.SIG_DFL)
 
 
 def _do_nothing_on_them() -> None:
