@@ -5,6 +5,7 @@ import re
 import pytest
 
 from tests.megatron_loop.jobs import check_same_bits, kill, run_job
+from tests.megatron_loop.shrinking import check_shrinks_and_grows
 from tests.stock.jobs import SMALL, TUNED
 
 pytestmark = pytest.mark.chaos
@@ -44,6 +45,13 @@ def test_a_snapshot_restores(stock, tmp_path, ranks, flags):
     job = with_a_kill(tmp_path, SHORT, flags, ranks=ranks)
     check_same_bits(job, reference)
     assert job.entries("plan")[-1]["snapshot"] is not None
+
+
+@pytest.mark.parametrize("name", ["CPU offload", "precision-aware optimizer"])
+def test_fewer_replicas_load_it_too(stock, tmp_path, name):
+    # The sum of two gradients is the same in any order, so bfloat16 rounds alike.
+    flags = f"{FEATURES[name][1]} --hidden-dropout 0 --attention-dropout 0 --global-batch-size 2"
+    check_shrinks_and_grows(stock, tmp_path, flags, 2, 1)
 
 
 def test_the_save_before_a_larger_batch_is_redone(stock, tmp_path):
