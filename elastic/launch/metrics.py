@@ -35,12 +35,15 @@ class ProcessMetrics:
         """To be set when the job has ended: Prometheus is to see that."""
         self._run = run
         self._port = port
-        self._flops = run.flops_per_token, run.peak_flops, run.shape.replicas
         self._job: JobMetrics | None = None
         if port:
             from everstep.elastic.metrics.job_metrics import JobMetrics
 
             self._job = JobMetrics(version("everstep"), *self._flops)
+
+    @property
+    def _flops(self) -> tuple[float, float | None, int]:
+        return self._run.flops_per_token, self._run.peak_flops, self._run.shape.replicas
 
     def beside(self, listener: Listener) -> Listener:
         """A listener of the leader's recorder that also tells the metrics."""
