@@ -73,10 +73,11 @@ def check_training(cases: Sequence[Case], checkout: Path, folder: Path, most_ran
         print(f"  => {result.kind}{': ' * bool(result.reason)}{result.reason}", flush=True)
         results.append((result, 1 + len(others)))
     _print_totals(results)
-    same, other = (sum(n for it, n in results if it.kind == kind) for kind in (SAME, DIFFERENT))
-    share = same / max(1, same + other)
+    same = sum(count for result, count in results if result.kind == SAME)
+    runnable = same + sum(count for result, count in results if result.kind == DIFFERENT)
+    share = same / max(1, runnable)
     print(
-        f"\n{same} of the {same + other} cases that run as stock Megatron end on the same bits "
+        f"\n{same} of the {runnable} cases that run as stock Megatron end on the same bits "
         f"after a kill: {share:.1%} (at least {WANTED:.0%} must)"
     )
     return share >= WANTED
