@@ -87,6 +87,14 @@ class Listener(Protocol):
         """Nothing is left to do for this step; returns whether Megatron is to exit."""
 
 
+def _hide_empty_save_from_modelopt(args: Namespace) -> None:
+    """ModelOpt refuses a --load that has files but no checkpoint, as everstep's --save has."""
+    if getattr(args, "export_kd_teacher_load", None) or getattr(args, "modelopt_enabled", False):
+        is_own = args.load and args.save and Path(args.load).resolve() == Path(args.save).resolve()
+        if is_own and latest_iteration(args.load) is None:
+            args.load = None
+
+
 def _saves_only_progress(args: Namespace) -> bool:
     """From 0.20 on, a frozen model saves its iteration and no weights, as in a dump of logits."""
     from megatron.training import checkpointing
@@ -190,6 +198,7 @@ class MegatronLoop(TrainingLoop):
 
         super().__init__(listener, job_started)
         self._training, self._consumed = training, 0
+        edit_arguments(_hide_empty_save_from_modelopt)
         around(training, "setup_model_and_optimizer", self._set_up)
         around(training, "training_log", self._log)
         around(training, "checkpoint_and_decide_exit", self._end_step)
