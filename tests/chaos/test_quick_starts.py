@@ -31,7 +31,7 @@ NOT_RUN = {
     r"sbatch |.*--submit|.*status runs/job$": "needs Slurm: tests/slurm submits such a script",
     r"torchrun ": "needs 30 hosts; its options are checked below, and tests/allocation runs it",
     r"everstep megatron": "needs Megatron-LM and Python 3.12: tests/scripts",
-    r"everstep (inject|chaos|update|scale|status job.yaml)": "needs a running job, or takes minutes",
+    r"everstep (inject|chaos|update|scale|status job.yaml)": "needs a running job, or minutes",
     r"everstep health": "depends on the devices of the host",
 }
 SLOW = r"everstep (run .*--faults|model check|sample|checkpoint export|data|plan configs/)"
