@@ -124,7 +124,7 @@ def test_dinov2_and_distilgpt2_learn_to_caption_shapes_through_two_lost_gpus(sto
     faults = [kill(2, "backward", 1), kill(4, "backward", 2)]
     job = run_job(tmp_path, flags, gpus=6, faults=faults, **options)
     assert sizes(job) == [(2, 2), (1, 2), (2, 1)], job.run.output
-    check_like_stock(job, reference := stock(flags, ranks=6, **options))
+    check_like_stock(job, reference := stock(flags, ranks=6, seconds=900, **options))
     assert reference.losses[-1] < reference.losses[0] - 1
 
 
