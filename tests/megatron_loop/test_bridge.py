@@ -11,10 +11,11 @@ from everstep.trainer.cli.exit_codes import ExitCode
 from tests.megatron_loop.bridge_jobs import EXACT, RECIPE, STOCK, run_recipe
 from tests.megatron_loop.disturbances import lose_memory_with_workers, signal_the_job
 from tests.megatron_loop.jobs import check_same_bits, kill
+from tests.megatron_loop.test_no_overhead import launched
 from tests.megatron_loop.test_updates import run_with, update
 from tests.stock.bridge import with_bridge
 from tests.stock.oracle import run_stock
-from tests.stock.results import bit_differences, trace_differences
+from tests.stock.results import bit_differences
 
 
 def test_a_recipe_ends_on_the_bits_of_its_stock_run(stock, tmp_path, monkeypatch):
@@ -41,7 +42,12 @@ def test_a_recipe_ends_on_the_bits_of_its_stock_run(stock, tmp_path, monkeypatch
 def test_an_undisturbed_recipe_launches_what_stock_bridge_does(stock, tmp_path):
     job, reference = run_recipe(tmp_path), stock(ranks=2, **STOCK)
     check_same_bits(job, reference)
-    assert not trace_differences(job.ranks, reference)
+    for ours, theirs in zip(job.ranks.ranks, reference.ranks, strict=True):
+        # Before the saves of the other two, everstep checks that the weights are finite.
+        for step in 1, 2, 4, 5:
+            with_everstep, _ = launched(ours.traces[step] + ours.between[step])
+            without, _ = launched(theirs.traces[step] + theirs.between[step])
+            assert with_everstep == without
 
 
 @pytest.mark.chaos
