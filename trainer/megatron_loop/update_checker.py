@@ -6,12 +6,16 @@ import math
 import signal
 from collections.abc import Collection
 from multiprocessing.connection import Connection
+from pkgutil import resolve_name
+from typing import Final
 
 from everstep.elastic.protocol.updates import CheckUpdate, UpdateChecked
 from everstep.health.words import duration
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.launch.update_check import check_update
 from everstep.trainer.megatron_loop.children import Child
+
+CHECK: Final = "everstep.trainer.examination.update:check_update"
+"""Only the child imports it, with the launcher's code that it needs."""
 
 
 class UpdateChecker:
@@ -24,7 +28,7 @@ class UpdateChecker:
         def main(connection: Connection) -> None:
             signal.signal(signal.SIGALRM, signal.SIG_DFL)
             signal.alarm(math.ceil(seconds))
-            connection.send(check_update(config, order))
+            connection.send(resolve_name(CHECK)(config, order))
 
         self._id, self._seconds = order.request.id, seconds
         self.child = Child(main, others)
