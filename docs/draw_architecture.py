@@ -44,6 +44,7 @@ ROOMS: Mapping[str, Room] = {
     "trainer.weights": Room(1.8, 2, "weights in and out"),
     "trainer.burn_in": Room(3.2, 2, "checks of a device"),
     "trainer.checkpoint": Room(1.8, 3, "state in files"),
+    "trainer.process": Room(3.2, 3, "GPU and errors"),
     "trainer.model": Room(1.8, 4, "providers, description"),
     "trainer.script": Room(1.8, 5, "scripts of users"),
     "trainer.data": Room(1.8, 6, "corpus, samples"),

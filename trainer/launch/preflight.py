@@ -34,7 +34,7 @@ from everstep.elastic.run_files.run_dir import JOURNAL, LOCK, STEPS
 from everstep.elastic.snapshots import host_memory
 from everstep.health.events import DeviceId
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.step.accelerators import accelerator_of
+from everstep.trainer.process.accelerators import accelerator_of
 
 LOOPBACK: Final = "127.0.0.1"
 DEVICES: Final = Path("/dev")

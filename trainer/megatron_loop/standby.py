@@ -20,8 +20,8 @@ from everstep.elastic.linux.system_calls import memfd_create
 from everstep.trainer.megatron_loop.adapter.imports import import_training
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.rank import run_rank
+from everstep.trainer.process.errors import recording_errors
 from everstep.trainer.script import code_changes, snapshot
-from everstep.trainer.step.worker_entry import recording_errors
 
 
 @dataclass(frozen=True, slots=True)

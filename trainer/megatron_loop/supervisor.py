@@ -56,9 +56,9 @@ from everstep.trainer.megatron_loop.children import Child, die_alike, end_orphan
 from everstep.trainer.megatron_loop.stand_in import StandIn
 from everstep.trainer.megatron_loop.standby import Standby
 from everstep.trainer.megatron_loop.update_checker import UpdateChecker
+from everstep.trainer.process.accelerators import accelerator_of
+from everstep.trainer.process.errors import recording_errors
 from everstep.trainer.script import snapshot
-from everstep.trainer.step.accelerators import accelerator_of
-from everstep.trainer.step.worker_entry import recording_errors
 
 
 class Supervisor:

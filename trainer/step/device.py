@@ -8,7 +8,7 @@ import torch
 
 from everstep.health.events import DeviceId
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.step.accelerators import accelerator_of
+from everstep.trainer.process.accelerators import accelerator_of
 
 
 def take_device(device: DeviceId, config: RunConfig) -> tuple[torch.device, str]:
