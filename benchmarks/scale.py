@@ -32,7 +32,7 @@ from rich.table import Table
 from benchmarks.common import progress, run_main
 from benchmarks.shapes import atom_counts, tensor_specs
 from benchmarks.uneven import SHAPE
-from everstep.elastic.agent.progress import WorkerReport, fresh_status, updated_status
+from everstep.elastic.agent.progress import fresh_status, updated_status
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.controller.controller import Controller
 from everstep.elastic.controller.events import Effect, Event, JournalEntry, Send
@@ -233,7 +233,7 @@ def _commit(job: Job) -> list[tuple[int, int]]:
 
 
 def _progress(
-    node: int, places: Iterable[Assignment], notes: Sequence[WorkerReport]
+    node: int, places: Iterable[Assignment], notes: Sequence[PhaseDone | StepDone]
 ) -> NodeProgress:
     statuses = {member: fresh_status(member) for _, member in places}
     for note in notes:

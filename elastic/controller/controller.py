@@ -82,7 +82,7 @@ from everstep.elastic.protocol.messages import (
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import UpdateChecked, UpdateRequested
-from everstep.health.events import DeviceId, FaultKind
+from everstep.health.events import DeviceId, FaultKind, Severity
 from everstep.health.words import duration
 
 BY_DEFAULT = RerunConfig()
@@ -221,11 +221,14 @@ class Controller:
         job.quiescence.record_lost(member)
         result: list[Effect] = [job.failure_entry(event)]
         step = job.step_in_flight()
-        is_real = involved and job.plans and event.fault is None
+        # An update may crash or run out of memory on any GPU, and the old command takes its place.
+        is_trial = self._updates is not None and self._updates.is_on_trial(max(job.plans or [0]))
+        is_excused = is_trial and event.failure.severity is Severity.TRANSIENT
+        is_real = involved and job.plans and event.fault is None and not is_excused
         if is_real and job.same_error.is_hopeless(event.failure, step, max(job.plans)):
             reason = f"{ATTEMPTS} attempts of step {step} crashed with the same error"
             return result + job.halt_for_crashes(reason, now)
-        if is_new:
+        if is_new and not is_excused:
             result += job.quarantine.record_failure(event.failure, now)
         if involved and job.plans:
             device, kind = event.failure.device, event.failure.kind

@@ -20,7 +20,13 @@ class GuestRefusal:
     begins as what the job's flags say."""
 
     def __init__(self, reason: str) -> None:
-        self.reason = reason
+        self.reason = self._of_flags = reason
+
+    def follow_flags(self, reason: str) -> None:
+        """An update has changed what the flags say. What the ranks have found out still holds."""
+        if self.reason == self._of_flags:
+            self.reason = reason
+        self._of_flags = reason
 
     def record(self, refused: GuestsRefused) -> list[Effect]:
         """A rank has refused guests."""

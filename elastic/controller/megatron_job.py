@@ -214,6 +214,7 @@ class MegatronJob(Job):
                 self._states.writes.written.add(SnapshotId(*fields))
             elif event == "no_snapshots" and fields[0] >= min(self.plans):
                 self._states.takes_snapshots = False
+        self._refusal.follow_flags(rules_of(self.shape).why_no_guests)
         result = self._refusal.recall(self.plans, statuses, journaled)
         for status in statuses:
             if RecoveryPhase.RESHARD in status.phases and not self._is_guest(status.member):
@@ -347,6 +348,7 @@ class MegatronJob(Job):
         result += self.updates.record_commit(state.step)
         result += self._judge_errors(state, now) + self._judge_recoveries()
         self.updates.prepare_plan()
+        self._refusal.follow_flags(rules_of(self.shape).why_no_guests)
         if self.ending is not None and (ends := self._end.without_ranks(state, now)):
             return result + ends
         restart, situation = self._restart(state), self.situation(now)

@@ -37,6 +37,7 @@ from everstep.elastic.protocol.messages import (
 )
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import PlanHistory
+from everstep.elastic.protocol.updates import CheckUpdate
 
 Received = Quiesce | Adopt | SaveRequested | Seal | Stop | Struck | NewFault
 """What the agent sends, with changes of plans made whole."""
@@ -94,6 +95,7 @@ class AgentLink:
 
     def _whole(self, message: AgentMessage) -> Received:
         """Raises ValueError for a plan that cannot be what its author had."""
+        assert not isinstance(message, CheckUpdate), "it is for the worker that forked this rank"
         if not isinstance(message, Adopt | PlanChange):
             return message
         self._plans.add(message)

@@ -35,6 +35,7 @@ MOST_CODE_BYTES: Final = 400_000
 RESTART: Final = "stop the job, which saves a checkpoint, and start it with the new command"
 _OF_SCHEDULE: Final = re.compile(r"--(lr|min-lr|decoupled|adam|(\w+-)?weight-decay)")
 _SCHEDULE_OF_CHECKPOINT: Final = re.compile(r"--use-checkpoint-opt.param-scheduler")
+_OF_A_START: Final = re.compile(r"--(load|finetune|ckpt-step|pretrained-checkpoint)[ :]")
 _SHAPES_NO_WEIGHT: Final = ("experts_per_token", "sequence_parallel", "gradient_bytes")
 """The fields of `ModelSizesConfig` that may change."""
 
@@ -89,6 +90,12 @@ def _as_asked(config: RunConfig, request: UpdateRequested) -> RunConfig:
     arguments = request.arguments
     if not request.replaces_all:
         arguments = command_line.amended(before, request.arguments)
+    for change in filter(_OF_A_START.match, command_line.differences(before, arguments)):
+        if not change.endswith("is removed"):
+            raise ValueError(
+                f"{change} would have no effect, as the job continues from its present state; "
+                "start a new run, with another --save, to load a checkpoint"
+            )
     if any(map(_SCHEDULE_OF_CHECKPOINT.fullmatch, arguments)):
         for change in filter(_OF_SCHEDULE.match, command_line.differences(before, arguments)):
             raise ValueError(

@@ -10,11 +10,10 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Iterator, Sequence
-from itertools import chain
 from typing import Final, NamedTuple
 
 _FLAG: Final = re.compile(r"(--?[A-Za-z][\w.-]*)(=|$)")
-_OVERRIDE: Final = re.compile(r"\+*([A-Za-z_]\w*(\.\w+)+)=")
+_OVERRIDE: Final = re.compile(r"\+*([A-Za-z_]\w*(\.\w+)*)=")
 
 
 class _Option(NamedTuple):
@@ -35,9 +34,15 @@ def amended(arguments: Sequence[str], given: Sequence[str]) -> tuple[str, ...]:
             f"{new[0].words[0]} belongs to no flag; give each value after its flag, as in "
             "-- --lr 1e-4, and another script with --set script.path=FILE"
         )
-    names = {option.name for option in new}
-    kept = (option for option in _options(arguments) if option.name not in names)
-    return tuple(word for option in chain(kept, new) for word in option.words)
+    names, words = {option.name for option in new}, list[str]()
+    for option in _options(arguments):
+        if option.name not in names:
+            words += option.words
+            continue
+        # In its place, as an override may also be the value of the flag before it.
+        words += (word for each in new if each.name == option.name for word in each.words)
+        new = [each for each in new if each.name != option.name]
+    return (*words, *(word for option in new for word in option.words))
 
 
 def differences(before: Sequence[str], after: Sequence[str]) -> Iterator[str]:
@@ -53,11 +58,12 @@ def differences(before: Sequence[str], after: Sequence[str]) -> Iterator[str]:
 
 
 def _values(arguments: Sequence[str]) -> dict[str, str]:
-    """The values of each option. Of one that is given twice, the last counts."""
-    found = {}
+    """The values of each option. Those of one that is given twice are joined."""
+    found: dict[str, str] = {}
     for name, (first, *rest) in _options(arguments):
         inline = first.split("=", 1)[1:] if name else [first]
-        found[name] = shlex.join([*inline, *rest])
+        values = shlex.join([*inline, *rest])
+        found[name] = f"{found[name]}, {values}" if name in found else values
     return found
 
 

@@ -111,6 +111,23 @@ def test_a_failure_in_the_trial_returns_to_the_old_command_and_state(start, fail
     assert not stage.finish and not stage.sent(Fence)
 
 
+def test_trials_that_crash_quarantine_no_gpu():
+    stage = MegatronStage()
+    for id in "abcd":
+        on_trial(stage, id)
+        crashes(stage)
+        stage.run()
+    assert not stage.entries("quarantined") and len(stage.ranks) == 6
+
+
+def test_an_update_allows_and_forbids_guests(start):
+    stage = start(shape_of(why_no_guests="megatron.damaged_replicas is drop"))
+    on_trial(stage, shape=shape_of())
+    assert stage.plan.snapshots.why_no_guests == ""
+    raises(stage)
+    assert stage.plan.snapshots.why_no_guests == "megatron.damaged_replicas is drop"
+
+
 def test_a_second_update_returns_to_the_first(start):
     stage = start()
     first = on_trial(stage)

@@ -28,6 +28,19 @@ def test_a_flag_takes_the_place_of_the_one_of_its_name(given_, changes):
     assert new[0] == "config.yaml" and len(set(new) & {"--lr", "--lr=1e-3"}) == 1
 
 
+@pytest.mark.parametrize(
+    ("line", "given_", "new"),
+    [
+        ("--config a.yaml seed=1", "--config b.yaml", "--config b.yaml seed=1"),
+        ("--opt a.b=1 c.d=2 --x", "--opt a.b=3", "--opt a.b=3 c.d=2 --x"),
+        ("--m a --x --m b", "--m b", "--m b --x"),
+    ],
+)
+def test_other_options_stay_in_their_places(line, given_, new):
+    assert amended(line.split(), given_.split()) == tuple(new.split())
+    assert len([*differences(line.split(), new.split())]) == 1
+
+
 def test_a_whole_new_line_shows_what_it_leaves_out():
     assert [*differences(["--bf16", "--lr", "1"], ["--lr", "1"])] == ["--bf16 is removed"]
 

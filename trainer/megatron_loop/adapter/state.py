@@ -28,6 +28,8 @@ from everstep.trainer.megatron_loop.adapter.rerun import load_spike_history, spi
 from everstep.trainer.megatron_loop.restore import SnapshotMisfit
 
 PRIVATE = (
+    "megatron.core.optimizer.grad_scaler:DynamicGradScaler._growth_tracker",
+    "megatron.core.optimizer.grad_scaler:DynamicGradScaler._hysteresis_tracker",
     "megatron.core.tensor_parallel.random:convert_cuda_rng_state",
     "megatron.core.tensor_parallel.random:is_graph_safe_cuda_rng_tracker",
 )
@@ -41,6 +43,8 @@ COUNTERS = (
 MAX_LOGITS = "current_max_attn_logits"
 """What --qk-clip goes by. An evaluation leaves its own for the next step; else it is None."""
 FP8_TENSORS = ("scale", "amax_history")
+TRACKERS = ("_growth_tracker", "_hysteresis_tracker")
+"""The counters of a loss scaler. Its other attributes are settings, which an update may change."""
 PLAIN = (bool, int, float, str, tuple, type(None))
 
 _Place = tuple[MutableMapping[str, Any], str]
@@ -127,7 +131,7 @@ class TrainingState:
             "scheduler": self._scheduler and self._scheduler.state_dict(),
             "groups": [_plain(group) | {"params": len(group["params"])} for group in self._groups],
             "offloaded steps": [max(_steps(groups), default=0) for groups in self._inner_groups],
-            "loss scalers": [_plain(vars(scaler)) for scaler in self._scalers],
+            "loss scalers": [{key: vars(each)[key] for key in TRACKERS} for each in self._scalers],
             "extra state": copy.deepcopy(extra) | self._fp8_recipes,
             "random": _random_states(),
             "spikes": spike_history(),
@@ -142,7 +146,7 @@ class TrainingState:
             # Regions are flat, so a smaller model would find all that it looks for.
             raise SnapshotMisfit(
                 f"the snapshot has {values['shapes']} at this rank, and the script's model "
-                f"{self._shapes}; the script must build the same model as the one that was saved"
+                f"{self._shapes}; the script must build the same model and optimizer as before"
             )
         counted = values["counters"]
         vars(counters()).update(counted)
@@ -201,7 +205,9 @@ class TrainingState:
 
     @property
     def _scalers(self) -> list[Any]:
-        return [each for leaf in self._leaves if (each := getattr(leaf, "grad_scaler", None))]
+        """The dynamic loss scalers. A constant one has no state."""
+        scalers = (getattr(leaf, "grad_scaler", None) for leaf in self._leaves)
+        return [each for each in scalers if hasattr(each, TRACKERS[0])]
 
     def _find_tensors(self) -> Iterator[tuple[str, _Place]]:
         """Each is looked up anew in every step, as Megatron replaces some of them."""
@@ -295,12 +301,13 @@ def _place_in_the_job(model: list[Any]) -> tuple[str, Owners, Owners]:
 
 
 def _shapes_of(model: list[Any]) -> str:
-    """The names and shapes of the parameters, in a few words."""
+    """The names and shapes of the parameters, and their optimizer, in a few words."""
     # Megatron-FSDP's modules have either its DTensors or the parameters that these were cut from.
     named = (each for chunk in model for each in chunk.named_parameters())
     shapes = [(name, getattr(each, "orig_param", each).shape) for name, each in named]
     elements, digest = sum(s.numel() for _, s in shapes), xxh3_64_hexdigest(repr(shapes).encode())
-    return f"{len(shapes)} tensors with {elements:,} parameters (shapes {digest[:8]})"
+    optimizer = library.current().arguments().optimizer
+    return f"{len(shapes)} tensors with {elements:,} parameters (shapes {digest[:8]}, {optimizer})"
 
 
 def _delayed_scaling(module: nn.Module) -> Iterator[tuple[str, Any]]:
