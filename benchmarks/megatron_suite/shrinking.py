@@ -111,6 +111,9 @@ _KEPT_VARIABLES: Final = re.compile(
 
 def why_impossible(case: Case) -> str | None:
     """What the case's flags ask for that the emulator does not have, if anything."""
+    if "async" in case.name and "--use-persistent-ckpt-worker" in case.flags:
+        # Stock Megatron would wait for that worker until the time is up.
+        return "the persistent checkpoint worker needs CUDA IPC"
     line = " ".join(case.arguments)
     reasons = (why for flags, why in _IMPOSSIBLE.items() if re.search(flags, line))
     return next(reasons, families.IMPOSSIBLE.get(case.script))
