@@ -6,10 +6,13 @@ from pathlib import Path
 import pytest
 import torch
 
+from tests.emulator.build import ROOT
 from tests.megatron_loop.guests import check_like_stock, degrees
 from tests.megatron_loop.jobs import check_same_bits, kill, run_job
+from tests.megatron_loop.test_fewer_replicas import FLAGS, WRAPPER, assert_same_training
 from tests.megatron_loop.test_fewer_replicas import SCRIPT as UNPACKED
 from tests.stock.jobs import SMALL, TUNED
+from tests.stock.oracle import run_stock
 
 OPTIONS = {"script": Path(__file__).with_name("pretrain_packed.py"), "transformer_engine": True}
 PACKED = f"""{SMALL} --train-iters 5 --mock-data --null-tokenizer-pad-id 0
@@ -61,6 +64,18 @@ def test_sft_continues_on_fewer_replicas(stock, tmp_path, mode):
     assert degrees(job) == [[1, 1, 1], [1, 1]]
     check_like_stock(job, stock(*flags, ranks=3, **OPTIONS))
     assert {line["tokens"] for line in job.run.steps} == {6 * 16}
+
+
+@pytest.mark.chaos
+def test_the_oldest_megatron_has_the_same_validation_loss_on_fewer_replicas(tmp_path):
+    """With --sft it takes the mean over microbatches, of which one is padding here."""
+    flags = FLAGS, "--sft --global-batch-size 6 --train-iters 2"
+    run = partial(run_stock, transformer_engine=True, checkout=ROOT / ".venv-oldest")
+    full = run(tmp_path / "full", *flags, script=UNPACKED, ranks=3)
+    fewer = run(
+        tmp_path / "fewer", 3, UNPACKED, *flags, script=WRAPPER, ranks=2, with_everstep=True
+    )
+    assert_same_training(full, fewer)
 
 
 def multiply_attention(times):
