@@ -35,18 +35,18 @@ def ask(stage, id="a", shape=None, problem="", **request):
     return update
 
 
-def on_trial(stage, id="a", shape=None):
-    """The ranks pause after step 5, and new ones load that without committing it again."""
+def on_trial(stage, id="a", shape=None, step=5):
+    """The ranks pause after a step, and new ones load that without committing it again."""
     update = ask(stage, id, shape)
     assert not stage.sent(Quiesce)[-1].urgent
     # A new leader would have the update checked again.
     successors, stage.successors = stage.successors, False
-    stage.commit(5)
+    stage.commit(step)
     stage.answer()
     stage.successors, memory = successors, {n: dict(each) for n, each in stage.memory.items()}
     stage.run()
     stage.memory.update(memory)
-    assert (stage.plan.snapshots.trial, stage.plan.resume_step) == (update, 6)
+    assert (stage.plan.snapshots.trial, stage.plan.resume_step) == (update, step + 1)
     return update
 
 
@@ -113,8 +113,8 @@ def test_a_failure_in_the_trial_returns_to_the_old_command_and_state(start, fail
 
 def test_trials_that_crash_quarantine_no_gpu():
     stage = MegatronStage()
-    for id in "abcd":
-        on_trial(stage, id)
+    for step, id in enumerate("abcd"):
+        on_trial(stage, id, step=step)
         crashes(stage)
         stage.run()
     assert not stage.entries("quarantined") and len(stage.ranks) == 6
