@@ -11,9 +11,10 @@ from everstep.elastic.controller.phases import Phase
 from everstep.elastic.controller.updates import OUTCOMES
 from everstep.elastic.planning.command_shape import command_shape
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
-from everstep.elastic.protocol.messages import Anomaly, Fence, Quiesce, StopRequested
+from everstep.elastic.protocol.messages import Anomaly, Failed, Fence, Quiesce, StopRequested
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.protocol.updates import CheckUpdate, Update, UpdateChecked, UpdateRequested
+from everstep.health.classify import ProcessExited, classify
 from everstep.health.events import DeviceId
 
 GPU = DeviceId(1, 0)
@@ -115,7 +116,11 @@ def test_trials_that_crash_quarantine_no_gpu():
     stage = MegatronStage()
     for step, id in enumerate("abcd"):
         on_trial(stage, id, step=step)
-        crashes(stage)
+        member = stage.ready.pop(GPU)
+        ended = ProcessExited(GPU, member.incarnation, -11, "")
+        stage.handle(Failed(classify(ended, device_healthy=True, now=stage.now), None, None, None))
+        stage.replace(member)
+        stage.answer()
         stage.run()
     assert not stage.entries("quarantined") and len(stage.ranks) == 6
 
