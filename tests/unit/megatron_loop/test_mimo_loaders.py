@@ -1,14 +1,17 @@
 """The data loaders of a MIMO job continue where they were, with any number of replicas."""
 
+from collections import UserDict
 from contextlib import nullcontext
 from itertools import islice
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
 from torch.utils.data import DataLoader
 
 from everstep.trainer.megatron_loop.adapter.mimo_loaders import DealtLoader, ReplicaLoaders
+from everstep.trainer.megatron_loop.adapter.plain_loaders import with_position
 
 
 @pytest.fixture(autouse=True)
@@ -50,3 +53,20 @@ def test_a_loader_that_the_script_starts_at_the_consumed_samples_skips_nothing(c
     take(5)
     assert start(0, loader_of(0, first=15), loaders.positions())[1](2) == [15, 18]
     assert "does not begin with the same batch" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("wrap", [lambda x: UserDict(ids=np.array(x)), lambda x: Opaque(x)])
+def test_nor_does_one_whose_batches_are_of_another_type(wrap):
+    def iterator(first):
+        return with_position(iter(DataLoader(range(first, 99), collate_fn=wrap)))
+
+    before, after = iterator(0), iterator(5)
+    list(islice(before, 5))
+    assert after.restore_state(before.save_state()) is False
+    batch = next(after)
+    assert (batch.ids if isinstance(batch, Opaque) else batch["ids"].tolist()) == [5]
+
+
+class Opaque:
+    def __init__(self, ids):
+        self.ids = ids

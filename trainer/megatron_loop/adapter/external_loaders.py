@@ -75,7 +75,9 @@ class ExternalLoaders:
                     self._restore(tracked, self._loaded.pop(0))
             iterator.iterable = self._tracked.get(id(iterable), iterable)
         has_state = all(isinstance(each.iterable, _Tracked) for each in _flat(iterators[0]))
-        if is_external and not has_state and torch.distributed.get_rank() == 0:
+        # The modules of a MIMO model have loaders of their own, on the first and the last ranks.
+        speaks = torch.distributed.get_rank() in (0, torch.distributed.get_world_size() - 1)
+        if is_external and not has_state and speaks:
             _warn(
                 "the external data loader has no state that everstep can restore; give its "
                 f"iterator the methods save_state() and restore_state(state). {_CONSEQUENCE}"
@@ -87,6 +89,15 @@ class ExternalLoaders:
             tracked.restore(*position)
         else:
             _warn(f"the data loader's state is that of {self._loaded_ranks} ranks. {_CONSEQUENCE}")
+
+
+def warn_of_checkpoint(iteration: int) -> None:
+    """Say that a job with an external loader has loaded a checkpoint without the loader's state."""
+    if torch.distributed.get_rank() == 0:
+        _warn(
+            f"the checkpoint of iteration {iteration} has no position of the external data loader, "
+            f"unless the script saves that itself; see --dataloader-save. {_CONSEQUENCE}"
+        )
 
 
 class _Tracked:

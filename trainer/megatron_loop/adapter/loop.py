@@ -18,6 +18,7 @@ from torch import Tensor
 
 from everstep.elastic.checkpoint.megatron_tracker import latest_iteration
 from everstep.trainer.megatron_loop.adapter import library
+from everstep.trainer.megatron_loop.adapter.external_loaders import warn_of_checkpoint
 from everstep.trainer.megatron_loop.adapter.state import TrainingState, counters
 from everstep.trainer.megatron_loop.adapter.tokens import tokens_of
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around, edit_arguments
@@ -152,8 +153,12 @@ class TrainingLoop(ABC):
         """Whether the last step is done."""
 
     def _build_iterators(self, call: Call) -> Any:
-        is_external = self._library.arguments().dataloader_type == "external"
-        self._state.loaders.track(iterators := call(), is_external=is_external)
+        args, state = self._library.arguments(), self._state
+        is_external = args.dataloader_type == "external"
+        state.loaders.track(iterators := call(), is_external=is_external)
+        is_from_checkpoint = state.iteration > 0 and not state.is_from_snapshot
+        if is_external and is_from_checkpoint and not getattr(args, "dataloader_save", None):
+            warn_of_checkpoint(state.iteration)
         return iterators
 
     def _train(self, call: Call) -> Any:

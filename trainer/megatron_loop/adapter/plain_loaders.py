@@ -6,15 +6,18 @@ it runs. Another script may start its data set at the consumed samples. The firs
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping
+from dataclasses import fields, is_dataclass
 from typing import Any
 
+import numpy as np
 import torch
-from torch.utils._pytree import tree_leaves
 from torch.utils.data import BatchSampler, SequentialSampler
 from torch.utils.data.dataloader import _SingleProcessDataLoaderIter
 from xxhash import xxh3_64
 
 PRIVATE: tuple[str, ...] = ()
+_OPAQUE = "opaque"
 
 
 def with_position(iterable: Any) -> Any:
@@ -44,9 +47,9 @@ class _InOrder:
 
     def restore_state(self, state: tuple[str, int]) -> bool:
         """Skip the batches that were given, without reading them. Returns False, and skips none,
-        if the loader does not begin as it did before."""
+        unless the loader is known to begin as it did before."""
         first = next(self._iterator)
-        if _digest(first) != state[0]:
+        if state[0] == _OPAQUE or _digest(first) != state[0]:
             self._read_ahead.append(first)
             return False
         self._first_digest, self._given = state
@@ -56,11 +59,22 @@ class _InOrder:
 
 
 def _digest(batch: Any) -> str:
-    digest = xxh3_64()
-    for leaf in tree_leaves(batch):
-        if isinstance(leaf, torch.Tensor):
-            flat = leaf.detach().cpu().flatten().clone(memory_format=torch.contiguous_format)
-            digest.update(flat.view(torch.uint8).numpy().tobytes())
-        elif isinstance(leaf, str | int | float):
-            digest.update(repr(leaf).encode())
-    return digest.hexdigest()
+    """That of a batch in which nothing can be read is `_OPAQUE`."""
+    contents = list(_contents(batch))
+    return xxh3_64(b"".join(contents)).hexdigest() if contents else _OPAQUE
+
+
+def _contents(value: Any) -> Iterator[bytes]:
+    if isinstance(value, torch.Tensor):
+        flat = value.detach().cpu().flatten().clone(memory_format=torch.contiguous_format)
+        yield flat.view(torch.uint8).numpy().tobytes()
+    elif isinstance(value, np.ndarray) and not value.dtype.hasobject:
+        yield value.tobytes()
+    elif isinstance(value, str | bytes | int | float):
+        yield repr(value).encode()
+    elif isinstance(value, list | tuple | Mapping):
+        # Hugging Face's collators give a Mapping that is no dict.
+        for each in value.values() if isinstance(value, Mapping) else value:
+            yield from _contents(each)
+    elif is_dataclass(value):
+        yield from _contents([getattr(value, field.name) for field in fields(value)])

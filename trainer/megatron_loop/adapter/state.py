@@ -100,6 +100,11 @@ class TrainingState:
         self._random: dict[str, Any] = {}
 
     @property
+    def is_from_snapshot(self) -> bool:
+        """Whether `load` was called."""
+        return bool(self._random)
+
+    @property
     def loss_scale(self) -> Tensor:
         """What Megatron multiplies the loss with."""
         scale: Tensor = self._outermost.get_loss_scale()
