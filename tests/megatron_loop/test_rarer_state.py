@@ -51,7 +51,8 @@ def test_a_snapshot_restores(stock, tmp_path, ranks, flags):
 def test_fewer_replicas_load_it_too(stock, tmp_path, name):
     # The sum of two gradients is the same in any order, so bfloat16 rounds alike.
     flags = f"{FEATURES[name][1]} --hidden-dropout 0 --attention-dropout 0 --global-batch-size 2"
-    check_shrinks_and_grows(stock, tmp_path, flags, 2, 1)
+    # The norm is not: clipping by it would change the last bits, which are kept as integers.
+    check_shrinks_and_grows(stock, tmp_path, f"{flags} --clip-grad 0", 2, 1)
 
 
 def test_the_save_before_a_larger_batch_is_redone(stock, tmp_path):
