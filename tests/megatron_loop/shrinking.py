@@ -11,7 +11,7 @@ from tests.megatron_loop.test_fewer_replicas import SCRIPT, samples
 from tests.stock.jobs import SMALL
 
 # Dropout masks depend on the layout, and Adam would amplify the rounding of tiny gradients.
-FLAGS = f"""{SMALL} --hidden-dropout 0 --attention-dropout 0 --adam-eps 1e-3 --train-iters 9
+FLAGS = f"""{SMALL} --hidden-dropout 0 --attention-dropout 0 --adam-eps 1e-3 --train-iters 11
 --micro-batch-size 1 --eval-interval 5"""
 
 
