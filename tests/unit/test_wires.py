@@ -17,7 +17,7 @@ UNPICKLERS = {
     *("pickle", "_pickle", "marshal", "shelve", "dbm", "cloudpickle", "dill", "joblib"),
     *("multiprocessing.managers", "multiprocessing.shared_memory", "torch.distributed.rpc"),
 }
-ALLOWED_OF_MULTIPROCESSING = {"Pipe", "Connection", "util", "get_error_handler", "BaseProcess"}
+ALLOWED_OF_MULTIPROCESSING = {"Pipe", "Connection", "util", "get_error_handler", "Popen"}
 """The third only tells a directory, the fourth writes a file of JSON, and the last starts no
 process: it is changed for those of a user's script."""
 CALLS = {

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from megatron_cluster import Cluster
 from megatron_stage import shape_of
 
-from everstep.elastic.planning.module_choice import MOST_PASSES
+from everstep.elastic.planning.module_choice import MOST_PASSES, smallest_job
 from everstep.elastic.planning.module_grids import LANGUAGE, Bridge, ModuleGrid, replicas_in
 from everstep.elastic.planning.planner import newcomers
 from everstep.elastic.planning.relief import kinds_of_work
@@ -106,7 +106,7 @@ def test_any_plan_has_whole_replicas_that_the_bridge_accepts(
     cluster = Cluster(shape, per_node=6, spares=spares)
     lost = data.draw(st.sets(st.integers(0, len(cluster.devices) - 1)))
     if isinstance(plan := cluster.plan(*lost), NoPlan):
-        assert len(cluster.devices) - len(lost) < 1 + tensor or not across_nodes
+        assert len(cluster.devices) - len(lost) < smallest_job(shape) or not across_nodes
         return
     assert lost.isdisjoint(cluster.ranks())
     for module in shape.megatron.modules:
