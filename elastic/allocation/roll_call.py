@@ -117,7 +117,7 @@ class StartFolder:
         return found
 
     def _file(self, kind: type) -> Path:
-        return self.path / f"{kind.__name__.lower()}.json"
+        return self.path / ("roll.json" if kind is Roll else "end.json")
 
     def _now(self) -> float:
         with tempfile.NamedTemporaryFile(dir=self.path) as file:

@@ -41,13 +41,13 @@ class Read(msgspec.Struct, frozen=True, array_like=True):
     length: Annotated[int, msgspec.Meta(ge=0)]
 
 
-class Content(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class Content(msgspec.Struct, frozen=True, tag="Content", array_like=True):
     """What was asked for."""
 
     data: bytes
 
 
-class Refused(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class Refused(msgspec.Struct, frozen=True, tag="Refused", array_like=True):
     """The file cannot be read; `is_missing`: it is not there."""
 
     problem: str

@@ -51,7 +51,7 @@ class RecoveryPhase(StrEnum):
     RESUME = "resume"
 
 
-class Quiesce(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class Quiesce(msgspec.Struct, frozen=True, tag="Quiesce", array_like=True):
     """Controller: stop, as `generation` is about to be planned. Key ``commands/quiesce``.
 
     `urgent`: a member is lost, so abort the step in flight; otherwise finish it first. `lost` are
@@ -68,7 +68,7 @@ class Quiesce(msgspec.Struct, frozen=True, tag=True, array_like=True):
     sever_all: bool = False
 
 
-class Adopt(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class Adopt(msgspec.Struct, frozen=True, tag="Adopt", array_like=True):
     """Controller: adopt this generation. Key ``plan/<generation>``, created once.
 
     Most plans are published as a PlanChange instead.
@@ -77,13 +77,13 @@ class Adopt(msgspec.Struct, frozen=True, tag=True, array_like=True):
     plan: Plan
 
 
-class WholePlan(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class WholePlan(msgspec.Struct, frozen=True, tag="WholePlan", array_like=True):
     """Controller: the plan that later changes start from. Key ``whole``."""
 
     plan: Plan
 
 
-class Fence(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class Fence(msgspec.Struct, frozen=True, tag="Fence", array_like=True):
     """Controller: kill this process; what is wrong with it is a failure of this `kind`, and the
     `evidence` says what it did. Key ``commands/fence/<device>``.
 
@@ -97,7 +97,7 @@ class Fence(msgspec.Struct, frozen=True, tag=True, array_like=True):
     is_certain: bool = False
 
 
-class Leave(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class Leave(msgspec.Struct, frozen=True, tag="Leave", array_like=True):
     """Controller: no plan uses this node any more, so its agent, which drains, may end.
 
     For the agent of that `life` only. Key ``commands/leave/<node>``.
@@ -107,14 +107,14 @@ class Leave(msgspec.Struct, frozen=True, tag=True, array_like=True):
     life: int
 
 
-class Stop(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class Stop(msgspec.Struct, frozen=True, tag="Stop", array_like=True):
     """Controller: the job is over. Key ``commands/stop``. `outcome` as in summary.json."""
 
     reason: str
     outcome: str
 
 
-class SaveRequested(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class SaveRequested(msgspec.Struct, frozen=True, tag="SaveRequested", array_like=True):
     """Controller: save a checkpoint after the next step that ends. Key ``commands/save/<tier>``.
 
     For workers of `generation` whose newest save is that of step `after` or an earlier one. `last`:
@@ -133,7 +133,7 @@ class SaveRequested(msgspec.Struct, frozen=True, tag=True, array_like=True):
     outcome: str = "interrupted"
 
 
-class Seal(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class Seal(msgspec.Struct, frozen=True, tag="Seal", array_like=True):
     """Controller: all shares of `checkpoint` are written, so the first rank writes its manifest; on
     the nodes' disks, the first one of each node. Key ``commands/seal/<tier>``.
 
@@ -150,7 +150,7 @@ class Seal(msgspec.Struct, frozen=True, tag=True, array_like=True):
     next_sample: int | None = None
 
 
-class RemoveOld(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class RemoveOld(msgspec.Struct, frozen=True, tag="RemoveOld", array_like=True):
     """Controller: remove from the nodes' disks all that was saved before `before`, but for the
     checkpoints in `kept`. Key ``commands/remove``."""
 
@@ -158,7 +158,7 @@ class RemoveOld(msgspec.Struct, frozen=True, tag=True, array_like=True):
     before: CheckpointId
 
 
-class WriteSnapshot(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class WriteSnapshot(msgspec.Struct, frozen=True, tag="WriteSnapshot", array_like=True):
     """Controller: write a snapshot into `folder`, as too few GPUs are left for Megatron to save a
     checkpoint. `writers` has a node for each rank. Key ``commands/write-snapshot``."""
 
@@ -167,7 +167,7 @@ class WriteSnapshot(msgspec.Struct, frozen=True, tag=True, array_like=True):
     folder: str
 
 
-class StopRequested(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class StopRequested(msgspec.Struct, frozen=True, tag="StopRequested", array_like=True):
     """A user or a process: the controller is to end the job. Key ``requests/stop``.
 
     `save`: with a checkpoint, if one can be written within ``checkpoint.grace_seconds``.
@@ -178,7 +178,7 @@ class StopRequested(msgspec.Struct, frozen=True, tag=True, array_like=True):
     save: bool = False
 
 
-class DrainRequested(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class DrainRequested(msgspec.Struct, frozen=True, tag="DrainRequested", array_like=True):
     """A user, or a watcher of machines: others are to take over the work of `node`, if the job can
     do without it. Its agent stays. Without a `reason`, the node may work again. Key
     ``requests/drain/<node>``.
@@ -188,7 +188,7 @@ class DrainRequested(msgspec.Struct, frozen=True, tag=True, array_like=True):
     reason: str = ""
 
 
-class ScaleRequested(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class ScaleRequested(msgspec.Struct, frozen=True, tag="ScaleRequested", array_like=True):
     """A user or a scheduler: the job is to have so many `replicas`; 0: as many as its nodes hold.
     The answer repeats the `id`. Key ``requests/scale``."""
 
@@ -197,7 +197,7 @@ class ScaleRequested(msgspec.Struct, frozen=True, tag=True, array_like=True):
     reason: str
 
 
-class ScaleState(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class ScaleState(msgspec.Struct, frozen=True, tag="ScaleState", array_like=True):
     """Controller: the size that is `wanted`, for this `reason`. Key ``scale``.
 
     `request` is the newest one, and `refused` says why it changed nothing, if so. `replicas` is the
@@ -216,7 +216,7 @@ class ScaleState(msgspec.Struct, frozen=True, tag=True, array_like=True):
     returns_in: int = 0
 
 
-class Ready(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class Ready(msgspec.Struct, frozen=True, tag="Ready", array_like=True):
     """Worker: imports are done, and it waits for a plan. `accelerator` is the UUID of the one that
     it uses, empty on a CPU. `defect`: its device failed the checks before that, and is not to be
     used.
@@ -227,7 +227,7 @@ class Ready(msgspec.Struct, frozen=True, tag=True, array_like=True):
     defect: str = ""
 
 
-class Quiesced(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class Quiesced(msgspec.Struct, frozen=True, tag="Quiesced", array_like=True):
     """Worker: stopped for `generation`; `standing` is None where it holds no state.
 
     `replica_groups_intact`: it severed none of the groups inside its replica. `at` is a time of the
@@ -241,7 +241,7 @@ class Quiesced(msgspec.Struct, frozen=True, tag=True, array_like=True):
     at: float
 
 
-class PhaseDone(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class PhaseDone(msgspec.Struct, frozen=True, tag="PhaseDone", array_like=True):
     """Worker: it finished one part of the recovery into `generation`."""
 
     generation: int
@@ -250,7 +250,7 @@ class PhaseDone(msgspec.Struct, frozen=True, tag=True, array_like=True):
     at: float
 
 
-class ConnectionLost(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class ConnectionLost(msgspec.Struct, frozen=True, tag="ConnectionLost", array_like=True):
     """Worker: a peer's connection broke, or a rebuild failed, in `generation`."""
 
     generation: int
@@ -258,7 +258,7 @@ class ConnectionLost(msgspec.Struct, frozen=True, tag=True, array_like=True):
     detail: str
 
 
-class FaultFired(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class FaultFired(msgspec.Struct, frozen=True, tag="FaultFired", array_like=True):
     """Worker: an injected fault strikes it now. Sent before the process fails."""
 
     fault: int
@@ -268,7 +268,7 @@ class FaultFired(msgspec.Struct, frozen=True, tag=True, array_like=True):
     at: float
 
 
-class ForkServerLost(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class ForkServerLost(msgspec.Struct, frozen=True, tag="ForkServerLost", array_like=True):
     """Agent: the process from which its workers are forked ended; the `number`-th in this `life`.
 
     None of them is concerned, but no other is started before a ForkServerReady.
@@ -280,13 +280,13 @@ class ForkServerLost(msgspec.Struct, frozen=True, tag=True, array_like=True):
     how: str
 
 
-class ForkServerReady(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class ForkServerReady(msgspec.Struct, frozen=True, tag="ForkServerReady", array_like=True):
     """Agent: workers can be started again."""
 
     node: int
 
 
-class DeviceNotice(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class DeviceNotice(msgspec.Struct, frozen=True, tag="DeviceNotice", array_like=True):
     """Agent: something is wrong with its hardware, and no worker ends for it. The other fields are
     those of `Failed`."""
 
@@ -302,7 +302,7 @@ class DeviceNotice(msgspec.Struct, frozen=True, tag=True, array_like=True):
         return Member(self.failure.device, self.failure.incarnation)
 
 
-class ProbeChanged(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class ProbeChanged(msgspec.Struct, frozen=True, tag="ProbeChanged", array_like=True):
     """Agent: a `probe` of its hardware works, fails, or has nothing to read here."""
 
     node: int
@@ -312,20 +312,20 @@ class ProbeChanged(msgspec.Struct, frozen=True, tag=True, array_like=True):
     at: float
 
 
-class SignsDropped(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class SignsDropped(msgspec.Struct, frozen=True, tag="SignsDropped", array_like=True):
     """Agent: `count` signs of hardware trouble were not reported, as they are too many."""
 
     node: int
     count: int
 
 
-class Hung(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class Hung(msgspec.Struct, frozen=True, tag="Hung", array_like=True):
     """Agent: one of its workers hangs, and is about to be killed."""
 
     hang: Hang
 
 
-class SnapshotDamaged(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class SnapshotDamaged(msgspec.Struct, frozen=True, tag="SnapshotDamaged", array_like=True):
     """Agent: its copy of a rank's share does not match its checksums, and is dropped."""
 
     node: int
@@ -333,7 +333,7 @@ class SnapshotDamaged(msgspec.Struct, frozen=True, tag=True, array_like=True):
     rank: int
 
 
-class SnapshotWritten(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class SnapshotWritten(msgspec.Struct, frozen=True, tag="SnapshotWritten", array_like=True):
     """Agent: it did its part of a WriteSnapshot, unless there is a `problem`."""
 
     node: int
@@ -390,7 +390,7 @@ class StepFigures(msgspec.Struct, frozen=True, array_like=True):
         return not math.isfinite(self.grad_norm)
 
 
-class StepDone(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class StepDone(msgspec.Struct, frozen=True, tag="StepDone", array_like=True):
     """Worker: it committed `step`.
 
     `sharded_digest` and `replicated_digest` are this rank's parts of its replica's weights digest,
@@ -446,7 +446,7 @@ class StepDone(msgspec.Struct, frozen=True, tag=True, array_like=True):
         return plan.guest_of(self.replica) is not None
 
 
-class UserCodeSlow(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class UserCodeSlow(msgspec.Struct, frozen=True, tag="UserCodeSlow", array_like=True):
     """Worker: at `at`, it has been waiting for data or running a callback for `seconds`. It repeats
     this with every heartbeat for as long as that lasts."""
 
@@ -457,7 +457,7 @@ class UserCodeSlow(msgspec.Struct, frozen=True, tag=True, array_like=True):
     at: float
 
 
-class ScriptEnded(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class ScriptEnded(msgspec.Struct, frozen=True, tag="ScriptEnded", array_like=True):
     """Worker of Megatron's loop: the script has ended well on all ranks, after `step`. The first
     and the last rank report it. `is_early`: Megatron exited before its last step, as it does for
     --exit-interval."""
@@ -468,7 +468,7 @@ class ScriptEnded(msgspec.Struct, frozen=True, tag=True, array_like=True):
     is_early: bool = False
 
 
-class ScriptRaised(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class ScriptRaised(msgspec.Struct, frozen=True, tag="ScriptRaised", array_like=True):
     """Worker of Megatron's loop: the script raised `error`, or exited with a code, in `step`, and
     nothing suggests the GPU or a lost peer. The worker is ready for another plan."""
 
@@ -479,7 +479,7 @@ class ScriptRaised(msgspec.Struct, frozen=True, tag=True, array_like=True):
     traceback: str
 
 
-class SnapshotInterval(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class SnapshotInterval(msgspec.Struct, frozen=True, tag="SnapshotInterval", array_like=True):
     """First rank of Megatron's loop: as of `step`, a snapshot is taken every so many `steps` on
     average. Above 1, the copies to the buddy nodes do not keep up. Sent when that changes.
 
@@ -493,7 +493,7 @@ class SnapshotInterval(msgspec.Struct, frozen=True, tag=True, array_like=True):
     why_none: str = ""
 
 
-class GuestsRefused(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class GuestsRefused(msgspec.Struct, frozen=True, tag="GuestsRefused", array_like=True):
     """Worker of Megatron's loop: this job's model cannot run as a guest, for this `reason`.
 
     A rank of a whole replica says so when it has built the model, and continues. A guest says so
@@ -510,7 +510,7 @@ ScriptReport = ScriptEnded | ScriptRaised | SnapshotInterval | GuestsRefused | U
 """What only workers of Megatron's loop report."""
 
 
-class ShareWritten(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class ShareWritten(msgspec.Struct, frozen=True, tag="ShareWritten", array_like=True):
     """Worker: its share of `checkpoint` is on the disk.
 
     `size` in bytes; `weights_digest` is that of the master parameters in the share, such that the
@@ -527,7 +527,7 @@ class ShareWritten(msgspec.Struct, frozen=True, tag=True, array_like=True):
     tier: Tier = Tier.SHARED
 
 
-class Sealed(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class Sealed(msgspec.Struct, frozen=True, tag="Sealed", array_like=True):
     """Worker: the manifest is on the disk, so `checkpoint` is complete; on the nodes' disks, what
     this node has of it. `size` is that of all files there, in bytes."""
 
@@ -537,7 +537,7 @@ class Sealed(msgspec.Struct, frozen=True, tag=True, array_like=True):
     tier: Tier = Tier.SHARED
 
 
-class SaveFailed(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class SaveFailed(msgspec.Struct, frozen=True, tag="SaveFailed", array_like=True):
     """Worker: it could not write its share of `checkpoint`, or the manifest."""
 
     checkpoint: CheckpointId
@@ -546,7 +546,7 @@ class SaveFailed(msgspec.Struct, frozen=True, tag=True, array_like=True):
     tier: Tier = Tier.SHARED
 
 
-class SaveSkipped(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class SaveSkipped(msgspec.Struct, frozen=True, tag="SaveSkipped", array_like=True):
     """Worker of the first rank: a save was due, and was left out, as `writing` workers still wrote
     their shares of the one before."""
 
@@ -556,7 +556,7 @@ class SaveSkipped(msgspec.Struct, frozen=True, tag=True, array_like=True):
     tier: Tier = Tier.SHARED
 
 
-class CheckpointRefused(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class CheckpointRefused(msgspec.Struct, frozen=True, tag="CheckpointRefused", array_like=True):
     """Worker: it cannot go on from `checkpoint`, as the plan of `generation` wants it to."""
 
     generation: int
@@ -569,7 +569,7 @@ class CheckpointRefused(msgspec.Struct, frozen=True, tag=True, array_like=True):
 _BY_CONTROLLER = (Remedy.FENCE, Remedy.ROLLBACK, Remedy.REPAIR, Remedy.HALT)
 
 
-class Anomaly(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class Anomaly(msgspec.Struct, frozen=True, tag="Anomaly", array_like=True):
     """Worker: the numbers of `step` were wrong, and all ranks agreed on what that means.
 
     The first and the last rank report it; `number` counts the anomalies of a step within a
@@ -614,7 +614,7 @@ SaveReport = ShareWritten | Sealed | SaveFailed | SaveSkipped | CheckpointRefuse
 """What workers report of checkpoints."""
 
 
-class Struck(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class Struck(msgspec.Struct, frozen=True, tag="Struck", array_like=True):
     """Agent, to all agents and workers: an injected fault struck. Key ``commands/struck/<fault>``.
 
     Sent before the failure that the fault causes, so all know of it before the next plan comes.
@@ -629,7 +629,7 @@ FIRST_INJECTED = 10_001
 """The number of the first fault that is injected into a job that runs."""
 
 
-class NewFault(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class NewFault(msgspec.Struct, frozen=True, tag="NewFault", array_like=True):
     """Leader, to all agents and workers: one more fault, which is the `entry` of a faults file. Key
     ``commands/inject/<fault>``."""
 
@@ -637,14 +637,14 @@ class NewFault(msgspec.Struct, frozen=True, tag=True, array_like=True):
     entry: str
 
 
-class HealRequested(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class HealRequested(msgspec.Struct, frozen=True, tag="HealRequested", array_like=True):
     """A user, to all agents and workers: an injected fault that has struck is over, and the devices
     that it took may be used again. Key ``commands/heal/<fault>``."""
 
     fault: int
 
 
-class AgentRecord(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class AgentRecord(msgspec.Struct, frozen=True, tag="AgentRecord", array_like=True):
     """Agent: it is alive, and these workers are ready. Key ``agents/<node>``, under its lease.
 
     `life` counts the agents that the node has had: an agent whose record was gone begins a new
@@ -673,7 +673,7 @@ class AgentRecord(msgspec.Struct, frozen=True, tag=True, array_like=True):
     rack: str = ""
 
 
-class Failed(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class Failed(msgspec.Struct, frozen=True, tag="Failed", array_like=True):
     """Agent: a worker failed and is fenced (its process group is dead). Key ``events/<id>``.
 
     The other fields describe the injected fault that caused it, if one did.
@@ -691,7 +691,7 @@ class Failed(msgspec.Struct, frozen=True, tag=True, array_like=True):
         return Member(self.failure.device, self.failure.incarnation)
 
 
-class ComponentFault(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class ComponentFault(msgspec.Struct, frozen=True, tag="ComponentFault", array_like=True):
     """Launcher: an injected fault strikes a part of the runtime. Key ``events/fault<number>``.
 
     `node` is that of an agent, and `life` the number of the life that it strikes; both are None for
@@ -706,14 +706,14 @@ class ComponentFault(msgspec.Struct, frozen=True, tag=True, array_like=True):
     life: int | None = None
 
 
-class NodeAlive(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class NodeAlive(msgspec.Struct, frozen=True, tag="NodeAlive", array_like=True):
     """Agent: it received the Quiesce of `generation`. Key ``alive/<node>``."""
 
     generation: int
     node: int
 
 
-class NodeReport(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class NodeReport(msgspec.Struct, frozen=True, tag="NodeReport", array_like=True):
     """Agent: its workers' answers to a quiesce, and the `snapshots` in its memory, to which no
     earlier generation can add any more. Key ``reports/<node>``."""
 
@@ -747,7 +747,7 @@ class WorkerStatus(msgspec.Struct, frozen=True, array_like=True):
     guests_refused: GuestsRefused | None = None
 
 
-class NodeProgress(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class NodeProgress(msgspec.Struct, frozen=True, tag="NodeProgress", array_like=True):
     """Agent: its workers' reports, and its own, since its last message of this kind. Key
     ``progress/<node>``.
 
@@ -774,7 +774,7 @@ class NodeProgress(msgspec.Struct, frozen=True, tag=True, array_like=True):
     brakes: tuple[tuple[DeviceId, str], ...] = ()
 
 
-class WorkerHeartbeat(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class WorkerHeartbeat(msgspec.Struct, frozen=True, tag="WorkerHeartbeat", array_like=True):
     """Worker: it is alive, and this is what its training thread does."""
 
     heartbeat: Heartbeat

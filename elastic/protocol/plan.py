@@ -21,7 +21,7 @@ from operator import eq, itemgetter
 from typing import Any
 
 import msgspec
-from msgspec.structs import asdict
+from msgspec.structs import astuple
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.checkpoint.parts import Source
@@ -261,8 +261,11 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
 
     @cached_property
     def digest(self) -> str:
-        """SHA-256 over the plan's canonical encoding."""
-        encoded = asdict(self)
+        """SHA-256 of the plan's canonical encoding.
+
+        The keys are the encoded names of the fields, so a renamed field keeps its old name there.
+        """
+        encoded = dict(zip(self.__struct_encode_fields__, astuple(self), strict=True))
         del encoded["draws_by_counters"], encoded["keeps_kernels"]
         if self.first_sample is None:
             del encoded["first_sample"]

@@ -40,7 +40,7 @@ class SalvageChange(msgspec.Struct, frozen=True, array_like=True):
     shares: tuple[tuple[int, int], ...]
 
 
-class PlanChange(Decision, frozen=True, tag=True, array_like=True, kw_only=True):
+class PlanChange(Decision, frozen=True, tag="PlanChange", array_like=True, kw_only=True):
     """Controller: adopt this generation. Key ``plan/<generation>``, created once.
 
     The decision is the plan's own; the rest is how the plan's replicas differ from the base's.

@@ -15,7 +15,7 @@ from everstep.elastic.protocol.topology import Member
 STEPS_PER_PAUSE = 3
 
 
-class ProfileRequested(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class ProfileRequested(msgspec.Struct, frozen=True, tag="ProfileRequested", array_like=True):
     """A user: these `ranks` of `generation` are to trace so many `steps`. Key ``commands/profile``.
 
     They begin with `first_step`, or with their next step if that is later.
@@ -39,7 +39,7 @@ class ProfileState(StrEnum):
     FAILED = "failed"
 
 
-class ProfileProgress(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class ProfileProgress(msgspec.Struct, frozen=True, tag="ProfileProgress", array_like=True):
     """Worker: it has reached a `state` of the profile `id`, which has `steps` from `first_step` on.
 
     A trace that is written is at `path` on `host`. `problem` says why the profile failed, or what

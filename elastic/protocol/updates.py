@@ -32,7 +32,7 @@ class Update(msgspec.Struct, frozen=True, array_like=True):
     """The user's files that differ (`trainer.script.code_changes`); empty if none does."""
 
 
-class UpdateRequested(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class UpdateRequested(msgspec.Struct, frozen=True, tag="UpdateRequested", array_like=True):
     """A user: change the job's command. Key ``requests/update/<id>``."""
 
     id: str
@@ -48,7 +48,7 @@ class UpdateRequested(msgspec.Struct, frozen=True, tag=True, array_like=True):
     is_dry_run: bool = False
 
 
-class CheckUpdate(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class CheckUpdate(msgspec.Struct, frozen=True, tag="CheckUpdate", array_like=True):
     """Controller: `member` is to check a request against the `current` command. Key
     ``commands/check-update``."""
 
@@ -63,7 +63,7 @@ class CheckUpdate(msgspec.Struct, frozen=True, tag=True, array_like=True):
     """Whether the run has deferred samples to later steps, so that its plans count them."""
 
 
-class UpdateChecked(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class UpdateChecked(msgspec.Struct, frozen=True, tag="UpdateChecked", array_like=True):
     """Worker: request `id` amounts to this `update`, or else has a `problem`."""
 
     id: str

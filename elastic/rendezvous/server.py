@@ -26,33 +26,33 @@ MOST_BYTES = 16 << 20
 """Length of a request: gloo writes some bytes for each pair of ranks."""
 
 
-class Put(msgspec.Struct, frozen=True, tag=True):
+class Put(msgspec.Struct, frozen=True, tag="Put"):
     """Write a value; answered by Value."""
 
     key: str
     value: bytes
 
 
-class Add(msgspec.Struct, frozen=True, tag=True):
+class Add(msgspec.Struct, frozen=True, tag="Add"):
     """Add to a number (0 if absent), kept as decimal text; answered by Value with the sum."""
 
     key: str
     amount: int
 
 
-class Await(msgspec.Struct, frozen=True, tag=True):
+class Await(msgspec.Struct, frozen=True, tag="Await"):
     """Answered by Value once the key exists."""
 
     key: str
 
 
-class Has(msgspec.Struct, frozen=True, tag=True):
+class Has(msgspec.Struct, frozen=True, tag="Has"):
     """Answered by Value: ``1`` if the key exists, else empty."""
 
     key: str
 
 
-class Value(msgspec.Struct, frozen=True, tag=True):
+class Value(msgspec.Struct, frozen=True, tag="Value"):
     """The answer to every request."""
 
     value: bytes

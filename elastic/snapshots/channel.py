@@ -37,18 +37,18 @@ IndexSize = Annotated[int, msgspec.Meta(ge=0, le=MOST_INDEX_BYTES)]
 Answer = TypeVar("Answer")
 
 
-class Message(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class Message(msgspec.Struct, frozen=True, array_like=True):
     """A request or an answer. Any request may be answered with a Failure."""
 
 
-class OpenSlot(Message, frozen=True):
+class OpenSlot(Message, frozen=True, tag="OpenSlot"):
     """Rank: forget what the slot holds. Done is followed by the descriptor of its memory."""
 
     slot: SlotId
     size: BufferSize
 
 
-class SealSlot(Message, frozen=True):
+class SealSlot(Message, frozen=True, tag="SealSlot"):
     """Rank: the slot is filled; copy it to the address `buddy`, if any. The index follows."""
 
     slot: SlotId
@@ -58,7 +58,7 @@ class SealSlot(Message, frozen=True):
     buddy: str
 
 
-class CopySlot(Message, frozen=True):
+class CopySlot(Message, frozen=True, tag="CopySlot"):
     """Agent to its buddy: take this share. After a first Done follow the index, the buffer and
     their Described; a second Done says that the copy is verified and held."""
 
@@ -69,14 +69,14 @@ class CopySlot(Message, frozen=True):
     index_size: IndexSize
 
 
-class Release(Message, frozen=True):
+class Release(Message, frozen=True, tag="Release"):
     """Rank, or agent to its buddy: drop what is older than `committed`, and tell `buddy` too."""
 
     committed: SnapshotId
     buddy: str
 
 
-class Describe(Message, frozen=True):
+class Describe(Message, frozen=True, tag="Describe"):
     """Reader: answer with Described, and then with the index if it is wanted."""
 
     snapshot: SnapshotId
@@ -84,7 +84,7 @@ class Describe(Message, frozen=True):
     with_index: bool
 
 
-class ReadBlocks(Message, frozen=True):
+class ReadBlocks(Message, frozen=True, tag="ReadBlocks"):
     """Reader: answer with Done, and then with these runs of blocks, each as first and count."""
 
     snapshot: SnapshotId
@@ -92,24 +92,24 @@ class ReadBlocks(Message, frozen=True):
     runs: list[tuple[Count, Count]]
 
 
-class Verify(Message, frozen=True):
+class Verify(Message, frozen=True, tag="Verify"):
     """Reader: what arrived was damaged. Answer with Done if the copy is sound, or else drop it."""
 
     snapshot: SnapshotId
     rank: int
 
 
-class Done(Message, frozen=True):
+class Done(Message, frozen=True, tag="Done"):
     """The request was carried out."""
 
 
-class Described(Message, frozen=True):
+class Described(Message, frozen=True, tag="Described"):
     """The sizes and checksums of a share."""
 
     checksums: Checksums
 
 
-class Failure(Message, frozen=True):
+class Failure(Message, frozen=True, tag="Failure"):
     """The request failed with this `errno`. ENOENT: the share is not held. ENOMEM: the node has too
     little memory."""
 

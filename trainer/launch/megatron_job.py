@@ -43,7 +43,7 @@ CHECKPOINT: Final = {
 }
 
 
-class Flags(msgspec.Struct, frozen=True, tag=True):
+class Flags(msgspec.Struct, frozen=True, tag="Flags"):
     """The sections of a job file that follow from a script's flags, and notes on these. `files` are
     those of the modules that the script imported, and `search_path` is `sys.path` as it left it.
     `missing` is what Megatron would lack on this machine for these flags, if anything."""
