@@ -66,7 +66,7 @@ def elastic_job(tmp_path, comes_back):
 def test_a_script_is_started_once_for_all_devices_of_a_node(tmp_path):
     words = (
         "--standalone --local-addr 127.0.0.1 --nproc-per-node 4 -m everstep script --set "
-        f"train.steps=3 --run-dir {tmp_path}/run docs/examples/my_training.py"
+        f"train.steps=3 --run-dir {tmp_path}/run examples/custom_training/my_training.py"
     )
     for end in ("are committed", "were committed before"):
         with launch(words.split(), TORCHRUN) as agent:
@@ -83,7 +83,7 @@ def test_a_script_runs_on_the_hosts_that_node_rank_and_master_addr_name(tmp_path
                 launch(
                     f"script --nproc_per_node 2 --nnodes 2 --node_rank {rank} --master_addr "
                     f"127.0.0.1 --master_port 6000 --set train.steps=3 --run-dir {tmp_path}/run "
-                    "docs/examples/my_training.py".split()
+                    "examples/custom_training/my_training.py".split()
                 )
             )
             for rank in range(2)

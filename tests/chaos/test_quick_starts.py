@@ -95,7 +95,7 @@ def prepared(tmp_path_factory):
         "model": {"type": "WordLevel", "vocab": words, "unk_token": "[UNK]"},
     }
     (folder / "tokenizer.json").write_text(json.dumps(tokenizer))
-    shutil.copy(ROOT / "docs/examples/my_model.py", folder)
+    shutil.copy(ROOT / "examples/custom_model/my_model.py", folder)
     (folder / "docs").mkdir()
     (folder / "configs").symlink_to(ROOT / "configs")
     (folder / "venv").symlink_to(EVERSTEP.parents[1])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from docs.list_metrics import families
+from docs.reference.metrics import families
 
 VARIABLES = {
     '"$cluster"': '".*"',

@@ -55,7 +55,7 @@ def _options(command: Any, name: str) -> Iterator[str]:
 
 def _metrics() -> Iterator[str]:
     """Each series, alone and with each of its labels."""
-    for row in runpy.run_path("docs/list_metrics.py")["table"]().splitlines()[2:]:
+    for row in runpy.run_path("docs/reference/metrics.py")["table"]().splitlines()[2:]:
         _, name, labels, _ = (cell.strip(" `") for cell in row.split("|", 3))
         yield name
         yield from (f"{name}{{{label}}}" for label in labels.split(", ") if label)

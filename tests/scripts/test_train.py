@@ -10,7 +10,7 @@ from everstep.trainer.script.arguments import TABLE
 from tests.chaos.checks import check_like_calm
 from tests.scripts.command import kill, run_script
 
-EXAMPLE = Path("docs/examples/my_training.py")
+EXAMPLE = Path("examples/custom_training/my_training.py")
 CALL = "everstep.train(model=model, data=data, loss=loss, config=job)"
 
 

@@ -57,7 +57,7 @@ FAMILIES = {
     ),
     "llama_3_1": model(SIZES | {"rotary_base": 500_000}, rope_scaling=True),
     "hybrid": model(EXPERTS | {"num_layers": 4}, hybrid_layer_pattern="*-*E"),
-    "own_module": {"provider": "docs.examples.my_model:provider"},
+    "own_module": {"provider": "examples.custom_model.my_model:provider"},
 }
 OTHERS = {
     "deepseek_v2_lite": model(

@@ -11,7 +11,7 @@ from megatron.core.transformer.heterogeneous.heterogeneous_config import (
     HeterogeneousTransformerConfig,
 )
 
-from docs.examples.my_model import Mixer, provider
+from examples.custom_model.my_model import Mixer, provider
 
 SIZES = {"num_layers": 2, "hidden_size": 32, "num_attention_heads": 8}
 STILL = SIZES | {"hidden_dropout": 0.0, "attention_dropout": 0.0}
