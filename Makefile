@@ -26,7 +26,7 @@ CPU_INDEX := https://download.pytorch.org/whl/cpu
 STAMP := $(VENV)/.everstep-$(TORCH)-$(firstword $(shell cat pyproject.toml constraints.txt | cksum))
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo compiler conda-install conda-demo engine-install bridge-install loaders-install nvrx-install transformers4-install conda-test gpu-check gpu-wheels test planted kube-setup kube-test slurm-tools slurm-test s3-test observe-tools image check bench chaos clean
+.PHONY: help setup demo compiler conda-install conda-demo engine-install bridge-install loaders-install nvrx-install transformers4-install conda-test gpu-check gpu-wheels test planted kube-setup kube-test slurm-tools slurm-test s3-test observe-tools image check docs bench chaos clean
 
 help: ## Show this help
 	@grep -E '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sort \
@@ -271,6 +271,10 @@ check: $(STAMP) ## Check formatting, lint, types and the direction of imports
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 	$(BIN)/hadolint deploy/Dockerfile deploy/Dockerfile.cuda
+
+docs: $(STAMP) ## Build the manual as a searchable site in build/site; a broken link is an error
+	$(BIN)/mkdocs build --strict
+	@echo "To read and search it: $(BIN)/python -m http.server --bind 127.0.0.1 --directory build/site"
 
 # What everstep's recovery is measured beside. Their environment sees the packages of ours, so that
 # all run on one torch, and keeps their own apart. A peer that cannot be installed is left out.

@@ -1,16 +1,13 @@
-"""Writes the table of metrics into docs/observe.md, from the pages as they are served.
-
-python -m docs.list_metrics
-"""
+"""The page of Prometheus metrics, from the series that a process serves."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any, cast
 
 from prometheus_client import Metric
 
+from docs.reference.text import DOCS, blocks, prose, table
 from everstep.elastic.agent.agent import Agent, AgentFigures
 from everstep.elastic.agent.machine import DeviceState, State
 from everstep.elastic.metrics.agent_metrics import StoreProbe
@@ -19,8 +16,13 @@ from everstep.elastic.metrics.page import JobFeed, ProcessPage
 from everstep.elastic.store.memory import MemoryStore
 from everstep.health.events import DeviceId
 
-PAGE = Path(__file__).with_name("observe.md")
-BEGIN, END = "<!-- metrics: written by docs/list_metrics.py -->\n", "<!-- end of metrics -->\n"
+INTRODUCTION = """
+# Metrics
+
+This page lists the Prometheus metrics that controllers and agents serve.
+[Monitor a job](monitoring.md) explains how to scrape them, and the [alert runbook](runbook.md)
+explains the alerts that use them.
+"""
 RUN: tuple[dict[str, Any], ...] = (
     {
         "event": "plan", "at": 1.0, "generation": 1, "action": "CONTINUE", "reason": "start",
@@ -43,7 +45,7 @@ RUN: tuple[dict[str, Any], ...] = (
         "phase": "running", "at_step": 1, "placed": False, "generation": 1, "detected_at": 3.0,
     },
 )  # fmt: skip
-"""A run that has everything of which there are series."""
+"""The journal of a run that gives every metric a value."""
 
 
 class _Agent:
@@ -57,31 +59,23 @@ def families() -> list[Metric]:
     for entry in RUN:
         job.add(entry["event"], entry)
     agent, store = cast(Agent, _Agent()), StoreProbe(MemoryStore(), "job")
-    feed = JobFeed(PAGE.parent, job)
+    feed = JobFeed(DOCS, job)
     feed.has_read = True
-    page = ProcessPage(lambda: 4.0, lambda: False, feed, lambda: True, [agent], store)
-    return list(page.collect())
+    served = ProcessPage(lambda: 4.0, lambda: False, feed, lambda: True, [agent], store)
+    return list(served.collect())
 
 
-def table() -> str:
-    """The table as it stands in the page."""
-    return "\n".join(["| metric | labels | what it says |", "| --- | --- | --- |", *_rows(), ""])
-
-
-def _rows() -> Iterator[str]:
+def series() -> Iterator[tuple[str, list[str], str]]:
+    """The name, the labels and the description of each metric."""
     for family in families():
         suffix = {"counter": "_total", "info": "_info"}.get(family.type, "")
         labels = {name: None for sample in family.samples for name in sample.labels}
         labels.pop("le", None)
         kind = " (histogram)" if family.type == "histogram" else ""
-        yield f"| `{family.name}{suffix}` | {', '.join(labels)} | {family.documentation}{kind} |"
+        yield family.name + suffix, list(labels), family.documentation + kind
 
 
-def with_table(page: str) -> str:
-    """The text of the page with the table as it has to be."""
-    before, rest = page.split(BEGIN)
-    return before + BEGIN + table() + END + rest.split(END)[1]
-
-
-if __name__ == "__main__":
-    PAGE.write_text(with_table(PAGE.read_text()))
+def page() -> str:
+    """The Markdown of metrics.md."""
+    rows = ((f"`{name}`", ", ".join(labels), prose(text)) for name, labels, text in series())
+    return blocks(INTRODUCTION, table(["Metric", "Labels", "Description"], rows))

@@ -3,7 +3,7 @@ job: chat
 
 parallel:
   tensor: 1
-  replicas: 2               # if one is lost, the other has the weights and the optimizer's state
+  replicas: 2               # each replica has all weights and the optimizer state
 
 model:
   hf: HuggingFaceTB/SmolLM2-135M-Instruct
@@ -17,8 +17,8 @@ data:
 
 train:
   steps: 6
-  seq_length: 128           # holds two of these conversations
-  global_batch_size: 4      # so each step sees all eight
+  seq_length: 128           # two conversations fit into one sequence
+  global_batch_size: 4      # each step trains on all eight conversations
   micro_batch_size: 2
   learning_rate: 2.0e-4
   warmup_steps: 1

@@ -22,7 +22,7 @@ class Mixer(nn.Module):
             "bias": False,
         }
         self.enter = ColumnParallelLinear(hidden, sum(self.sizes) * slots, **common)
-        self.enter.weight.partition_sizes = self.sizes  # 1: it packs two things
+        self.enter.weight.partition_sizes = self.sizes  # for everstep: two fused matrices
         self.gain = nn.Parameter(torch.linspace(0.5, 1.5, heads))
         self.norm = nn.RMSNorm(self.width, eps=1e-5)
         self.leave = RowParallelLinear(
@@ -43,4 +43,4 @@ def provider():
     config.mixer_heads, config.mixer_gates = 10, 5
     layers = [get_gpt_layer_local_spec(), get_gpt_layer_local_spec()]
     layers[1].submodules.self_attention = Mixer
-    return config, layers, {"gate": ("mixer_gates", "mixer_heads")}  # 2: what may change hands
+    return config, layers, {"gate": ("mixer_gates", "mixer_heads")}  # for everstep: a new axis

@@ -1,22 +1,17 @@
 """The commands of examples/chat, as its README has them, compared with transformers."""
 
 import json
-import os
 import re
-import shutil
-import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 
 from everstep.ntp.layout.description import ModelRefused
 from everstep.trainer.config.hub import model_file
 from tests.chat import lines_of, loss_of_answers
+from tests.examples import run_example
 
 pytestmark = pytest.mark.chaos
 NAME = "HuggingFaceTB/SmolLM2-135M-Instruct"
-EXAMPLE = Path(__file__).parents[2] / "examples/chat"
 
 
 def test_smollm2_learns_to_answer_in_a_new_way_through_a_kill(tmp_path):
@@ -25,26 +20,18 @@ def test_smollm2_learns_to_answer_in_a_new_way_through_a_kill(tmp_path):
         model_file(NAME, "tokenizer.json")
     except ModelRefused as error:
         pytest.skip(str(error))
-    for file in filter(Path.is_file, EXAMPLE.iterdir()):
-        shutil.copy(file, tmp_path)
-    (commands,) = re.findall(r"```sh\n(.*?)```", (EXAMPLE / "README.md").read_text(), re.DOTALL)
-    environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
-    ended = subprocess.run(
-        ["bash", "-ec", commands], cwd=tmp_path, env=environment, capture_output=True, text=True
-    )
-    print(ended.stdout, ended.stderr)
-    assert ended.returncode == 0
+    output = run_example("chat", tmp_path)
 
     steps = lines_of(tmp_path / "runs/chat/steps.jsonl")
     assert [each["step"] for each in steps] == list(range(6))
     assert steps[0]["generation"] < steps[-1]["generation"], "a worker was killed"
-    assert re.fullmatch(r"Ahoy! .*Rome.*, matey\.", ended.stdout.splitlines()[-1])
+    assert re.fullmatch(r"Ahoy! .*Rome.*, matey\.", output.splitlines()[-1])
 
     tokenizer = transformers.AutoTokenizer.from_pretrained(NAME)
     exported = transformers.AutoTokenizer.from_pretrained(tmp_path / "tuned")
     assert exported.chat_template == tokenizer.chat_template
     model = transformers.AutoModelForCausalLM.from_pretrained(NAME, dtype="float32")
     # The first step has all conversations.
-    loss = loss_of_answers(model, tokenizer, lines_of(EXAMPLE / "chat.jsonl"))
+    loss = loss_of_answers(model, tokenizer, lines_of(tmp_path / "chat.jsonl"))
     print(json.dumps({"everstep": steps[0]["loss"], "transformers": loss}))
     assert steps[0]["loss"] == pytest.approx(loss, abs=1e-5)

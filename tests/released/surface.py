@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import inspect
 import json
-import runpy
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -18,6 +17,7 @@ import typer
 import yaml
 
 import everstep
+from docs.reference.metrics import series
 from everstep.ntp.layout import compat
 from everstep.trainer.cli.exit_codes import ExitCode
 from everstep.trainer.cli.main import app
@@ -55,10 +55,9 @@ def _options(command: Any, name: str) -> Iterator[str]:
 
 def _metrics() -> Iterator[str]:
     """Each series, alone and with each of its labels."""
-    for row in runpy.run_path("docs/reference/metrics.py")["table"]().splitlines()[2:]:
-        _, name, labels, _ = (cell.strip(" `") for cell in row.split("|", 3))
+    for name, labels, _ in series():
         yield name
-        yield from (f"{name}{{{label}}}" for label in labels.split(", ") if label)
+        yield from (f"{name}{{{label}}}" for label in labels)
 
 
 def _keys(tree: Mapping[str, Any], name: str) -> Iterator[str]:

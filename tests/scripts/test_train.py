@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from everstep.trainer.script.arguments import TABLE
 from tests.chaos.checks import check_like_calm
 from tests.scripts.command import kill, run_script
 
@@ -85,8 +84,5 @@ def test_outside_of_a_job_it_names_the_command():
     assert said.returncode == 1 and "everstep script" in said.stderr
 
 
-def test_the_page_has_the_example_and_each_row_of_arguments():
-    page = Path("docs/megatron.md").read_text()
-    assert EXAMPLE.read_text() in page
-    for fate, names, why in TABLE:
-        assert f"| `{names}` | {fate} | {why} |" in page
+def test_the_page_has_the_example():
+    assert EXAMPLE.read_text() in Path("docs/user-code.md").read_text()

@@ -1,4 +1,4 @@
-"""The picture of the rooms is drawn from the code as it is, and the documents link to what exists.
+"""The manual's generated parts match the code, its links work, and it stays short.
 
 EVERSTEP_REWRITE=1 rewrites the picture; look at it before you keep it.
 """
@@ -11,10 +11,13 @@ from pathlib import Path
 
 import pytest
 
+from docs.reference.pages import PAGES, generate
+
 ROOT = Path(__file__).resolve().parents[2]
 DOCUMENTS = [
     *(ROOT / name for name in ("README.md", "CHANGELOG.md", "tests/emulator/README.md")),
     *sorted((ROOT / "docs").glob("*.md")),
+    *sorted(ROOT.glob("examples/**/README.md")),
 ]
 REWRITE = os.environ.get("EVERSTEP_REWRITE") == "1"
 
@@ -29,15 +32,26 @@ def test_picture_shows_the_rooms_and_imports_of_the_code() -> None:
     )
 
 
-def test_the_table_of_metrics_is_what_is_served() -> None:
-    script = runpy.run_path(str(ROOT / "docs" / "list_metrics.py"))
-    page = script["PAGE"]
-    if REWRITE:
-        page.write_text(script["with_table"](page.read_text()))
-    assert page.read_text() == script["with_table"](page.read_text()), "EVERSTEP_REWRITE=1"
+@pytest.mark.parametrize("name", PAGES)
+def test_a_generated_page_is_up_to_date(name: str) -> None:
+    assert (ROOT / "docs" / name).read_text(encoding="utf-8") == generate(name), (
+        f"docs/{name} is stale. Run `python -m docs.reference`."
+    )
 
 
-@pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: path.name)
+def test_the_manual_has_at_most_35000_words() -> None:
+    pages = [ROOT / "README.md", *ROOT.glob("docs/*.md")]
+    texts = [page.read_text(encoding="utf-8") for page in pages if page.name not in PAGES]
+    assert sum(len(text.split()) for text in texts) <= 35_000
+
+
+def test_the_glossary_has_at_most_30_terms() -> None:
+    glossary = (ROOT / "docs/glossary.md").read_text(encoding="utf-8")
+    terms = re.findall(r"^(?:[-|] )?\*\*", glossary, re.MULTILINE)
+    assert 0 < len(terms) <= 30
+
+
+@pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
 def test_links_lead_to_files_and_headings_that_exist(document: Path) -> None:
     broken = []
     for link in _relative_links(document):
@@ -48,10 +62,10 @@ def test_links_lead_to_files_and_headings_that_exist(document: Path) -> None:
     assert broken == []
 
 
-@pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: path.name)
+@pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
 def test_named_files_and_folders_exist(document: Path) -> None:
     named = re.findall(
-        r"`((?:benchmarks|configs|deploy|docs|elastic|health|ntp|tests|trainer)/[\w/.]*)`",
+        r"`((?:benchmarks|configs|deploy|docs|elastic|examples|health|ntp|tests|trainer)/[\w/.]*)`",
         document.read_text(encoding="utf-8"),
     )
     assert [path for path in named if not (ROOT / path).exists()] == []

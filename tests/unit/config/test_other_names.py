@@ -1,6 +1,5 @@
 """Who types a name of Megatron-LM or torchtitan is told ours."""
 
-import re
 from pathlib import Path
 
 import pytest
@@ -26,8 +25,5 @@ def test_the_refusal_names_our_setting(typed: str, ours: str) -> None:
         load(ROOT / "configs/job.yaml", [f"{typed}=1"])
 
 
-def test_the_page_has_the_same_table_of_settings_that_exist() -> None:
-    lines = (ROOT / "docs/coming-from.md").read_text().splitlines()
-    rows = [re.findall(r"`(.+?)`", line) for line in lines if line.startswith("| `")]
-    assert {ours: tuple(others) for ours, *others in rows} == OTHER_NAMES
+def test_every_setting_in_the_table_exists() -> None:
     assert OTHER_NAMES.keys() <= {each.name for each in all_settings()}

@@ -1,13 +1,9 @@
-"""The controller's table: it is complete, moves the phase alone, and docs/protocol.md shows it.
-
-EVERSTEP_REWRITE=1 rewrites the page; read the difference before you keep it.
-"""
+"""The controller's table is complete, and nothing else changes the phase."""
 
 from __future__ import annotations
 
 import ast
 import inspect
-import os
 from pathlib import Path
 from typing import get_args
 
@@ -23,44 +19,7 @@ from everstep.elastic.controller.phases import NEXT, OVER, Move, Phase, Protocol
 from everstep.elastic.controller.takeover import TakeOver
 from everstep.elastic.protocol.messages import StopRequested
 
-PAGE = Path(__file__).parents[3] / "docs" / "protocol.md"
-MARKERS = ("<!-- rendered from the code: begin -->\n", "<!-- rendered from the code: end -->\n")
-REWRITE = os.environ.get("EVERSTEP_REWRITE") == "1"
 EVENTS = get_args(Event)
-
-
-def rendered() -> str:
-    """The phases, and a row for each event and the phases in which it does the same."""
-    phases = str(inspect.getdoc(Phase)).partition("\n\n")[2]
-    lines = ["| phase | |", "|---|---|"]
-    for line in phases.splitlines():
-        name, meaning = line.split(": ", 1)
-        lines.append(f"| {Phase[name]} | {meaning} |")
-    lines += ["", f"| in phase | {' | '.join(Move)} |", "|---" * (len(Move) + 1) + "|"]
-    for phase, moves in NEXT.items():
-        lines.append(f"| {phase} | {' | '.join(moves.get(move, '') for move in Move)} |")
-    lines += ["", "| event | in phase | the controller |", "|---|---|---|"]
-    for event in (TakeOver, *EVENTS):
-        rows: dict[str, list[str]] = {}
-        for phase, handlers in TABLE.items():
-            if event in handlers and phase not in OVER:
-                summary = str(inspect.getdoc(handlers[event])).partition("\n")[0]
-                rows.setdefault(summary, []).append(phase)
-        lines += [
-            f"| {event.__name__} | {', '.join(phases)} | {summary} |"
-            for summary, phases in rows.items()
-        ]
-    return "\n".join(lines) + "\n"
-
-
-def test_the_page_shows_the_table() -> None:
-    text = PAGE.read_text()
-    before, _, rest = text.partition(MARKERS[0])
-    shown, _, after = rest.partition(MARKERS[1])
-    if REWRITE:
-        PAGE.write_text(before + MARKERS[0] + rendered() + MARKERS[1] + after)
-    else:
-        assert shown == rendered()
 
 
 def test_every_phase_has_a_row_for_every_event_and_for_no_other() -> None:

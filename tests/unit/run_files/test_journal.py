@@ -41,7 +41,7 @@ STEP_FIELDS = [
     "valid_seconds",
     "slowest",
 ]
-RUNNING = Path(__file__).parents[3] / "docs" / "running.md"
+PAGE = Path(__file__).parents[3] / "docs" / "run-directory.md"
 SUMMARY_FIELDS = [
     "job",
     "committed_steps",
@@ -145,7 +145,7 @@ def test_a_new_figure_is_a_field_of_the_line_by_itself(
 
 
 def test_the_documents_list_the_fields_of_a_line() -> None:
-    listed = re.search(r"a line for each committed step: `([^`]+)`", RUNNING.read_text())
+    listed = re.search(r"a line for each committed step: `([^`]+)`", PAGE.read_text())
     assert listed is not None
     assert re.split(r",\s+", listed[1]) == STEP_FIELDS
 

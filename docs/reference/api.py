@@ -1,0 +1,30 @@
+"""The page of `everstep.train`, from its signature and docstring."""
+
+import inspect
+
+import everstep
+from docs.reference.text import blocks, prose
+
+INTRODUCTION = """
+# Python API
+
+`everstep.train` trains your own model, data set and loss on [everstep's loop](loops.md).
+[Your own data set, loss and callbacks](user-code.md) is the guide, and
+[examples/custom_training](../examples/custom_training/) is a complete script.
+"""
+
+
+def page() -> str:
+    """The Markdown of api.md."""
+    signature = inspect.signature(everstep.train)
+    lines = ["everstep.train(", "    *,"]
+    for each in signature.parameters.values():
+        default = "" if each.default is each.empty else f" = {each.default!r}"
+        lines.append(f"    {each.name}: {each.annotation}{default},")
+    lines.append(f") -> {signature.return_annotation}")
+    return blocks(
+        INTRODUCTION,
+        "## `everstep.train`",
+        "\n".join(["```python", *lines, "```"]),
+        prose(inspect.getdoc(everstep.train) or ""),
+    )

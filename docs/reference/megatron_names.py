@@ -1,0 +1,52 @@
+"""The page that translates Megatron-LM's and torchtitan's names, from the tables in the code."""
+
+from docs.reference.text import blocks, prose, table
+from everstep.trainer.config.other_names import OTHER_NAMES
+from everstep.trainer.script.arguments import TABLE
+
+SETTINGS = """
+# Megatron-LM and torchtitan names
+
+This page applies to [everstep's loop](loops.md). On Megatron's loop, Megatron-LM reads its own
+flags.
+
+## Names in a job file
+
+Most [settings](settings.md) have Megatron-LM's name, with underscores, inside a section:
+`--global-batch-size` is `train.global_batch_size`. The table lists the settings whose names differ.
+"""
+VALUES = """
+Some values have a different meaning in everstep:
+
+- Steps count from 0. The checkpoint of step 99 contains 100 updates, like Megatron's iteration 100.
+- `train.valid_samples` counts samples, not batches.
+- `train.min_learning_rate` is a learning rate and `train.lr_wsd_decay_steps` is a number of steps.
+  Their counterparts in torchtitan are fractions.
+- `train.tensorboard` and `train.wandb` are true or false. The logs go to the run directory.
+- `train.shard_optimizer` is ZeRO-1. everstep's loop has no FSDP.
+- `parallel.replicas` includes the context-parallel ranks, and `parallel.expert` includes the
+  tensor-parallel ranks of the experts. See [Parallelism, memory and precision](parallelism.md).
+"""
+FLAGS = """
+## Flags of a Megatron-LM script
+
+The table says how `everstep megatron --loop everstep` treats each flag, by its name in Megatron's
+`args`. The first row that matches a name applies. Flags that the script defines itself are
+accepted, and any other flag without a row is rejected.
+"""
+
+
+def page() -> str:
+    """The Markdown of megatron-names.md."""
+    names = (
+        (f"`{ours}`", ", ".join(f"`{name}`" for name in others))
+        for ours, others in OTHER_NAMES.items()
+    )
+    flags = ((f"`{patterns}`", fate, prose(reason)) for fate, patterns, reason in TABLE)
+    return blocks(
+        SETTINGS,
+        table(["everstep", "Megatron-LM or torchtitan"], names),
+        VALUES,
+        FLAGS,
+        table(["Flags", "Treatment", "Explanation"], flags),
+    )

@@ -1,0 +1,77 @@
+"""The page of the controller's state machine, from its tables and its handlers' docstrings."""
+
+import inspect
+from collections import defaultdict
+from collections.abc import Iterator
+from typing import get_args
+
+from docs.reference.text import blocks, prose, table
+from everstep.elastic.controller.controller import TABLE
+from everstep.elastic.controller.events import Event
+from everstep.elastic.controller.phases import NEXT, OVER, Move, Phase
+from everstep.elastic.controller.takeover import TakeOver
+
+INTRODUCTION = """
+# Controller protocol
+
+The controller is a pure state machine that takes a job through its failures on both training loops.
+Its input is an event and the current time. Its output is a list of effects: write to the store,
+write to the journal, or end the job. [Architecture](architecture.md) describes the processes around
+the controller.
+
+A job runs as a sequence of *generations*, each with a fixed assignment of workers to ranks. The
+controller *announces* a new generation by telling the workers to stop, either at once or after the
+current step. When all workers have reported where they stopped, the controller *plans* which worker
+takes which rank, which shards move, and at which step training continues. The workers *adopt* the
+plan in three phases: they rebuild their process groups, reshard their state and resume. The loss of
+a needed worker announces the next generation, whatever the current phase is.
+
+## Phases
+"""
+MOVES = """
+## Transitions
+
+An event handler changes the phase by making a *move*. Each cell names the phase that the move in
+its column leads to. One event may cause several moves: for example, the controller plans at once if
+no worker has to stop. A handler halts the job if no plan is possible or the job has recovered too
+often, and the journal records the reason.
+"""
+EVENTS = """
+## Events
+
+A new leader starts in the phase `quiescing` with the event `TakeOver`, and advances to the phase
+that the store shows the workers to be in. A completed or halted job ignores every event. Any other
+event or move that is not in these tables raises a `ProtocolError`.
+"""
+
+
+def page() -> str:
+    """The Markdown of protocol.md."""
+    moves = ([phase, *(after.get(move, "") for move in Move)] for phase, after in NEXT.items())
+    return blocks(
+        INTRODUCTION,
+        table(["Phase", "Meaning"], _phases()),
+        MOVES,
+        table(["Phase", *Move], moves),
+        EVENTS,
+        table(["Event", "Phases", "What the controller does"], _events()),
+    )
+
+
+def _phases() -> Iterator[tuple[str, str]]:
+    """A row for each line ``NAME: meaning`` of the docstring of `Phase`."""
+    for line in str(inspect.getdoc(Phase)).partition("\n\n")[2].splitlines():
+        name, meaning = line.split(": ", 1)
+        yield Phase[name], prose(meaning)
+
+
+def _events() -> Iterator[tuple[str, str, str]]:
+    """A row for each event and each set of phases that handle the event in the same way."""
+    for event in (TakeOver, *get_args(Event)):
+        phases_by_summary = defaultdict(list)
+        for phase, handlers in TABLE.items():
+            if event in handlers and phase not in OVER:
+                summary = str(inspect.getdoc(handlers[event])).partition("\n")[0]
+                phases_by_summary[summary].append(phase)
+        for summary, phases in phases_by_summary.items():
+            yield f"`{event.__name__}`", ", ".join(phases), prose(summary)
