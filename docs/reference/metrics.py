@@ -22,6 +22,14 @@ INTRODUCTION = """
 This page lists the Prometheus metrics that controllers and agents serve.
 [Monitor a job](monitoring.md) explains how to scrape them, and the [alert runbook](runbook.md)
 explains the alerts that use them.
+
+Only the leading controller serves the job's metrics, and a standby controller serves only
+`everstep_leader`. After a change of leader, the counters continue from the files of the run. A
+controller serves a few hundred series, whatever the size of the job.
+
+`everstep_state_seconds_total` includes a step once the next step is committed. The recorded series
+`everstep:goodput:ratio_rate5m`, `1h` and `1d` are the rate of its state `productive`. A counter
+cannot decrease, so after a rollback `productive` stays constant until the job has caught up.
 """
 RUN: tuple[dict[str, Any], ...] = (
     {

@@ -34,7 +34,7 @@ NOT_RUN = {
     r"everstep (inject|chaos|update|scale|status job.yaml)": "needs a running job, or minutes",
     r"everstep health": "depends on the devices of the host",
 }
-SLOW = r"everstep (run .*--faults|model check|sample|checkpoint export|data|plan configs/)"
+SLOW = r"everstep (run .*--faults|model check|script|sample|checkpoint export|data|plan configs/)"
 """These take ten seconds or more, and run with `make chaos`."""
 
 
@@ -96,6 +96,7 @@ def prepared(tmp_path_factory):
     }
     (folder / "tokenizer.json").write_text(json.dumps(tokenizer))
     shutil.copy(ROOT / "examples/custom_model/my_model.py", folder)
+    shutil.copy(ROOT / "examples/custom_training/my_training.py", folder)
     (folder / "docs").mkdir()
     (folder / "configs").symlink_to(ROOT / "configs")
     (folder / "venv").symlink_to(EVERSTEP.parents[1])
@@ -121,7 +122,7 @@ def test_a_command_that_cannot_run_here_has_valid_options(page, line):
 
 
 def test_the_job_of_init_fits_the_nodes_of_the_torchrun_page():
-    line = parse(shlex.split(commands_of(ROOT / "docs/torchrun.md")[0])[1:], {})
+    line = parse(shlex.split(commands_of(ROOT / "docs/multi-node.md")[0])[1:], {})
     options, (module, config, *words) = line["options"], line["script"]
     assert (module, line["unknown"]) == ("everstep", [])
     own = get_command(app).commands["agent"].make_context("agent", [config, *words]).params

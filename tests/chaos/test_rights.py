@@ -28,7 +28,7 @@ SETTINGS = ("train.steps=100000", "checkpoint.local.directory=disk")
 
 def set_up(endpoint: str) -> None:
     """Do what the page says, with one password for all."""
-    commands = re.findall(r"^    (etcdctl .*)$", PAGE.read_text(), re.M)
+    commands = re.findall(r"^(etcdctl .*)$", PAGE.read_text(), re.M)
     assert commands[-1] == "etcdctl auth enable"
     etcdctl = find_etcd().with_name("etcdctl")
     for command in commands:
