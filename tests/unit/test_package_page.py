@@ -29,7 +29,7 @@ def test_the_text_stays() -> None:
     words = re.compile(r"!?\[([^\]]*)\]\([^)]*\)|<img[^>]*>")
     bare = [words.sub("", text) for text in (README, SETUP["page"](README, HOME))]
     assert bare[0] == bare[1]
-    assert "docs/quickstart.md" in SETUP["page"](README, "")
+    assert SETUP["page"]("See [the guide](docs/quickstart.md).", "") == "See the guide."
 
 
 def test_the_page_has_addresses_if_the_project_has_one() -> None:
