@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from mkdocs.config.defaults import MkDocsConfig
-from mkdocs.structure.files import File, Files
+from mkdocs.structure.files import File, Files, InclusionLevel
 from mkdocs.structure.pages import Page
 
 ROOT: Final = Path(__file__).resolve().parents[1]
@@ -25,8 +25,8 @@ OUTSIDE: Final = {
 CODE_OR_LINK: Final = re.compile(
     r"```.*?```|`[^`]*`|(?P<label>!?\[(?P<text>[^\]]*)\])\((?P<target>[^)\s]+)\)", re.DOTALL
 )
-LOOKUP_BOOST: Final = 0.2
-"""The search weight of the changelog and the generated pages, which rank below the guides."""
+LOW_BOOST: Final = 0.2
+"""The search weight of generated pages and of pages outside docs/, so that guides come first."""
 
 log = logging.getLogger("mkdocs.hooks")
 
@@ -43,7 +43,7 @@ def on_page_markdown(markdown: str, page: Page, files: Files, **_: Any) -> str:
     in_site = {
         Path(str(file.abs_src_path)).resolve(): file.src_uri
         for file in files
-        if file.inclusion.is_included()
+        if file.inclusion is not InclusionLevel.EXCLUDED
     }
     home = os.environ.get("EVERSTEP_HOME", "").rstrip("/")
 
@@ -59,6 +59,6 @@ def on_page_markdown(markdown: str, page: Page, files: Files, **_: Any) -> str:
         address = f"{home}/blob/main/{os.path.relpath(path, ROOT)}"
         return f"{found['label']}({address}{mark}{anchor})" if home else found["text"]
 
-    if markdown.startswith("<!-- Generated") or source.name == "CHANGELOG.md":
-        page.meta["search"] = {"boost": LOOKUP_BOOST}
+    if markdown.startswith("<!-- Generated") or source in OUTSIDE.values():
+        page.meta["search"] = {"boost": LOW_BOOST}
     return CODE_OR_LINK.sub(rewrite, markdown).replace('<img src="docs/', '<img src="')
