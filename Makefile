@@ -144,14 +144,14 @@ loaders-install: $(LOADERS_STAMP) ## Install Energon and torchdata, for the test
 CONDA_PYTEST := PYTHONPATH=$(CURDIR)/src $(CONDA)/bin/python -m pytest -q
 conda-test: conda-install bridge-install $(OLDEST)/.version-$(OLDEST_MEGATRON) $(MUON)/.version-$(MUON_VERSION) ## Test Megatron-LM's scripts, Transformer Engine and models on the newest megatron-core
 	$(CONDA)/bin/python -m pip install $$(grep -E '^(hypothesis|pytest)==' constraints.txt)
-	$(CONDA_PYTEST) -m 'chaos or not chaos' tests/scripts/test_megatron_lm.py \
-		tests/scripts/test_megatron_lm_loop.py \
-		tests/released/test_released_megatron_lm.py tests/gloo/test_models.py \
-		tests/gloo/test_models_beside_megatron.py -k 'megatron_lm or beside or regains or uneven_shards or fast_paths'
-	$(CONDA_PYTEST) tests/unit/sync tests/unit/step/test_optim.py tests/unit/model/test_rotary.py
-	$(CONDA_PYTEST) tests/engine tests/stock tests/megatron_loop
-	$(OLDEST_PYTEST) -m 'chaos or not chaos' tests/megatron_loop/test_any_version.py \
-		tests/megatron_loop/test_muon.py::test_layer_wise_muon_with_qk_clip_ends_on_the_same_bits
+	$(CONDA_PYTEST) -m 'chaos or not chaos' tests/e2e/scripts/test_megatron_lm.py \
+		tests/e2e/scripts/test_megatron_lm_loop.py \
+		tests/released/test_released_megatron_lm.py tests/integration/gloo/test_models.py \
+		tests/integration/gloo/test_models_beside_megatron.py -k 'megatron_lm or beside or regains or uneven_shards or fast_paths'
+	$(CONDA_PYTEST) tests/unit/ntp/sync tests/unit/trainer/step/test_optim.py tests/unit/ntp/model/test_rotary.py
+	$(CONDA_PYTEST) tests/gpu/transformer_engine tests/gpu/stock_megatron tests/gpu/megatron_loop
+	$(OLDEST_PYTEST) -m 'chaos or not chaos' tests/gpu/megatron_loop/test_any_version.py \
+		tests/gpu/megatron_loop/test_muon.py::test_layer_wise_muon_with_qk_clip_ends_on_the_same_bits
 
 # What a machine with Python 3.12 and torch may lack, for one without a package index.
 WHEELS := build/wheels
@@ -198,13 +198,13 @@ transformers4-install: $(TRANSFORMERS_4_STAMP) ## Install transformers 4, which 
 # Whole jobs run two at a time: one computes while the other imports, or waits for a lease to end.
 test: $(STAMP) $(KUBE) $(TRANSFORMERS_4_STAMP) ## Run the tests, with a sample of killed workers
 	$(BIN)/python -m pytest -q -n auto --dist worksteal \
-		tests/store tests/shells tests/chart tests/images tests/sim tests/unit
+		$(addprefix tests/integration/,store processes helm images) tests/simulated/jobs tests/unit
 	$(BIN)/python -m pytest -q -rfEs -n 2 --dist loadfile \
-		tests/allocation tests/gloo tests/scripts tests/weights tests/observe tests/released \
-		tests/cuda tests/chaos
+		tests/e2e/torchrun tests/integration/gloo tests/e2e/scripts tests/e2e/weights tests/e2e/monitoring tests/released \
+		tests/gpu/cuda tests/e2e/jobs
 
 kube-test: $(STAMP) $(KUBE) ## Run the tests on a real control plane, which EVERSTEP_KUBE names
-	PATH="$(abspath $(BIN)):$$PATH" $(BIN)/python -m pytest -q tests/kube
+	PATH="$(abspath $(BIN)):$$PATH" $(BIN)/python -m pytest -q tests/e2e/kubernetes
 
 # Without RUNLEVEL Debian would start them as services.
 observe-tools: ## Install Prometheus, Alertmanager and Chromium (Debian), which some tests need
@@ -223,10 +223,10 @@ slurm-tools: ## Install Slurm (Debian)
 
 slurm-test: $(STAMP) ## Lose, drain and requeue under a real Slurm of three nodes (as root)
 	@command -v slurmctld || { echo "there is no Slurm here: make slurm-tools"; exit 2; }
-	$(SUDO) $(BIN)/python -m pytest -q tests/slurm
+	$(SUDO) $(BIN)/python -m pytest -q tests/e2e/slurm
 
 planted: $(STAMP) ## Plant bugs in the product, which the simulation must find
-	$(BIN)/python -m pytest -q -n auto tests/planted
+	$(BIN)/python -m pytest -q -n auto tests/simulated/planted_bugs
 
 # An S3 server, and the client that goes with our fsspec. That stays out of the environment: botocore
 # needs an older python-dateutil than constraints.txt has.
@@ -239,31 +239,31 @@ $(S3)/.installed: $(STAMP)
 
 s3-test: $(S3)/.installed ## Save a job to SeaweedFS, kill it and go on (needs micromamba)
 	EVERSTEP_WEED=$(S3)/bin/weed PYTHONPATH=$(S3)/client \
-		$(BIN)/python -m pytest -q -m chaos tests/chaos/test_s3.py
+		$(BIN)/python -m pytest -q -m chaos tests/e2e/jobs/test_s3.py
 
-# These files of tests/chaos run a second time, on emulated GPUs.
+# These files of tests/e2e/jobs run a second time, on emulated GPUs.
 ON_GPUS := anomalies corruption kills recoveries restores saves sequences spares team_jobs
 
 chaos: $(STAMP) planted s3-test conda-test loaders-install nvrx-install transformers4-install ## Kill workers in every phase, cut nodes off, mix twenty faults in a job (over an hour)
-	EVERSTEP_SIM_SEEDS=2000 $(BIN)/python -m pytest -q -n auto tests/sim
-	$(BIN)/python -m pytest -q -m chaos tests/shells
+	EVERSTEP_SIM_SEEDS=2000 $(BIN)/python -m pytest -q -n auto tests/simulated/jobs
+	$(BIN)/python -m pytest -q -m chaos tests/integration/processes
 	$(BIN)/python -m pytest -q -n 2 --dist loadfile -m chaos \
-		tests/unit/burn_in tests/store tests/gloo tests/scripts tests/weights tests/observe tests/released \
-		tests/allocation tests/slurm tests/cuda tests/chaos
-	$(CONDA_PYTEST) -m chaos tests/engine tests/stock tests/megatron_loop
-	$(OLDEST_PYTEST) -m chaos tests/megatron_loop/test_muon.py tests/megatron_loop/test_reference_model.py
+		tests/unit/trainer/burn_in tests/integration/store tests/integration/gloo tests/e2e/scripts tests/e2e/weights tests/e2e/monitoring tests/released \
+		tests/e2e/torchrun tests/e2e/slurm tests/gpu/cuda tests/e2e/jobs
+	$(CONDA_PYTEST) -m chaos tests/gpu/transformer_engine tests/gpu/stock_megatron tests/gpu/megatron_loop
+	$(OLDEST_PYTEST) -m chaos tests/gpu/megatron_loop/test_muon.py tests/gpu/megatron_loop/test_reference_model.py
 	PYTHONPATH=$(CURDIR)/$(NVRX):$(CURDIR)/src $(CONDA)/bin/python -m pytest -q -m chaos \
-		tests/megatron_loop/test_asynchronous_saves.py
+		tests/gpu/megatron_loop/test_asynchronous_saves.py
 	$(BIN)/python -m tests.emulator --gpus 16 -- \
 		$(BIN)/python -m pytest -q -n 2 --dist loadfile -m 'chaos or not chaos' \
-		$(addprefix tests/chaos/test_,$(addsuffix .py,$(ON_GPUS))) tests/gloo/test_sharded_optimizer.py
+		$(addprefix tests/e2e/jobs/test_,$(addsuffix .py,$(ON_GPUS))) tests/integration/gloo/test_sharded_optimizer.py
 
 image: $(STAMP) ## Build the image without a registry, and run the demo in it (Debian, as root)
 	$(SUDO) env DEBIAN_FRONTEND=noninteractive apt-get install -yq --no-install-recommends \
 		buildah debootstrap
 	$(SUDO) deploy/build-image.sh build/image
 	$(SUDO) env EVERSTEP_IMAGE=build/image/root $(BIN)/python -m pytest -q \
-		tests/images/test_built_image.py
+		tests/integration/images/test_built_image.py
 
 check: $(STAMP) ## Check formatting, lint, types and the direction of imports
 	$(BIN)/ruff format --check
@@ -307,7 +307,7 @@ bench: $(STAMP) $(KUBE) $(PEERS)/.installed conda-install nvrx-install ## Measur
 	$(BIN)/python -m benchmarks.reshard
 	$(BIN)/python -m benchmarks.uneven_step
 	$(BIN)/python -m benchmarks.cost_of_loss
-	$(BIN)/python -m benchmarks.teams
+	$(BIN)/python -m benchmarks.expert_parallel
 	$(BIN)/python -m benchmarks.simulate
 	$(BIN)/python -m benchmarks.published
 	$(BIN)/python -m benchmarks.recovery --runs $(RUNS)

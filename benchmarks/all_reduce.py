@@ -24,8 +24,8 @@ from statistics import median
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.common import progress, run_main, scratch_folder
-from benchmarks.ranks import LOOPBACK, STORE_TIMEOUT_SECONDS, give, run_ranks
+from benchmarks.lib.common import progress, run_main, scratch_folder
+from benchmarks.lib.ranks import LOOPBACK, STORE_TIMEOUT_SECONDS, give, run_ranks
 
 RANKS = (2, 4, 8)
 KIB = 1024

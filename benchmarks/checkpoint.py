@@ -6,15 +6,15 @@ Theory of operation. Jobs have two replicas and the state of a small model (14 M
 (200 MB), in float32. Systems take turns, and what is compared is always of the same run, as the
 speed of a shared machine drifts.
 
-Stalls (`benchmarks.stalls`): how long the training loop stands still for a save, beside a bare copy
-of the same tensors by the same ranks, a synchronous save, and the asynchronous ones of torch and
-megatron-core. Also the bytes that are written and read.
+Stalls (`benchmarks.lib.stalls`): how long the training loop stands still for a save, beside a bare
+copy of the same tensors by the same ranks, a synchronous save, and the asynchronous ones of torch
+and megatron-core. Also the bytes that are written and read.
 
-Steps (`benchmarks.steps_beside_saves`): how much slower they are while a save goes on. Writers take
-processor time, which costs steps where all cores are busy, as here; so what a save must take at
-least is allowed for. With writers that sleep it is as if there were cores for them.
+Steps (`benchmarks.lib.steps_beside_saves`): how much slower they are while a save goes on. Writers
+take processor time, which costs steps where all cores are busy, as here; so what a save must take
+at least is allowed for. With writers that sleep it is as if there were cores for them.
 
-Starts (`benchmarks.restarts`): seconds from the command to the first committed step, with and
+Starts (`benchmarks.lib.restarts`): seconds from the command to the first committed step, with and
 without a checkpoint, and from the loss of all copies of a shard in living processes.
 
 Figures are medians, with the least and the most. What takes long has fewer runs. Nothing is
@@ -34,12 +34,12 @@ from statistics import median
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.common import BenchmarkError, progress, run_main, scratch_folder
-from benchmarks.ranks import rank_server, run_forked
-from benchmarks.restarts import Restart, restart, restore
-from benchmarks.samples import Budget, figures_table, spread, take_turns, verdict
-from benchmarks.stalls import LARGE, REPLICAS, SMALL, Job, measure_stalls
-from benchmarks.steps_beside_saves import Rounds, by_round, step_beside_saves
+from benchmarks.lib.common import BenchmarkError, progress, run_main, scratch_folder
+from benchmarks.lib.ranks import rank_server, run_forked
+from benchmarks.lib.restarts import Restart, restart, restore
+from benchmarks.lib.samples import Budget, figures_table, spread, take_turns, verdict
+from benchmarks.lib.stalls import LARGE, REPLICAS, SMALL, Job, measure_stalls
+from benchmarks.lib.steps_beside_saves import Rounds, by_round, step_beside_saves
 from everstep.elastic.agent.spawn import ForkServer
 
 PLAIN_WIDTH = 190

@@ -3,15 +3,15 @@
     python -m benchmarks.cost_of_loss [--seeds 8] [--parts forecast megatron real]
 
 *forecast*: devices are lost at random, and nothing is replaced. The planner recovers and gathers
-the damage. Its last plan is then played (`benchmarks.pipeline_events`), with the work of each slot
-counted here from the sizes of the model. A node is a stage's group of 8, a microbatch one sequence
-of 8,192 tokens, and the vocabulary so small that the output layer does not count.
+the damage. Its last plan is then played (`benchmarks.lib.pipeline_events`), with the work of each
+slot counted here from the sizes of the model. A node is a stage's group of 8, a microbatch one
+sequence of 8,192 tokens, and the vocabulary so small that the output layer does not count.
 
 *megatron*: the same jobs and DeepSeek-V3 on Megatron's own loop, with guests and with dropped
-replicas (`benchmarks.megatron_losses`).
+replicas (`benchmarks.lib.megatron_losses`).
 
 *real*: a pipeline of CPU workers loses one and two of them. Its layers wait in proportion to the
-slot's weights (`benchmarks.waiting_devices`), as all workers share the cores.
+slot's weights (`benchmarks.lib.waiting_devices`), as all workers share the cores.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ from typing import Any, NamedTuple
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks import megatron_losses
-from benchmarks.common import DEMO_CONFIG, progress, run_everstep, run_main, scratch_folder
-from benchmarks.pipeline_events import played
+from benchmarks.lib import megatron_losses
+from benchmarks.lib.common import DEMO_CONFIG, progress, run_everstep, run_main, scratch_folder
+from benchmarks.lib.pipeline_events import played
 from everstep.elastic.planning.forecast import Plans, plans_after
 from everstep.elastic.protocol.plan import Plan
 from everstep.ntp.layout.atoms import KV_GROUP, MLP_COLUMN, QUERY_HEAD
 from everstep.ntp.layout.geometry import ReplicaLayout
 from everstep.ntp.layout.stages import stage_chunks
-from everstep.trainer.cli.plan_losses import random_places
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.job_shape import cluster_devices, job_shape
+from everstep.trainer.views.plan_failure_costs import random_places
 
 
 class Job(NamedTuple):
@@ -85,7 +85,7 @@ REAL = (
     *("train.seq_length=4", "train.global_batch_size=12", "train.micro_batch_size=1"),
     *("train.weights_digest_every=0", "train.steps=24"),
 )
-LAYERS_WAIT = ("-c", "from benchmarks.waiting_devices import main; main(in_layers=True)")
+LAYERS_WAIT = ("-c", "from benchmarks.lib.waiting_devices import main; main(in_layers=True)")
 
 
 def main() -> None:

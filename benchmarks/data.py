@@ -19,8 +19,8 @@ import numpy as np
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.common import DEMO_CONFIG, progress, run_everstep, run_main, scratch_folder
-from benchmarks.samples import verdict
+from benchmarks.lib.common import DEMO_CONFIG, progress, run_everstep, run_main, scratch_folder
+from benchmarks.lib.samples import verdict
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.data.documents import Documents
 from everstep.trainer.data.token_file import open_tokens, write_index

@@ -18,14 +18,14 @@ import torch
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.common import progress, run_main
-from benchmarks.counting import Counted
-from benchmarks.shapes import ModelShape, atom_counts, tensor_specs
+from benchmarks.lib.common import progress, run_main
+from benchmarks.lib.counting import Counted
+from benchmarks.lib.shapes import ModelShape, atom_counts, tensor_specs
 from everstep.ntp.layout import micro_batches
 from everstep.ntp.layout.geometry import full_layout
 from everstep.ntp.model import windows
 from everstep.ntp.model.attention import CausalAttention
-from everstep.trainer.checkpoint.region_digest import region_digest, region_keys
+from everstep.trainer.checkpoint.chunk_digest import region_digest, region_keys
 from everstep.trainer.model.provider import definition_of
 from everstep.trainer.step.initial_weights import initialize
 from everstep.trainer.step.shard_state import ShardState

@@ -2,12 +2,12 @@
 
     python -m benchmarks.health [--samples 20] [--seconds 60]
 
-Theory of operation. `benchmarks.watched_node` watches a node of eight devices as an agent does,
-with the default intervals. Its driver is `benchmarks.fake_nvml`, whose calls take as long as those
-of a real one, and its kernel log and network cards are files. So all of everstep's code runs, and
-nvidia-ml-py, but no driver, which uses the CPU itself. Errors are written at random moments, and
-the time until the failure is known is taken. How long it takes from there to the journal is read
-from that of a job in which errors are injected. Last, a device that computes one of a thousand
+Theory of operation. `benchmarks.lib.watched_node` watches a node of eight devices as an agent does,
+with the default intervals. Its driver is `benchmarks.lib.fake_nvml`, whose calls take as long as
+those of a real one, and its kernel log and network cards are files. So all of everstep's code runs,
+and nvidia-ml-py, but no driver, which uses the CPU itself. Errors are written at random moments,
+and the time until the failure is known is taken. How long it takes from there to the journal is
+read from that of a job in which errors are injected. Last, a device that computes one of a thousand
 products wrongly has to pass the long checks, with other products wrong each time.
 """
 
@@ -27,7 +27,7 @@ from rich.console import Console
 from rich.table import Table
 from torch import Tensor
 
-from benchmarks.common import (
+from benchmarks.lib.common import (
     DEMO_CONFIG,
     command,
     progress,
@@ -36,7 +36,7 @@ from benchmarks.common import (
     scratch_folder,
     wait_for,
 )
-from benchmarks.fake_nvml import VARIABLE, build
+from benchmarks.lib.fake_nvml import VARIABLE, build
 from everstep.trainer.burn_in.checks import LONG, check_device
 from everstep.trainer.burn_in.findings import Outcome
 
@@ -81,11 +81,11 @@ def _rows(samples: int, seconds: float, scratch: Path) -> Iterator[Row]:
 
 
 def _watch(samples: int, seconds: float, folder: Path) -> dict[str, Any]:
-    """What `benchmarks.watched_node` prints."""
+    """What `benchmarks.lib.watched_node` prints."""
     folder.mkdir()
     build(folder)
     log = folder.with_suffix(".log")
-    arguments = ["-m", "benchmarks.watched_node", str(folder), str(seconds), str(samples)]
+    arguments = ["-m", "benchmarks.lib.watched_node", str(folder), str(seconds), str(samples)]
     environment = {"LD_LIBRARY_PATH": str(folder), VARIABLE: str(folder / "driver")}
     with command([sys.executable, *arguments], log, environment) as process:
         wait_for(process, log, lambda: "a node is watched", seconds + 30.0 * samples)

@@ -31,7 +31,7 @@ from kubernetes import client, config
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.common import run_main
+from benchmarks.lib.common import run_main
 from everstep.elastic.config.kubernetes import KubernetesConfig
 from everstep.health.node_signals import AllListed, NodeState
 from everstep.health.probes.kubernetes import PAGE_OBJECTS, KubeNodeWatch

@@ -3,9 +3,10 @@
     python -m benchmarks.observe [--pairs 6] [--steps 100] [--run-steps 1000000]
 
 Three tables. The first has the speed of the same job with metrics, read every second, and without
-them, in turns (`benchmarks.pairs`). The second has the pages of the leader of a small and of a very
-large job, and of an agent. The third has what `everstep status` and `everstep report` take for the
-files of a very long run: months of steps, thousands of failures, the first plan of 80,000 workers.
+them, in turns (`benchmarks.lib.pairs`). The second has the pages of the leader of a small and of a
+very large job, and of an agent. The third has what `everstep status` and `everstep report` take for
+the files of a very long run: months of steps, thousands of failures, the first plan of 80,000
+workers.
 """
 
 from __future__ import annotations
@@ -28,14 +29,14 @@ from prometheus_client import CollectorRegistry, generate_latest
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.common import BenchmarkError, progress, run_main, scratch_folder
-from benchmarks.pairs import SHAPE, WITH, WITHOUT, cost_table
-from benchmarks.samples import verdict
+from benchmarks.lib.common import BenchmarkError, progress, run_main, scratch_folder
+from benchmarks.lib.pairs import SHAPE, WITH, WITHOUT, cost_table
+from benchmarks.lib.samples import verdict
 from everstep.elastic.agent.agent import AgentFigures
 from everstep.elastic.agent.machine import DeviceState, State
 from everstep.elastic.metrics.agent_metrics import agent_families
 from everstep.elastic.metrics.job_metrics import JobMetrics
-from everstep.elastic.run_files.job_figures import JobFigures
+from everstep.elastic.run_files.job_stats import JobFigures
 from everstep.health.events import DeviceId
 
 LEAST_SPEED = 0.995

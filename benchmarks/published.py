@@ -17,8 +17,8 @@ from statistics import fmean, median
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.common import progress, run_main
 from benchmarks.cost_of_loss import Job
+from benchmarks.lib.common import progress, run_main
 from everstep.elastic.simulation.costs import FREE
 from everstep.elastic.simulation.damage import changes
 from everstep.elastic.simulation.engine import simulate

@@ -2,12 +2,12 @@
 
     python -m benchmarks.recovery [--runs 10] [--workers 4 8] [--strikes ...] [--systems ...]
 
-That is for everstep's loop. `benchmarks.megatron_jobs.recovery` explains --loop megatron, and
-`benchmarks.recovery_against` explains --against.
+That is for everstep's loop. `benchmarks.lib.megatron_jobs.recovery` explains --loop megatron, and
+`benchmarks.lib.recovery_against` explains --against.
 
 Theory of operation. All train the model of configs/demo.yaml in float32, as two replicas of CPU
 workers, each replica on a node with an agent of its own; nobody has a spare. The strikes
-(`benchmarks.strikes`): SIGKILL or SIGSTOP of a worker, an exception in one, SIGKILL of
+(`benchmarks.lib.faults`): SIGKILL or SIGSTOP of a worker, an exception in one, SIGKILL of
 a node's agent (its workers die with it), and of an agent and its workers at once. The seconds run
 to the first step that the job completes with whom it has then. Steps lost had been completed and
 were done again, as those after the newest of the checkpoints that peers save every ten steps.
@@ -17,9 +17,9 @@ kills. Its strikes on workers alternate between the replicas and between the pha
 of peers hit the last replica, half a step after a step, as a peer's store may live on the first
 node.
 
-The peers train the same model with torch's AdamW (`benchmarks.bare_model`), from
-`benchmarks.peers`. A peer that is not installed, or fails, has that in its cells. A run without a
-step within the limit is printed as longer than it; a cell of which the first two runs had none is
+The peers train the same model with torch's AdamW (`benchmarks.lib.bare_model`), from
+`benchmarks.lib.peers`. A peer that is not installed, or fails, has that in its cells. A run without
+a step within the limit is printed as longer than it; a cell of which the first two runs had none is
 given up. Nothing is asserted, as a busy machine may miss any target.
 """
 
@@ -35,8 +35,8 @@ from statistics import median
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks import recovery_against
-from benchmarks.common import (
+from benchmarks.lib import recovery_against
+from benchmarks.lib.common import (
     DEMO_CONFIG,
     BenchmarkError,
     RefusedError,
@@ -44,12 +44,12 @@ from benchmarks.common import (
     run_main,
     scratch_folder,
 )
-from benchmarks.everstep_recovery import PARTS, REPLICAS, PhasedRecovery, shape
-from benchmarks.everstep_recovery import measure as measure_everstep
-from benchmarks.megatron_jobs.recovery import compare as compare_on_megatron_loop
-from benchmarks.peers.driver import measure
-from benchmarks.peers.systems import PEERS, Peer
-from benchmarks.strikes import Cell, Missing, Recovery, Strike, cell_text, median_seconds
+from benchmarks.lib.everstep_recovery import PARTS, REPLICAS, PhasedRecovery, shape
+from benchmarks.lib.everstep_recovery import measure as measure_everstep
+from benchmarks.lib.faults import Cell, Missing, Recovery, Strike, cell_text, median_seconds
+from benchmarks.lib.megatron_jobs.recovery import compare as compare_on_megatron_loop
+from benchmarks.lib.peers.driver import measure
+from benchmarks.lib.peers.systems import PEERS, Peer
 from everstep.trainer.config.file import load
 from everstep.trainer.config.run import RunConfig
 

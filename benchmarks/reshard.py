@@ -43,11 +43,11 @@ import torch.distributed as dist
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.common import BenchmarkError, run_main, scratch_folder
-from benchmarks.layouts import plan_reshard, vacate
-from benchmarks.ranks import LOOPBACK, STORE_TIMEOUT_SECONDS, give, run_ranks, say
-from benchmarks.shapes import ModelShape, atom_counts, tensor_specs
-from benchmarks.switches import Exchange
+from benchmarks.lib.common import BenchmarkError, run_main, scratch_folder
+from benchmarks.lib.layouts import plan_reshard, vacate
+from benchmarks.lib.ranks import LOOPBACK, STORE_TIMEOUT_SECONDS, give, run_ranks, say
+from benchmarks.lib.shapes import ModelShape, atom_counts, tensor_specs
+from benchmarks.lib.switches import Exchange
 from everstep.elastic.rendezvous.client import RendezvousStore
 from everstep.ntp.comm.communicator import GroupSettings
 from everstep.ntp.comm.exchange import Message, post

@@ -3,8 +3,8 @@
     python -m benchmarks.sanity [--steps 200] [--runs 10]
 
 Three tables. The first has the cost of the checks in steps in which nothing is wrong
-(`benchmarks.checked_steps`). The second has the speed of a digest of the state beside a copy of the
-same bytes. The third has the time from a fault to the next committed step: for a worker that is
+(`benchmarks.lib.checked_steps`). The second has the speed of a digest of the state beside a copy of
+the same bytes. The third has the time from a fault to the next committed step: for a worker that is
 killed, for a device that errs from then on, and for what megatron-core's rerun machine needs for
 the same, which is two restarts of the job. That is simulated with everstep's own restart, which
 goes on from a checkpoint of the step before.
@@ -23,8 +23,8 @@ import yaml
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.checked_steps import cost_of_checks
-from benchmarks.common import (
+from benchmarks.lib.checked_steps import cost_of_checks
+from benchmarks.lib.common import (
     DEMO_CONFIG,
     command,
     everstep_command,
@@ -34,11 +34,11 @@ from benchmarks.common import (
     scratch_folder,
     wait_for,
 )
-from benchmarks.pairs import SHAPE
+from benchmarks.lib.pairs import SHAPE
 from everstep.elastic.run_files.lines import read_summary
 from everstep.ntp.layout.geometry import full_layout
 from everstep.trainer.config.file import load
-from everstep.trainer.model.described import described
+from everstep.trainer.model.metadata import described
 from everstep.trainer.rerun.state_digest import Compared, state_digest
 from everstep.trainer.step.shard_state import ShardState
 

@@ -29,8 +29,8 @@ import msgspec
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.common import progress, run_main
-from benchmarks.shapes import atom_counts, tensor_specs
+from benchmarks.lib.common import progress, run_main
+from benchmarks.lib.shapes import atom_counts, tensor_specs
 from benchmarks.uneven import SHAPE
 from everstep.elastic.agent.progress import fresh_status, updated_status
 from everstep.elastic.config.health import HealthConfig

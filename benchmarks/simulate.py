@@ -8,7 +8,7 @@ time includes drawing the failures, but not reading the job file and measuring i
 
 *planner*: what `everstep simulate JOB --verify 200` prints, for the example jobs.
 
-*replay*: see `benchmarks.replay`.
+*replay*: see `benchmarks.lib.replay`.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.common import ROOT, progress, run_main, scratch_folder
-from benchmarks.replay import record, replay
+from benchmarks.lib.common import ROOT, progress, run_main, scratch_folder
+from benchmarks.lib.replay import record, replay
 from everstep.elastic.simulation.engine import simulate
 from everstep.elastic.simulation.scenario import Scenario
 from everstep.elastic.simulation.verify import verify
 from everstep.trainer.cli.simulate_job import scenario_of
-from everstep.trainer.cli.simulate_text import verdict
 from everstep.trainer.config.file import load
+from everstep.trainer.views.simulate_text import verdict
 
 TARGETS = {100_000: "10 s", 1_000_000: "60 s, 2 GB"}
 

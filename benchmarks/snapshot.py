@@ -8,7 +8,7 @@ another process, by `sendall` and by `sendfile`. All use the loopback interface 
 touched before. They take turns, so that a change of the machine's speed affects all alike.
 
 The host time in the training thread is measured in a real job, as
-`benchmarks.megatron_jobs.host_time` explains.
+`benchmarks.lib.megatron_jobs.host_time` explains.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from multiprocessing.connection import Connection
 from statistics import median, quantiles
 
-from benchmarks.common import run_main
-from benchmarks.megatron_jobs import host_time
+from benchmarks.lib.common import run_main
+from benchmarks.lib.megatron_jobs import host_time
 from everstep.elastic.linux.system_calls import memfd_create
 from everstep.elastic.protocol.snapshots import SnapshotPlan
 from everstep.elastic.snapshots.client import SnapshotWriter

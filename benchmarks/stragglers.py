@@ -25,7 +25,7 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.common import DEMO_CONFIG, command, run_everstep, run_main, scratch_folder
+from benchmarks.lib.common import DEMO_CONFIG, command, run_everstep, run_main, scratch_folder
 from everstep.elastic.faults.campaign import Strike
 from everstep.health.events import DeviceId
 from everstep.health.stragglers import Stragglers
@@ -41,7 +41,7 @@ SMALL = (
     "train.micro_batch_size=8",
     "health.straggler_seconds=null",
 )
-WAITING = ("-c", "from benchmarks.waiting_devices import main; main()")
+WAITING = ("-c", "from benchmarks.lib.waiting_devices import main; main()")
 
 
 def main() -> None:
@@ -143,8 +143,8 @@ def _relief(_trials: int, scratch: Path) -> Iterator[Row]:
 
 
 def _bookkeeping(_trials: int, scratch: Path) -> Iterator[Row]:
+    from everstep.ntp.comm.collective_log import Trail
     from everstep.ntp.comm.nccl import NcclCommunicator
-    from everstep.ntp.comm.trail import Trail
 
     trail, group, found = Trail(), NcclCommunicator(None, ()), Stragglers()
     seconds = {DeviceId(0, index): 1.0 for index in range(8)}

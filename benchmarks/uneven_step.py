@@ -19,7 +19,7 @@ from statistics import median
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.common import DEMO_CONFIG, progress, run_everstep, run_main, scratch_folder
+from benchmarks.lib.common import DEMO_CONFIG, progress, run_everstep, run_main, scratch_folder
 
 TARGET_RATIO = 1.04
 LOST_AT_STEP, DROPPED_STEPS = 2, 8

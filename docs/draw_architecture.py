@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 import grimp
 
-from everstep.trainer.cli.svg import document, rect, text
+from everstep.trainer.views.svg import document, rect, text
 
 ROOT = Path(__file__).resolve().parents[1]
 PICTURE = ROOT / "docs" / "architecture.svg"
@@ -36,7 +36,7 @@ class Room(NamedTuple):
 
 ROOMS: Mapping[str, Room] = {
     "trainer.cli": Room(0.9, 0, "commands, live view"),
-    "trainer.examination": Room(2.7, 0, "checks of a model"),
+    "trainer.inspection": Room(2.7, 0, "checks of a model"),
     "trainer.launch": Room(0.4, 1, "preparing a run"),
     "trainer.step": Room(1.8, 1, "one training step"),
     "trainer.megatron_loop": Room(3.2, 1, "Megatron's own loop"),

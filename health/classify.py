@@ -9,9 +9,9 @@ import signal as signals
 from dataclasses import dataclass, field, replace
 
 from everstep.health.events import DeviceId, FailureEvent, FaultKind, Scope, Severity
+from everstep.health.formatting import duration
 from everstep.health.heartbeat import Activity
 from everstep.health.policy import Deadline
-from everstep.health.words import duration
 
 RAISED = "; it raised "
 """In the evidence of a failure, before the exception that ended the worker."""

@@ -23,9 +23,9 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
+from everstep.health.formatting import duration, gist
 from everstep.health.probes.base import HardwareProbe, ProbeAbsent
 from everstep.health.signals import HardwareSignal, ProbeChange, ProbeState
-from everstep.health.words import duration, gist
 
 PATIENCE_SECONDS = 1.0
 """For which the other probes wait for a slow one."""

@@ -16,8 +16,8 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Protocol
 
+from everstep.health.formatting import duration
 from everstep.health.heartbeat import Activity
-from everstep.health.words import duration
 
 
 class LivenessSettings(Protocol):

@@ -15,8 +15,8 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from everstep.health.events import DeviceId, Severity
+from everstep.health.formatting import duration
 from everstep.health.policy import QuarantineSettings
-from everstep.health.words import duration
 
 
 @dataclass(frozen=True, slots=True)

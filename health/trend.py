@@ -7,8 +7,8 @@ windows in a row. A counter that goes back was reset or has wrapped, and begins 
 
 from __future__ import annotations
 
+from everstep.health.formatting import duration
 from everstep.health.rules import ReadingRule
-from everstep.health.words import duration
 
 
 class Trend:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-from everstep.trainer.model import apart
+from everstep.trainer.model import in_subprocess
 from tests import measuring
 
 # Threads of torch that spin while they wait for each other take the cores of other tests.
@@ -17,7 +17,7 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 # and spin for it.
 os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 os.environ["XDG_CACHE_HOME"] = str(Path(__file__).parents[1] / "build/cache")
-apart._ask = measuring.ask
+in_subprocess._ask = measuring.ask
 # Each search for garbage would go through all that torch and thousands of tests have defined.
 gc.set_threshold(50_000)
 # How long a case takes says how busy the machine is.
@@ -26,7 +26,7 @@ settings.register_profile(
 )
 settings.load_profile("untimed")
 # `make conda-test` names these folders, which need megatron-core 0.19 or newer.
-collect_ignore = ["engine", "megatron_loop", "stock"]
+collect_ignore = ["gpu/transformer_engine", "gpu/megatron_loop", "gpu/stock_megatron"]
 
 
 def pytest_configure() -> None:

@@ -5,13 +5,13 @@ import sys
 import tempfile
 from pathlib import Path
 
-from everstep.trainer.model import apart
+from everstep.trainer.model import in_subprocess
 
-in_a_new_process = apart._ask
+in_a_new_process = in_subprocess._ask
 
 
 def ask(function, question, _doing):
-    from tests.chaos.forked import server
+    from tests.e2e.jobs.forked import server
 
     with tempfile.TemporaryDirectory() as folder:
         child = server().start(
@@ -26,7 +26,7 @@ def ask(function, question, _doing):
 
 
 def _answer(connection, function, question, folder, path):
-    from tests.chaos.forked import reply_without_gpus
+    from tests.e2e.jobs.forked import reply_without_gpus
 
     os.chdir(folder)
     sys.path[:] = path

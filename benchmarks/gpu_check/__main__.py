@@ -23,9 +23,9 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from benchmarks.common import ROOT, progress, run_main
 from benchmarks.gpu_check.session import Row, Session, Verdict, is_emulated
-from benchmarks.ranks import rank_server
+from benchmarks.lib.common import ROOT, progress, run_main
+from benchmarks.lib.ranks import rank_server
 from everstep.trainer.launch.preflight import count_accelerators
 
 LIMIT_SECONDS = 1490.0

@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 
 from benchmarks.gpu_check.session import Row, Session, is_emulated, needs, promise
-from benchmarks.ranks import LOOPBACK, STORE_TIMEOUT_SECONDS, give
+from benchmarks.lib.ranks import LOOPBACK, STORE_TIMEOUT_SECONDS, give
 from everstep.elastic.linux.system_calls import pidfd_open
 from everstep.elastic.rendezvous.client import RendezvousStore
 from everstep.ntp.comm.communicator import GroupSettings

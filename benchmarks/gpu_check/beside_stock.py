@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from importlib import import_module
 
 from benchmarks.gpu_check.session import Row, Session, measured, needs, promise
-from benchmarks.megatron_jobs import launchers
-from benchmarks.megatron_jobs.launchers import EVERSTEP, TORCHRUN, Launcher
-from benchmarks.megatron_jobs.records import Records
+from benchmarks.lib.megatron_jobs import launchers
+from benchmarks.lib.megatron_jobs.launchers import EVERSTEP, TORCHRUN, Launcher
+from benchmarks.lib.megatron_jobs.records import Records
 
 MOST_GPUS, MOST_EMULATED_GPUS = 8, 2
 SAVE_INTERVAL, STEPS = 10, 20

@@ -5,12 +5,12 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 
-from benchmarks.common import read_lines
 from benchmarks.gpu_check.beside_stock import LARGE
 from benchmarks.gpu_check.session import Row, Session, measured, needs, promise
-from benchmarks.megatron_jobs import launchers
-from benchmarks.megatron_jobs.launchers import TORCHRUN, Launcher
-from benchmarks.megatron_jobs.records import Records
+from benchmarks.lib.common import read_lines
+from benchmarks.lib.megatron_jobs import launchers
+from benchmarks.lib.megatron_jobs.launchers import TORCHRUN, Launcher
+from benchmarks.lib.megatron_jobs.records import Records
 
 STEPS, EMULATED_STEPS = 20, 8
 TOLERANCE = 0.01

@@ -13,16 +13,16 @@ from pathlib import Path
 
 import torch
 
-from benchmarks.common import DEMO_CONFIG
 from benchmarks.gpu_check.precisions import ACTIVE, LOSS_ROUNDING, MODEL, computed, joined, worst
 from benchmarks.gpu_check.session import Row, Session, is_emulated, needs, promise
-from benchmarks.ranks import give
+from benchmarks.lib.common import DEMO_CONFIG
+from benchmarks.lib.ranks import give
 from everstep.ntp.comm.communicator import CPU
 from everstep.ntp.layout.geometry import full_layout, with_active
 from everstep.ntp.model.measure import Pretended
 from everstep.trainer.config.file import load
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.described import described
+from everstep.trainer.model.metadata import described
 
 MIXERS = {
     "Mamba": (

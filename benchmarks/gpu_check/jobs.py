@@ -9,15 +9,15 @@ from itertools import pairwise
 from statistics import median
 from typing import Any
 
-from benchmarks.common import DEMO_CONFIG, BenchmarkError, EverstepRun, run_everstep
 from benchmarks.gpu_check import aborts, watched
 from benchmarks.gpu_check.session import Row, Session, is_emulated, measured, needs, promise
+from benchmarks.lib.common import DEMO_CONFIG, BenchmarkError, EverstepRun, run_everstep
 from everstep.elastic.planning.forecast import Forecast, forecast
 from everstep.elastic.run_files.speed import speed_of
-from everstep.trainer.cli.compare import compare_runs
 from everstep.trainer.cli.demo import TOLERANCE
 from everstep.trainer.config.file import load
 from everstep.trainer.model.job_shape import cluster_devices, element_bytes, job_shape
+from everstep.trainer.views.compare import compare_runs
 
 MEGABYTE = 1e6
 BESIDE_THE_PLAN = 200 * MEGABYTE

@@ -10,7 +10,7 @@ from pathlib import Path
 import torch
 
 from benchmarks.gpu_check.session import Machine, is_emulated
-from benchmarks.ranks import give, run_forked
+from benchmarks.lib.ranks import give, run_forked
 from everstep.elastic.agent.spawn import ForkServer
 
 FP8_CAPABILITY = (8, 9)

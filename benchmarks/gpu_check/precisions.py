@@ -10,9 +10,9 @@ from typing import Any
 
 import torch
 
-from benchmarks.common import DEMO_CONFIG
 from benchmarks.gpu_check.session import Row, Session, is_emulated, needs, promise
-from benchmarks.ranks import LOOPBACK, STORE_TIMEOUT_SECONDS, give
+from benchmarks.lib.common import DEMO_CONFIG
+from benchmarks.lib.ranks import LOOPBACK, STORE_TIMEOUT_SECONDS, give
 from everstep.elastic.rendezvous.client import RendezvousStore
 from everstep.health.events import DeviceId
 from everstep.ntp.comm.communicator import GroupSettings
@@ -25,7 +25,7 @@ from everstep.ntp.model.sequences import Packing, Sequences
 from everstep.ntp.model.slot import Slot
 from everstep.trainer.config.file import load
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.described import described
+from everstep.trainer.model.metadata import described
 from everstep.trainer.model.provider import definition_of
 from everstep.trainer.model.request import request_of
 from everstep.trainer.rerun.runtime import MOST_TOLERANCE

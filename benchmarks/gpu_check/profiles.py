@@ -12,7 +12,9 @@ from collections.abc import Iterator
 from itertools import pairwise
 from statistics import median
 
-from benchmarks.common import (
+from benchmarks.gpu_check.jobs import LARGE, MEGABYTE, NO_BURN_IN, SMALL, grid
+from benchmarks.gpu_check.session import Row, Session, is_emulated, measured, needs, promise
+from benchmarks.lib.common import (
     DEMO_CONFIG,
     EVERSTEP,
     BenchmarkError,
@@ -20,8 +22,6 @@ from benchmarks.common import (
     everstep_command,
     log_tail,
 )
-from benchmarks.gpu_check.jobs import LARGE, MEGABYTE, NO_BURN_IN, SMALL, grid
-from benchmarks.gpu_check.session import Row, Session, is_emulated, measured, needs, promise
 from everstep.elastic.run_files.tail import Tail
 
 TIMED_STEPS = 12

@@ -9,8 +9,8 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Any
 
-from benchmarks.common import BenchmarkError
-from benchmarks.ranks import RankMain, run_forked
+from benchmarks.lib.common import BenchmarkError
+from benchmarks.lib.ranks import RankMain, run_forked
 from everstep.elastic.agent.spawn import ForkServer
 
 MOST_SECONDS = 180.0
@@ -89,7 +89,7 @@ class Session:
         return min(left - 5, MOST_SECONDS)
 
     def ranks(self, name: str, main: RankMain, size: int, *arguments: Any) -> list[Any]:
-        """As `benchmarks.ranks.run_ranks`, with the logs under `name`."""
+        """As `benchmarks.lib.ranks.run_ranks`, with the logs under `name`."""
         logs, limit = self.folder / name, self.limit_seconds
         return run_forked(self.server, main, size, logs, *arguments, limit_seconds=limit)
 

@@ -13,8 +13,8 @@ from multiprocessing.connection import Connection
 from typing import Any
 from unittest.mock import patch
 
-from benchmarks.common import run_main
 from benchmarks.gpu_check.session import is_emulated
+from benchmarks.lib.common import run_main
 from everstep.elastic.agent.processes import WorkerSpec
 from everstep.trainer.cli import main as commands
 from everstep.trainer.config.payload import Payload

@@ -39,8 +39,8 @@ def preload(checkout: Path) -> None:
     os.environ.update(OMP_NUM_THREADS="1", HF_HUB_OFFLINE="1")
     # Leave the checkout clean.
     sys.dont_write_bytecode = True
-    from everstep.trainer.examination.model import reply
-    from everstep.trainer.model import apart
+    from everstep.trainer.inspection.model import reply
+    from everstep.trainer.model import in_subprocess
     from everstep.trainer.model.megatron_import import import_megatron
 
     import_megatron()
@@ -59,7 +59,7 @@ def preload(checkout: Path) -> None:
     with redirect_stdout(None):
         runpy.run_path(str(checkout / "pretrain_gpt.py"))
     json_schema()
-    apart._ask = reply  # type: ignore[assignment]
+    in_subprocess._ask = reply  # type: ignore[assignment]
     # Searching the imports for garbage would copy every page in each fork.
     gc.freeze()
     atexit.register(gc.unfreeze)
@@ -67,7 +67,7 @@ def preload(checkout: Path) -> None:
 
 def outcome_of(case: Case, checkout: Path, loop: str) -> Outcome:
     """Run the dry run, and ask Megatron's own parser if that refuses. Call `preload` first."""
-    from everstep.trainer.examination.copies import in_copies
+    from everstep.trainer.inspection.copies import in_copies
 
     ((code, said),) = in_copies(1, lambda _: _dry_run(case, checkout, loop))
     if code == 0:

@@ -80,7 +80,7 @@ _FOR_ALL: Final[Changes] = {
 def check_guest_training(cases: Sequence[Case], checkout: Path, folder: Path) -> bool:
     """Print each selected case as it ends; returns whether all agree with stock Megatron."""
     # The emulator and the oracle belong to the tests, which have no types.
-    runs = import_module("tests.megatron_loop.suite_runs")
+    runs = import_module("tests.gpu.megatron_loop.suite_runs")
 
     def compare(*job: object) -> Result:
         agrees, figures = runs.difference_with_a_guest(*job)

@@ -84,7 +84,7 @@ def check_training(cases: Sequence[Case], checkout: Path, folder: Path, most_ran
 
 
 def _with_a_kill(*job: object) -> Result:
-    difference = import_module("tests.megatron_loop.suite_runs").difference(*job)
+    difference = import_module("tests.gpu.megatron_loop.suite_runs").difference(*job)
     return Result(DIFFERENT, difference) if difference else Result(SAME)
 
 
@@ -120,7 +120,7 @@ class Workshop:
 
     def _run(self, case: Case, folder: Path) -> Result:
         # The emulator and the oracle belong to the tests, which have no types.
-        runs = import_module("tests.megatron_loop.suite_runs")
+        runs = import_module("tests.gpu.megatron_loop.suite_runs")
         arguments = [word.replace(shrinking.CORPUS, self._corpus) for word in case.arguments]
         arguments += ["--data-cache-path", "indexes"]
         job = self._code, case.script, arguments, case.ranks, case.environment

@@ -23,10 +23,10 @@ from statistics import mean
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.common import progress, run_main, scratch_folder
+from benchmarks.lib.common import progress, run_main, scratch_folder
+from benchmarks.lib.pairs import mean_text
 from benchmarks.overhead.counts import FIGURES, LAYOUTS, count
 from benchmarks.overhead.times import MOST_RATIO, time_pair
-from benchmarks.pairs import mean_text
 
 PARTS = ("counts", "times")
 PLAIN_WIDTH = 120

@@ -7,7 +7,7 @@ import sys
 from dataclasses import asdict
 from pathlib import Path
 
-from benchmarks.common import EVERSTEP, everstep_command
+from benchmarks.lib.common import EVERSTEP, everstep_command
 from benchmarks.overhead.jobs import JOB_FILE, SCALE, Job
 from everstep.trainer.config.run import TrainConfig
 

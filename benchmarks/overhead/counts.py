@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from benchmarks.common import BenchmarkError, command, log_tail, progress, wait_for
+from benchmarks.lib.common import BenchmarkError, command, log_tail, progress, wait_for
 from benchmarks.overhead.commands import with_everstep, with_megatron
 from benchmarks.overhead.jobs import REPLICAS, RESULT_FILE, Job
 

@@ -9,7 +9,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from unittest.mock import patch
 
-from benchmarks.common import run_main
+from benchmarks.lib.common import run_main
 from benchmarks.overhead.jobs import RESULT_FILE, SCALE
 from benchmarks.overhead.metered import MeteredSteps
 from everstep.elastic.agent.processes import WorkerSpec

@@ -1,13 +1,14 @@
-"""The step time of everstep over Megatron's, on CPUs over gloo, in turns (`benchmarks.pairs`)."""
+"""The step time of everstep over Megatron's, on CPUs over gloo, in turns
+(`benchmarks.lib.pairs`)."""
 
 from __future__ import annotations
 
 import json
 from pathlib import Path
 
+from benchmarks.lib.pairs import Done, done_by, done_by_everstep, run_in_turns, steps_of_job
 from benchmarks.overhead.commands import with_everstep, with_megatron
 from benchmarks.overhead.jobs import REPLICAS, RESULT_FILE, Job
-from benchmarks.pairs import Done, done_by, done_by_everstep, run_in_turns, steps_of_job
 
 MOST_RATIO = 1.03
 

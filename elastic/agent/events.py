@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from enum import Enum, StrEnum, auto
 from typing import TypeAlias
 
-from everstep.elastic.checkpoint.parts import Part
+from everstep.elastic.checkpoint.node_local import Part
 from everstep.elastic.protocol.messages import (
     AgentMessage,
     NewFault,
@@ -258,7 +258,7 @@ class LookAtDisk:
 @dataclass(frozen=True, slots=True)
 class ReportWithSnapshots:
     """Fence the snapshots of the generations before the report's, and Write it with those that the
-    node holds (`elastic.snapshots.shares`)."""
+    node holds (`elastic.snapshots.held_shards`)."""
 
     report: NodeReport
 

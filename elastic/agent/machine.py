@@ -41,7 +41,7 @@ from everstep.elastic.agent import events
 from everstep.elastic.agent.events import Departure, Effect, Event, InjectedFault, Notice, Timer
 from everstep.elastic.agent.progress import PendingProgress, WorkerReport, is_awaited
 from everstep.elastic.checkpoint.manifest import Tier
-from everstep.elastic.checkpoint.parts import Part
+from everstep.elastic.checkpoint.node_local import Part
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.protocol.messages import (
     Adopt,

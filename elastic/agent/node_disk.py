@@ -13,11 +13,11 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from everstep.elastic.checkpoint.node_directory import list_parts, remove_parts
-from everstep.elastic.checkpoint.parts import Part
+from everstep.elastic.checkpoint.node_local import Part
 from everstep.elastic.checkpoint.served_files import FileServer
 from everstep.elastic.protocol.messages import RemoveOld
 from everstep.elastic.run_files.threads import Threads
-from everstep.health.words import duration
+from everstep.health.formatting import duration
 
 LIST_SECONDS = 10.0
 """How long an agent waits for its disk to list checkpoints, or to remove some."""

@@ -34,8 +34,8 @@ from everstep.elastic.protocol.messages import (
 )
 from everstep.elastic.protocol.profiles import ProfileProgress
 from everstep.elastic.protocol.topology import Member
-from everstep.health.brakes import Brakes
 from everstep.health.liveness import Stalled
+from everstep.health.throttle_reasons import Brakes
 
 WorkerReport: TypeAlias = (
     PhaseDone

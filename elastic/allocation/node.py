@@ -24,8 +24,8 @@ from typing import Any
 from everstep.elastic.agent.agent import Agent
 from everstep.elastic.agent.events import Departure
 from everstep.elastic.allocation.allocation import Allocation
-from everstep.elastic.allocation.roll import NODES_LOST, End, Roll
-from everstep.elastic.allocation.roll_call import StartFolder
+from everstep.elastic.allocation.node_membership import NODES_LOST, End, Roll
+from everstep.elastic.allocation.node_rendezvous import StartFolder
 from everstep.elastic.allocation.slurm import follow_drains, report_broken
 from everstep.elastic.config.slurm import SlurmConfig
 from everstep.elastic.config.store import StoreConfig

@@ -1,8 +1,8 @@
 """The records of a checkpoint: what it holds, in which bytes of which files, with checksums.
 
-A checkpoint is a folder of files. Each slot writes one, its *share* (`ntp.layout.shares`), and
-beside it a `ShareIndex` that says where each region lies in it. When all shares are there, the
-`Manifest` is written, and only then is the folder a checkpoint.
+A checkpoint is a folder of files. Each slot writes one, its *share*
+(`ntp.layout.checkpoint_shards`), and beside it a `ShareIndex` that says where each region lies in
+it. When all shares are there, the `Manifest` is written, and only then is the folder a checkpoint.
 
 Index and manifest are JSON whose first key, ``checksum``, is that of all bytes behind it; the
 manifest has checksums of all other files. So each byte of a checkpoint is covered, and a file that
@@ -25,8 +25,8 @@ from xxhash import xxh3_64_hexdigest
 
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import Axis
-from everstep.ntp.layout.description import Description
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
+from everstep.ntp.layout.model_metadata import Description
 from everstep.ntp.layout.ranges import Range
 from everstep.ntp.layout.stages import copied_names, stage_chunks, stage_specs
 
@@ -211,8 +211,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     that of the step, where it is known. ``loss_scale`` is the trainer's, if it has one.
     ``left_out`` are the data steps that no step takes, and ``unsettled`` is what the next run of
     the job has to find out. ``files`` are all others in the folder; on the disk of a node, they
-    have only what this node wrote (`elastic.checkpoint.parts`). ``next_sample`` is the number of
-    the first sample behind the step, if steps have left some to later ones.
+    have only what this node wrote (`elastic.checkpoint.node_local`). ``next_sample`` is the number
+    of the first sample behind the step, if steps have left some to later ones.
     """
 
     format: int = PLAIN_FORMAT

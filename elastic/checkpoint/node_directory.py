@@ -1,4 +1,4 @@
-"""The directory of a node for parts of checkpoints (`elastic.checkpoint.parts`).
+"""The directory of a node for parts of checkpoints (`elastic.checkpoint.node_local`).
 
 It has a folder for each node that wrote there, with one folder for each checkpoint. So nodes may
 share a disk, and a host that gets another number finds what it wrote before.
@@ -29,7 +29,7 @@ from everstep.elastic.checkpoint.manifest import (
     encode,
     index_file,
 )
-from everstep.elastic.checkpoint.parts import Part
+from everstep.elastic.checkpoint.node_local import Part
 
 
 def node_folder(node: int) -> str:

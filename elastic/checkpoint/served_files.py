@@ -1,4 +1,5 @@
-"""The parts of checkpoints on a node's disk (`elastic.checkpoint.parts`), served to other nodes.
+"""The parts of checkpoints on a node's disk (`elastic.checkpoint.node_local`), served to other
+nodes.
 
 An agent serves them, and workers that go back to such a checkpoint read them. A client asks for
 bytes of one file at a time, and gets them, or the reason why not. Nothing can be written, and no
@@ -21,7 +22,7 @@ import msgspec
 
 from everstep.elastic.checkpoint.folder import Checkpoint, join, read_manifest
 from everstep.elastic.checkpoint.manifest import CheckpointId, index_file
-from everstep.elastic.checkpoint.parts import Source
+from everstep.elastic.checkpoint.node_local import Source
 from everstep.elastic.wire.client import MessageConnection
 from everstep.elastic.wire.server import MessageServer
 

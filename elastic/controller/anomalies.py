@@ -15,7 +15,7 @@ from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.messages import Anomaly, Fence, StepDone
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId, FaultKind
-from everstep.health.words import duration
+from everstep.health.formatting import duration
 
 _WHAT = {
     AnomalyKind.NAN: "loss or gradient was nan",

@@ -14,8 +14,8 @@ from everstep.elastic.controller.generations import Job
 from everstep.elastic.controller.journal_entries import EntryId
 from everstep.elastic.controller.updates import Updates
 from everstep.elastic.planning.command_shape import command_shape, with_command
+from everstep.elastic.planning.full_replicas import rules_of
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.whole_replicas import rules_of
 from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.elastic.protocol.updates import Update, UpdateRequested
 

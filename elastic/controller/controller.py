@@ -86,7 +86,7 @@ from everstep.elastic.protocol.profiles import ProfileProgress
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import UpdateChecked, UpdateRequested
 from everstep.health.events import DeviceId, FaultKind, Severity
-from everstep.health.words import duration
+from everstep.health.formatting import duration
 
 BY_DEFAULT = RerunConfig()
 

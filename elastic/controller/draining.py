@@ -17,8 +17,8 @@ from everstep.elastic.controller.journal_entries import (
 )
 from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.planner import can_replace, newcomers, still_needed
-from everstep.elastic.planning.relief import best_left_out, gain_of_new_shares
 from everstep.elastic.planning.situation import Situation
+from everstep.elastic.planning.straggler_mitigation import best_left_out, gain_of_new_shares
 from everstep.elastic.protocol.messages import (
     Leave,
 )

@@ -19,7 +19,7 @@ from everstep.elastic.checkpoint.manifest import (
     Tier,
     Unsettled,
 )
-from everstep.elastic.checkpoint.parts import sources
+from everstep.elastic.checkpoint.node_local import sources
 from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.config.numerics import RerunConfig
@@ -27,7 +27,6 @@ from everstep.elastic.controller.adoption import Adoption
 from everstep.elastic.controller.anomalies import Anomalies, describe
 from everstep.elastic.controller.commits import Commits
 from everstep.elastic.controller.device_quarantine import DeviceQuarantine
-from everstep.elastic.controller.doubts import Doubts
 from everstep.elastic.controller.ending import Ending, end
 from everstep.elastic.controller.events import Effect, ForgetPlan, JournalEntry, Send
 from everstep.elastic.controller.journal_entries import (
@@ -40,6 +39,7 @@ from everstep.elastic.controller.journal_entries import (
     restored_entry,
 )
 from everstep.elastic.controller.membership import Membership
+from everstep.elastic.controller.pending_reruns import Doubts
 from everstep.elastic.controller.phases import Move, Phases
 from everstep.elastic.controller.quiescence import Quiescence
 from everstep.elastic.controller.same_error import SameError
@@ -54,9 +54,9 @@ from everstep.elastic.controller.updates import Updates
 from everstep.elastic.planning.job_shape import JobShape, SplitBatchBy, home_devices
 from everstep.elastic.planning.pace import Pipeline
 from everstep.elastic.planning.planner import plan_generation
-from everstep.elastic.planning.relief import speeds_by_devices
 from everstep.elastic.planning.replica_speed import ReplicaSpeed, ReplicaSpeeds
 from everstep.elastic.planning.situation import Situation
+from everstep.elastic.planning.straggler_mitigation import speeds_by_devices
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.messages import (
     Anomaly,
@@ -81,7 +81,7 @@ from everstep.elastic.protocol.plan_history import KEPT_PLANS, newest_return, pu
 from everstep.elastic.protocol.topology import Member
 from everstep.health.classify import NodeGone, classify
 from everstep.health.events import DeviceId, FailureEvent
-from everstep.health.words import duration
+from everstep.health.formatting import duration
 
 NEVER = -2
 """Stands for a step that nobody can have committed last."""

@@ -20,10 +20,10 @@ from msgspec.structs import replace
 from everstep.elastic.controller.events import Effect, JournalEntry
 from everstep.elastic.controller.generations import Job
 from everstep.elastic.controller.tuning import MEASURED_SECONDS, MEASURED_STEPS
+from everstep.elastic.planning.full_replicas import rules_of
 from everstep.elastic.planning.megatron_choice import choose_replicas
 from everstep.elastic.planning.megatron_step import running_step
 from everstep.elastic.planning.pace import NOISE
-from everstep.elastic.planning.whole_replicas import rules_of
 from everstep.elastic.protocol.messages import StepDone
 from everstep.elastic.protocol.plan import NoPlan, Plan
 

@@ -20,7 +20,7 @@ from everstep.elastic.controller.megatron_states import MegatronStates
 from everstep.elastic.controller.script_errors import ScriptErrors
 from everstep.elastic.planning.megatron_planner import State
 from everstep.elastic.protocol.messages import SaveRequested, ScriptEnded
-from everstep.health.words import duration
+from everstep.health.formatting import duration
 
 SAVE_ATTEMPTS = 3
 """So many last generations may fail to save a checkpoint before the agents write the snapshot."""

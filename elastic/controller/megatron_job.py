@@ -32,6 +32,7 @@ from everstep.elastic.controller.megatron_saves import MegatronSaves
 from everstep.elastic.controller.megatron_states import MegatronStates
 from everstep.elastic.controller.replacements import Replacements
 from everstep.elastic.controller.script_errors import ScriptErrors
+from everstep.elastic.planning.full_replicas import rules_of
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron_planner import (
     Restart,
@@ -41,7 +42,6 @@ from everstep.elastic.planning.megatron_planner import (
     plan_restart,
 )
 from everstep.elastic.planning.situation import Situation
-from everstep.elastic.planning.whole_replicas import rules_of
 from everstep.elastic.protocol.anomalies import Diagnosis, Remedy
 from everstep.elastic.protocol.messages import (
     Anomaly,
@@ -62,8 +62,8 @@ from everstep.elastic.protocol.plan import Doubt, NoPlan, Plan
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import FaultKind
+from everstep.health.formatting import duration
 from everstep.health.hangs import Cause
-from everstep.health.words import duration
 
 GUEST_ATTEMPTS = 3
 """So many generations in a row with guests may fail before they commit a step."""

@@ -14,8 +14,8 @@ from everstep.elastic.controller.events import Effect, JournalEntry
 from everstep.elastic.controller.generations import Job
 from everstep.elastic.controller.megatron_saves import MegatronSaves
 from everstep.elastic.controller.snapshot_writes import SnapshotWrites
+from everstep.elastic.planning.full_replicas import rules_of
 from everstep.elastic.planning.megatron_planner import State, newest_state, states_in_memory
-from everstep.elastic.planning.whole_replicas import rules_of
 from everstep.elastic.protocol.messages import SnapshotInterval
 from everstep.elastic.protocol.plan import NoPlan
 from everstep.elastic.protocol.snapshots import SnapshotId

@@ -21,7 +21,7 @@ from collections.abc import Collection
 from statistics import mean, median
 
 from everstep.elastic.protocol.messages import StepDone
-from everstep.health.words import duration
+from everstep.health.formatting import duration
 
 FIRST_SECONDS = 60.0
 """Until the first save: it measures the cost, and shows early whether the location works."""

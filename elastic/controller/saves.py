@@ -32,7 +32,7 @@ from everstep.elastic.checkpoint.manifest import (
     newest_first,
     surplus,
 )
-from everstep.elastic.checkpoint.parts import Part
+from everstep.elastic.checkpoint.node_local import Part
 from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.controller.events import (
     CheckpointsFound,
@@ -55,7 +55,7 @@ from everstep.elastic.protocol.messages import (
 )
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
-from everstep.health.words import duration
+from everstep.health.formatting import duration
 from everstep.ntp.layout.ranges import Range
 
 NO_SAVES = CheckpointConfig(every_steps=None, every_seconds=None)

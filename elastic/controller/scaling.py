@@ -37,7 +37,7 @@ from everstep.elastic.planning.sizes import (
 from everstep.elastic.protocol.messages import ScaleRequested, ScaleState
 from everstep.elastic.protocol.plan import Action, Plan
 from everstep.health.events import DeviceId
-from everstep.health.words import counted
+from everstep.health.formatting import counted
 
 if TYPE_CHECKING:
     from everstep.elastic.controller.generations import Job

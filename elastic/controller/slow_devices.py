@@ -1,5 +1,6 @@
 """The job's stragglers (`health.stragglers`), from the reports of all ranks, and which of them are
-left out for a while. Pure. `elastic.planning.relief` says what is worth doing about them.
+left out for a while. Pure. `elastic.planning.straggler_mitigation` says what is worth doing about
+them.
 
 Nobody can tell how fast a device is that does no work, or other work than all others since it was
 relieved. So it is taken for well after ten times `straggler_seconds`, and twice as long each
@@ -15,7 +16,7 @@ from operator import itemgetter
 
 from everstep.elastic.controller.events import Effect, JournalEntry
 from everstep.elastic.planning.job_shape import JobShape, SplitBatchBy
-from everstep.elastic.planning.relief import kinds_of_work
+from everstep.elastic.planning.straggler_mitigation import kinds_of_work
 from everstep.elastic.protocol.messages import StepDone
 from everstep.elastic.protocol.plan import Plan
 from everstep.health.events import DeviceId

@@ -10,9 +10,9 @@ from __future__ import annotations
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.controller.events import Effect, JournalEntry
 from everstep.elastic.protocol.messages import StepDone, UserCodeSlow
+from everstep.health.formatting import duration
 from everstep.health.heartbeat import Activity
 from everstep.health.policy import user_code_deadline
-from everstep.health.words import duration
 
 
 class SlowUserCode:

@@ -14,7 +14,7 @@ from everstep.elastic.controller.events import Effect, JournalEntry, Send
 from everstep.elastic.planning.megatron_planner import State
 from everstep.elastic.protocol.messages import SnapshotWritten, WriteSnapshot
 from everstep.elastic.protocol.snapshots import SnapshotId
-from everstep.health.words import duration
+from everstep.health.formatting import duration
 
 
 class SnapshotWrites:

@@ -15,9 +15,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from everstep.elastic.protocol.topology import Member
+from everstep.health.formatting import duration
 from everstep.health.hangs import Hang, diagnose
 from everstep.health.liveness import Stalled
-from everstep.health.words import duration
 
 
 class Stalls:

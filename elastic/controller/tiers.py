@@ -15,7 +15,7 @@ from everstep.elastic.checkpoint.manifest import (
     Tier,
     newest_first,
 )
-from everstep.elastic.checkpoint.parts import Part, whole_checkpoints
+from everstep.elastic.checkpoint.node_local import Part, whole_checkpoints
 from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.controller.events import Effect, JournalEntry
 from everstep.elastic.controller.membership import Membership

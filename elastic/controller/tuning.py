@@ -1,7 +1,7 @@
 """Generations that make a reduced job faster with the workers that it has. Pure.
 
 A recovery is as quick as it can be. Afterwards there is time to gather the damage of several
-replicas (`elastic.planning.gathering`), and to measure how fast reduced replicas really are
+replicas (`elastic.planning.consolidation`), and to measure how fast reduced replicas really are
 (`elastic.planning.pace`). Either generation begins after the step in flight.
 """
 

@@ -19,13 +19,13 @@ from everstep.elastic.agent.agent import Agent
 from everstep.elastic.agent.spawn import Spawner
 from everstep.elastic.controller.events import Finish
 from everstep.elastic.faults.network import Loopback
+from everstep.elastic.launch.component_faults import ComponentStrikes, follow, launcher_faults
 from everstep.elastic.launch.init_process import init_duties
 from everstep.elastic.launch.injections import relayed
 from everstep.elastic.launch.local_nodes import LocalNode, follow_size
 from everstep.elastic.launch.metrics import ProcessMetrics
 from everstep.elastic.launch.run_spec import RunSpec, make_candidate, node_spec
 from everstep.elastic.launch.signals import StopHandler, stop_signals
-from everstep.elastic.launch.strikes import ComponentStrikes, follow, launcher_faults
 from everstep.elastic.leader.candidate import Candidate
 from everstep.elastic.protocol.messages import StopRequested
 from everstep.elastic.run_files.journal import Listener

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any
 from everstep.elastic.agent.agent import Agent
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.launch.signals import stop_signals
-from everstep.elastic.metrics.curves import CurveLog
-from everstep.elastic.run_files.cached_figures import CachedFigures
+from everstep.elastic.metrics.scalar_log import CurveLog
+from everstep.elastic.run_files.cached_stats import CachedFigures
 from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.store.port import Store
 

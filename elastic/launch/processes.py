@@ -4,8 +4,8 @@ The launcher starts what would be started on many hosts elsewhere, the same comm
 arguments, and does what a cluster manager does there: it restarts a process that is killed before
 the job is over (`elastic.launch.process_keeper`). An agent that left on request is not restarted,
 and the job goes on without it, unless the launcher asked as the job was scaled down. It injects the
-faults of components (`elastic.launch.strikes`) and shows the progress that the run's files record.
-A slow launcher slows nothing. If it dies, all its processes end with it.
+faults of components (`elastic.launch.component_faults`) and shows the progress that the run's files
+record. A slow launcher slows nothing. If it dies, all its processes end with it.
 
 All processes reach each other over the loopback interface, unless a fault is to cut nodes off from
 each other: then the run has a private network.
@@ -24,6 +24,7 @@ from typing import Any
 from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.faults.network import Loopback, Network, PrivateNetwork
 from everstep.elastic.faults.schema import FaultInjection
+from everstep.elastic.launch.component_faults import ComponentStrikes, follow
 from everstep.elastic.launch.init_process import init_duties
 from everstep.elastic.launch.injections import pass_healed, pass_injected
 from everstep.elastic.launch.job_end import END_SECONDS, JobEnd, cancel
@@ -35,7 +36,6 @@ from everstep.elastic.launch.process_keeper import ProcessKeeper, ProcessRefused
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.launch.signals import StopHandler, stop_signals
 from everstep.elastic.launch.stored_job import claimed
-from everstep.elastic.launch.strikes import ComponentStrikes, follow
 from everstep.elastic.protocol.messages import Stop, StopRequested
 from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.lines import read_lines, read_summary

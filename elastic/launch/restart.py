@@ -17,7 +17,7 @@ import msgspec
 from everstep.elastic.protocol.keys import encode, key_of, life_key
 from everstep.elastic.protocol.messages import Struck
 from everstep.elastic.run_files.earlier_run import EarlierRun
-from everstep.elastic.run_files.job_figures import FORMAT
+from everstep.elastic.run_files.job_stats import FORMAT
 from everstep.elastic.run_files.lines import LineFile
 from everstep.elastic.run_files.run_dir import JOURNAL
 from everstep.elastic.store.job_clock import JobClock

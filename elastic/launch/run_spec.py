@@ -31,7 +31,7 @@ from everstep.elastic.launch.restart import Restart
 from everstep.elastic.leader.candidate import Candidate
 from everstep.elastic.leader.checkpoint_location import FolderLocation
 from everstep.elastic.planning.job_shape import JobShape, cluster_devices
-from everstep.elastic.run_files.job_figures import FORMAT
+from everstep.elastic.run_files.job_stats import FORMAT
 from everstep.elastic.run_files.journal import Listener, Recorder
 from everstep.elastic.run_files.moved_dir import FollowedDir
 from everstep.elastic.run_files.run_dir import reopen

@@ -37,7 +37,7 @@ from everstep.elastic.store.port import (
     Store,
     StoreForbidden,
 )
-from everstep.health.words import duration
+from everstep.health.formatting import duration
 
 ANSWER_SECONDS = 60.0
 """How long a job that is to end may take for each further sign that it does."""

@@ -15,14 +15,14 @@ from everstep.elastic.launch.stored_job import NoJob
 from everstep.elastic.protocol.keys import controller_key, decode, job_prefix, leader_key
 from everstep.elastic.protocol.messages import NodeProgress, RecoveryPhase, StepDone, UserCodeSlow
 from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.run_files.job_figures import ENDED, Condition
-from everstep.elastic.run_files.ledger import FULL
+from everstep.elastic.run_files.job_stats import ENDED, Condition
 from everstep.elastic.run_files.status import (
     SHOWN_FAILURES,
     SILENT_SECONDS,
     SILENT_STEPS,
     JobStatus,
 )
+from everstep.elastic.run_files.time_breakdown import FULL
 from everstep.elastic.store.port import Store
 from everstep.ntp.layout.groups import Coordinate
 

@@ -32,10 +32,10 @@ from everstep.elastic.metrics.series import (
     one_of,
 )
 from everstep.elastic.protocol.plan import Action
-from everstep.elastic.run_files.job_figures import MINUTE, PHASES, JobFigures
-from everstep.elastic.run_files.ledger import RECOVERING, Entry, Recovery, State
+from everstep.elastic.run_files.job_stats import MINUTE, PHASES, JobFigures
 from everstep.elastic.run_files.speed import TERA, speed_of
 from everstep.elastic.run_files.summary import summarize_failures
+from everstep.elastic.run_files.time_breakdown import RECOVERING, Entry, Recovery, State
 from everstep.health.events import RANK, FaultKind, Severity
 
 STEP_BOUNDS = (0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25, 50, 100, 250, 1000)

@@ -3,8 +3,8 @@
 Pure. A step takes as long as its slowest replica (`elastic.planning.pace`). `apportion` gives the
 samples out one by one, each to the replica that would finish it first, which makes the step as
 short as it can be. A replica takes at least one sample, as it takes part in every step. Only the
-rest of an interrupted step may leave nothing for a replica (`elastic.planning.salvage`). Measured
-speeds (`elastic.planning.replica_speed`) replace the paces where the job splits by speed.
+rest of an interrupted step may leave nothing for a replica (`elastic.planning.kept_gradients`).
+Measured speeds (`elastic.planning.replica_speed`) replace the paces where the job splits by speed.
 
 Shares are whole samples: whole microbatches could leave a replica at degree 3 of 4 with half or all
 of a full share. So if one of 128 replicas can do 10 of its 32 samples less, ten others take 33, and
@@ -19,10 +19,10 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from statistics import median
 from typing import NamedTuple
 
+from everstep.elastic.planning.ep_group_pace import by_replica, group_costs
 from everstep.elastic.planning.job_shape import JobShape, SplitBatchBy
 from everstep.elastic.planning.pace import NO_PIPELINE, Pipeline, paces
 from everstep.elastic.planning.replica_speed import ReplicaSpeed
-from everstep.elastic.planning.team_pace import by_replica, group_costs
 from everstep.ntp.layout.geometry import ParallelLayout
 
 

@@ -6,8 +6,8 @@ from dataclasses import dataclass, replace
 
 import msgspec
 
+from everstep.elastic.planning.full_replicas import rules_of
 from everstep.elastic.planning.job_shape import JobShape, MegatronRules, ReplicaRange
-from everstep.elastic.planning.whole_replicas import rules_of
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,18 +19,18 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from everstep.elastic.planning.batch_split import apportion
+from everstep.elastic.planning.ep_group_pace import by_group, by_replica
 from everstep.elastic.planning.job_shape import ElementBytes, JobShape, home_devices
 from everstep.elastic.planning.memory import fullest_stage
 from everstep.elastic.planning.pace import slot_work
 from everstep.elastic.planning.planner import gain_of_gathering, plan_generation
 from everstep.elastic.planning.recut_traffic import recut_transfers
 from everstep.elastic.planning.situation import Answers, Situation
-from everstep.elastic.planning.team_pace import by_group, by_replica
 from everstep.elastic.planning.throughput import throughput_model
 from everstep.elastic.protocol.expert_moves import moved_atoms
+from everstep.elastic.protocol.kept_gradients import count
 from everstep.elastic.protocol.messages import Quiesced
 from everstep.elastic.protocol.plan import NoPlan, Plan
-from everstep.elastic.protocol.salvage import count
 from everstep.elastic.protocol.session import Session, standing
 from everstep.elastic.protocol.shard_moves import parts_by_replica, share_of
 from everstep.elastic.protocol.topology import Member

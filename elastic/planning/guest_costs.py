@@ -12,9 +12,9 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import NamedTuple
 
+from everstep.elastic.planning.full_replicas import rules_of
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron_model import MegatronModel, Parameters
-from everstep.elastic.planning.whole_replicas import rules_of
 from everstep.ntp.layout.padding import padded
 
 SENT_GRADIENT_BYTES = 4

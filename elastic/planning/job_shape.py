@@ -16,9 +16,9 @@ from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.protocol.updates import Update
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import AtomCounts, AtomSizes
+from everstep.ntp.layout.expert_parallel import Teams
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.ranges import Range
-from everstep.ntp.layout.teams import Teams
 
 
 class SplitBatchBy(StrEnum):

@@ -1,10 +1,10 @@
 """Spare, guest or dropped replica: what a job on Megatron's own loop does about missing GPUs.
 
 Pure. Spares and the survivors of damaged groups make as many whole groups as they can
-(`elastic.planning.whole_replicas`). The workers that are left become guests
-(`elastic.planning.guest_places`), if these fit into memory and each gains `cluster.least_gain` of
-a replica (`elastic.planning.megatron_step`). Slightly fewer whole groups are tried too, since two
-large guests may be of use where a small one is not.
+(`elastic.planning.full_replicas`). The workers that are left become guests
+(`elastic.planning.guest_placement`), if these fit into memory and each gains `cluster.least_gain`
+of a replica (`elastic.planning.megatron_step`). Slightly fewer whole groups are tried too, since
+two large guests may be of use where a small one is not.
 
 A job that keeps every guest puts as many GPUs to work as it can, whatever the estimate says. If
 it can do so with more guests and fewer whole groups, it does, but it breaks up no intact group.
@@ -17,19 +17,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from everstep.elastic.planning import module_choice
-from everstep.elastic.planning.guest_costs import (
-    GuestSize,
-    guest_memory_problem,
-    pace,
-    transfer_time,
-    whole_memory_problem,
-)
-from everstep.elastic.planning.guest_places import Allotment, Leftovers, Sharing
-from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.megatron_step import Step, plan_step, running_step
-from everstep.elastic.planning.placement import Placement, Row
-from everstep.elastic.planning.plan_choice import Choice
-from everstep.elastic.planning.whole_replicas import (
+from everstep.elastic.planning.full_replicas import (
     Devices,
     Regrouping,
     Workers,
@@ -37,6 +25,18 @@ from everstep.elastic.planning.whole_replicas import (
     rules_of,
     shortage,
 )
+from everstep.elastic.planning.guest_costs import (
+    GuestSize,
+    guest_memory_problem,
+    pace,
+    transfer_time,
+    whole_memory_problem,
+)
+from everstep.elastic.planning.guest_placement import Allotment, Leftovers, Sharing
+from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.megatron_step import Step, plan_step, running_step
+from everstep.elastic.planning.placement import Placement, Row
+from everstep.elastic.planning.plan_choice import Choice
 from everstep.elastic.protocol.plan import Action, Alternative, NoPlan, Plan
 from everstep.elastic.protocol.snapshots import Guest
 

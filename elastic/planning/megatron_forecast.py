@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
+from everstep.elastic.planning.full_replicas import rules_of
 from everstep.elastic.planning.guest_costs import GuestSize
 from everstep.elastic.planning.job_shape import JobShape, home_devices
 from everstep.elastic.planning.megatron_choice import choose_replicas
 from everstep.elastic.planning.module_choice import describe_modules
-from everstep.elastic.planning.whole_replicas import rules_of
 from everstep.elastic.protocol.plan import Action, NoPlan
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId

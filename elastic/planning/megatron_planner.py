@@ -19,13 +19,13 @@ from itertools import chain, zip_longest
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.planning.explain import explain_change, explain_first_plan, few
+from everstep.elastic.planning.full_replicas import rules_of
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron_choice import MegatronChoice, choose_replicas
 from everstep.elastic.planning.megatron_step import split_samples, whole_microbatches
 from everstep.elastic.planning.module_choice import describe_modules
 from everstep.elastic.planning.planner import layout_of, plan_with_best
 from everstep.elastic.planning.situation import Situation
-from everstep.elastic.planning.whole_replicas import rules_of
 from everstep.elastic.protocol.messages import AgentRecord
 from everstep.elastic.protocol.plan import Action, NoPlan, Plan, StateSource
 from everstep.elastic.protocol.snapshots import Guest, HeldSnapshot, SnapshotId, SnapshotPlan

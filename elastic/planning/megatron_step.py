@@ -13,11 +13,11 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from everstep.elastic.planning.full_replicas import rules_of
 from everstep.elastic.planning.guest_costs import GuestSize, pace, transfer_time
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.module_choice import least_throughput
 from everstep.elastic.planning.placement import Row
-from everstep.elastic.planning.whole_replicas import rules_of
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.snapshots import Guest
 from everstep.health.events import DeviceId

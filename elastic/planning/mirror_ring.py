@@ -1,4 +1,5 @@
-"""The order in which the slots of a team mirror each other's experts (`ntp.layout.teams`). Pure.
+"""The order in which the slots of a team mirror each other's experts
+(`ntp.layout.expert_parallel`). Pure.
 
 The order is the same in all stages and for the whole run, so it is chosen by the home devices. A
 few strides are tried. The best one has fewest neighbours on one node, and then fewest of those who
@@ -13,8 +14,8 @@ from dataclasses import replace
 
 from everstep.elastic.planning.job_shape import JobShape, home_devices
 from everstep.health.events import DeviceId
+from everstep.ntp.layout.expert_parallel import Teams
 from everstep.ntp.layout.groups import Coordinate
-from everstep.ntp.layout.teams import Teams
 
 MOST_TURNS = 8
 """The ring passes along the team in 2 to so many strides."""

@@ -17,10 +17,10 @@ from itertools import chain, product
 from math import gcd
 from typing import Final
 
+from everstep.elastic.planning.full_replicas import Devices, Workers, fewest_replicas, rules_of
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.module_grids import LANGUAGE, Bridge, ModuleGrid, replicas_in
 from everstep.elastic.planning.placement import Row
-from everstep.elastic.planning.whole_replicas import Devices, Workers, fewest_replicas, rules_of
 from everstep.elastic.protocol.topology import Assignment
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.groups import Coordinate

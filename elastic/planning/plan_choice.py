@@ -5,8 +5,8 @@ allows that. Workers without a place then go where they help most (`elastic.plan
 one replica after the other. Replicas that hold the others up are left out, if that gains
 `least_gain` of a replica's throughput. No active slot is taken from a replica that goes on: what
 reduced replicas can do for each other comes later, in a plan of its own
-(`elastic.planning.gathering`). A team whose slots have no memory for the experts that they would
-adopt is left out.
+(`elastic.planning.consolidation`). A team whose slots have no memory for the experts that they
+would adopt is left out.
 
 Workers are alike but for where they are, so slots are counted here; `elastic.planning.placement`
 finds which worker gets which place, and whether that is possible. After MOST_TRIALS the search

@@ -12,7 +12,7 @@ and returns a Plan or, if there is no way to go on, NoPlan; either carries its r
 3. the layout that follows, which replicas hold optimizer shards (`elastic.planning.shard_holders`),
    and which worker sends what to which (`elastic.planning.reshard_moves`);
 4. the size of the batch and its split (`elastic.planning.batch_split`), and what
-   replicas keep of the step that was interrupted (`elastic.planning.salvage`).
+   replicas keep of the step that was interrupted (`elastic.planning.kept_gradients`).
 
 A slot that lacks a worker in one pipeline stage is vacated in all; its other workers are free for
 other places. What is the same as in the source's plan is taken over as it is, so the work of
@@ -37,9 +37,10 @@ from msgspec.structs import replace
 
 from everstep.elastic.checkpoint.manifest import INITIAL
 from everstep.elastic.planning.batch_split import split_batch, split_reason
+from everstep.elastic.planning.consolidation import gather
 from everstep.elastic.planning.explain import explain_change, explain_first_plan, explain_roles, few
-from everstep.elastic.planning.gathering import gather
 from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.kept_gradients import plan_salvage
 from everstep.elastic.planning.megatron_choice import (
     MegatronChoice,
     choose_replicas,
@@ -58,7 +59,6 @@ from everstep.elastic.planning.recoverable_state import (
     saved_state,
 )
 from everstep.elastic.planning.reshard_moves import leaving_donor, moves_from_first, plan_moves
-from everstep.elastic.planning.salvage import plan_salvage
 from everstep.elastic.planning.shard_holders import choose_holders
 from everstep.elastic.planning.situation import Answers, Situation
 from everstep.elastic.planning.throughput import relative_slowness, throughput_model

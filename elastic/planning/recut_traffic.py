@@ -12,7 +12,7 @@ from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.shard_moves import Recut, parts_by_replica, share_of
 from everstep.ntp.layout.atoms import AtomSizes
 from everstep.ntp.layout.geometry import SlotRef
-from everstep.ntp.layout.parts import Part
+from everstep.ntp.layout.optimizer_shards import Part
 from everstep.ntp.layout.ranges import common
 
 

@@ -8,7 +8,7 @@ reads it and sends it to the others (`moves_from_first`).
 A leaving worker takes part as a donor, while another may fill its place in the same plan. So it is
 listed in a place that no other worker can have (`leaving_donor`): that of a replica beyond those of
 the grid, with the same shards. So is a worker that trades its place for another active one
-(`elastic.planning.gathering`); what it holds of its next place, it gives to itself.
+(`elastic.planning.consolidation`); what it holds of its next place, it gives to itself.
 """
 
 from __future__ import annotations

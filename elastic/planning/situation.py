@@ -46,8 +46,8 @@ class Situation:
     `asked` to leave. `left_out` are the data steps that no step takes. `rollback` is why the job
     goes back to its `checkpoint`, whatever the workers hold. `checkpoint_sample` is the first
     sample behind the checkpoint, as a plan has it. `gathers`: the generation was announced for
-    `elastic.planning.gathering`. `guests_refused` says why a job on Megatron's own loop can have no
-    guests any more, and `guests_paused` why it is to have none for now.
+    `elastic.planning.consolidation`. `guests_refused` says why a job on Megatron's own loop can
+    have no guests any more, and `guests_paused` why it is to have none for now.
 
     `silent` are the members of the newest plan without an answer, and `idle` the workers that were
     not asked for one. Both follow from the rest, and are computed from all workers if they are

@@ -12,7 +12,7 @@ from dataclasses import replace
 from everstep.elastic.planning.guest_costs import whole_memory_problem
 from everstep.elastic.planning.job_shape import JobShape, ReplicaRange
 from everstep.elastic.planning.memory import whole_problem
-from everstep.health.words import counted
+from everstep.health.formatting import counted
 
 
 def range_of(shape: JobShape, devices: int) -> ReplicaRange:

@@ -17,10 +17,10 @@ from statistics import median
 from typing import NamedTuple
 
 from everstep.elastic.planning.batch_split import Step, best_step, seconds_per_work, step_of
+from everstep.elastic.planning.ep_group_pace import by_group, group_costs
 from everstep.elastic.planning.job_shape import JobShape, SplitBatchBy
 from everstep.elastic.planning.pace import Pipeline, paces
 from everstep.elastic.planning.replica_speed import ReplicaSpeed
-from everstep.elastic.planning.team_pace import by_group, group_costs
 from everstep.ntp.layout.geometry import ParallelLayout
 
 TYPICAL_SLOWNESS = 10

@@ -1,4 +1,5 @@
-"""Which worker sends which experts to which, where teams own them (`ntp.layout.teams`). Pure.
+"""Which worker sends which experts to which, where teams own them (`ntp.layout.expert_parallel`).
+Pure.
 
 These moves follow from a plan, and each worker finds those of its stage by itself. A *holder* is
 one copy that one worker keeps, written as ``SlotRef(rank in the meeting, copy)``: copy 0 are the
@@ -15,10 +16,10 @@ from collections.abc import Collection, Iterator, Mapping
 from itertools import chain, groupby
 
 from everstep.elastic.protocol.plan import Plan, StateSource
+from everstep.ntp.layout.expert_parallel import ExpertMap
 from everstep.ntp.layout.geometry import SlotRef
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.ranges import Range, subtract
-from everstep.ntp.layout.teams import ExpertMap
 from everstep.ntp.reshard.plan import Move, move_order
 from everstep.ntp.reshard.senders import NoHolder
 

@@ -23,7 +23,7 @@ from enum import StrEnum
 import msgspec
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier, Unsettled
-from everstep.elastic.checkpoint.parts import Part
+from everstep.elastic.checkpoint.node_local import Part
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.plan_delta import PlanChange

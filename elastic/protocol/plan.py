@@ -24,18 +24,18 @@ import msgspec
 from msgspec.structs import astuple
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
-from everstep.elastic.checkpoint.parts import Source
+from everstep.elastic.checkpoint.node_local import Source
 from everstep.elastic.protocol.anomalies import AnomalyKind
-from everstep.elastic.protocol.salvage import Salvage, StepShare
+from everstep.elastic.protocol.kept_gradients import Salvage, StepShare
 from everstep.elastic.protocol.snapshots import Guest, SnapshotPlan
 from everstep.elastic.protocol.topology import Assignment, Member
 from everstep.elastic.protocol.updates import Update
+from everstep.ntp.layout.expert_parallel import ExpertMap, Teams, together
 from everstep.ntp.layout.geometry import AxisShards, ParallelLayout, ReplicaLayout, SlotRef
 from everstep.ntp.layout.groups import Coordinate, GroupSpec, groups_of
-from everstep.ntp.layout.parts import Part
+from everstep.ntp.layout.optimizer_shards import Part
 from everstep.ntp.layout.ranges import Range
 from everstep.ntp.layout.roles import Holders, part_of
-from everstep.ntp.layout.teams import ExpertMap, Teams, together
 from everstep.ntp.reshard.plan import ReshardPlan
 
 

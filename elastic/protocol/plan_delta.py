@@ -18,8 +18,8 @@ from itertools import chain
 
 import msgspec
 
+from everstep.elastic.protocol.kept_gradients import Kept, Salvage
 from everstep.elastic.protocol.plan import Decision, Plan
-from everstep.elastic.protocol.salvage import Kept, Salvage
 from everstep.elastic.protocol.snapshots import SnapshotPlan
 from everstep.elastic.protocol.topology import Assignment
 from everstep.elastic.protocol.updates import Update

@@ -22,8 +22,8 @@ layout, the state of the same step, until it has passed, in case the new one is 
 
 A rank that is stopped after its backward pass, before gradients of another replica were added to
 its own, *keeps* these and reports the generation under whose plan it computed them.
-`elastic.planning.salvage` decides what of them is used; a step that is dropped without salvage
-loses them.
+`elastic.planning.kept_gradients` decides what of them is used; a step that is dropped without
+salvage loses them.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ from typing import NamedTuple
 from everstep.elastic.protocol.plan import Plan
 from everstep.ntp.layout.atoms import Axis
 from everstep.ntp.layout.geometry import ParallelLayout, ShardMap, SlotRef
-from everstep.ntp.layout.parts import Part
+from everstep.ntp.layout.optimizer_shards import Part
 from everstep.ntp.layout.ranges import Range, common, subtract
 from everstep.ntp.layout.roles import Holders
 from everstep.ntp.reshard.senders import NoHolder

@@ -10,8 +10,8 @@ from statistics import fmean, median, mode
 
 import msgspec
 
-from everstep.elastic.run_files.ledger import Entry
 from everstep.elastic.run_files.speed import speed_of, training_seconds
+from everstep.elastic.run_files.time_breakdown import Entry
 
 WINDOW = 50
 

@@ -14,7 +14,7 @@ from itertools import pairwise
 from statistics import median
 from typing import NamedTuple
 
-from everstep.elastic.run_files.ledger import RECOVERING, Entry, Ledger, State
+from everstep.elastic.run_files.time_breakdown import RECOVERING, Entry, Ledger, State
 
 
 class Cost(NamedTuple):

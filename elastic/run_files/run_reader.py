@@ -19,9 +19,9 @@ from typing import Any
 import msgspec
 from xxhash import xxh3_64_intdigest
 
-from everstep.elastic.run_files.ledger import Entry
 from everstep.elastic.run_files.run_dir import JOURNAL, STEPS
 from everstep.elastic.run_files.tail import Tail
+from everstep.elastic.run_files.time_breakdown import Entry
 
 PART_BYTES = 256 << 10
 MOST_SKEW = 600.0

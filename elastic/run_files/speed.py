@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from everstep.elastic.run_files.ledger import Entry
+from everstep.elastic.run_files.time_breakdown import Entry
 
 TERA = 1e12
 

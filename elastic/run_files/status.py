@@ -11,10 +11,10 @@ from typing import Any
 
 import msgspec
 
-from everstep.elastic.run_files.job_figures import ENDED, Condition, JobFigures
-from everstep.elastic.run_files.ledger import goodput
+from everstep.elastic.run_files.job_stats import ENDED, Condition, JobFigures
 from everstep.elastic.run_files.progress import Progress
 from everstep.elastic.run_files.summary import summarize_failures
+from everstep.elastic.run_files.time_breakdown import goodput
 
 SILENT_SECONDS, SILENT_STEPS = 60.0, 10
 """A job is silent after so many usual steps without a commit, and not before so many seconds."""

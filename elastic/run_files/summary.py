@@ -28,7 +28,8 @@ Pure: it reads the entries of the two files and nothing else, which shows that t
 - A job on Megatron's own loop has ``loop``, the ``first_step`` that this run took (later than 0 if
   it began from a checkpoint of the user's), and the ``script_errors`` that its ranks raised.
   ``restores`` has the tier ``memory`` where the job went back to an older snapshot.
-- ``ledger`` has the seconds of the run in each state; `elastic.run_files.ledger` explains them.
+- ``ledger`` has the seconds of the run in each state; `elastic.run_files.time_breakdown` explains
+  them.
 """
 
 from __future__ import annotations
@@ -43,9 +44,9 @@ from typing import Any
 import msgspec
 from msgspec.structs import asdict
 
-from everstep.elastic.run_files.ledger import Entry, goodput, ledger_of
+from everstep.elastic.run_files.time_breakdown import Entry, goodput, ledger_of
 from everstep.health.events import RANK
-from everstep.health.words import duration
+from everstep.health.formatting import duration
 
 
 class SummarizedStep(msgspec.Struct, frozen=True):

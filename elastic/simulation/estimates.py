@@ -13,6 +13,7 @@ from functools import cache, lru_cache, partial
 from math import ceil
 
 from everstep.elastic.planning.batch_split import best_step
+from everstep.elastic.planning.full_replicas import fewest_replicas, rules_of
 from everstep.elastic.planning.guest_costs import (
     GuestSize,
     guest_memory_problem,
@@ -23,7 +24,6 @@ from everstep.elastic.planning.megatron_choice import allowed_sizes, best_first
 from everstep.elastic.planning.megatron_step import plan_step
 from everstep.elastic.planning.memory import memory_fit, overfull_teams
 from everstep.elastic.planning.throughput import ReplicaKind, throughput_model
-from everstep.elastic.planning.whole_replicas import fewest_replicas, rules_of
 from everstep.elastic.simulation.layouts import Layout, Layouts
 from everstep.elastic.simulation.scenario import Scenario
 

@@ -13,7 +13,7 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from everstep.elastic.planning.batch_split import split_batch
-from everstep.elastic.planning.gathering import gather
+from everstep.elastic.planning.consolidation import gather
 from everstep.elastic.planning.job_shape import JobShape, home_devices
 from everstep.elastic.planning.megatron_choice import choose_replicas
 from everstep.elastic.planning.memory import whole_problem

@@ -9,12 +9,12 @@ from dataclasses import replace
 from functools import cache
 from math import inf
 
+from everstep.elastic.planning.full_replicas import rules_of
 from everstep.elastic.planning.guest_costs import whole_memory_problem
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron_step import plan_step
 from everstep.elastic.planning.memory import full_team_problem, memory_fit, whole_problem
 from everstep.elastic.planning.shard_holders import shard_count
-from everstep.elastic.planning.whole_replicas import rules_of
 from everstep.elastic.simulation.costs import FREE
 from everstep.elastic.simulation.damage import changes
 from everstep.elastic.simulation.estimates import EverstepEstimate, MegatronEstimate, rank_of

@@ -24,7 +24,7 @@ from everstep.elastic.snapshots.checksums import (
     Checksums,
     digest,
 )
-from everstep.elastic.snapshots.shares import SlotId
+from everstep.elastic.snapshots.held_shards import SlotId
 from everstep.elastic.wire.server import HEADER, frame
 
 MOST_MESSAGE_BYTES = 16 << 20

@@ -35,7 +35,7 @@ from everstep.elastic.snapshots.checksums import (
     Damaged,
 )
 from everstep.elastic.snapshots.commits import SLOTS
-from everstep.elastic.snapshots.shares import SlotId
+from everstep.elastic.snapshots.held_shards import SlotId
 
 SILENCE_SECONDS = 60
 """A reader turns to the other copy if a node is silent for so long."""

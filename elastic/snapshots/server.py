@@ -58,7 +58,7 @@ from everstep.elastic.snapshots.checksums import (
     digest,
 )
 from everstep.elastic.snapshots.commits import SLOTS
-from everstep.elastic.snapshots.shares import Refused, Shares, SlotId
+from everstep.elastic.snapshots.held_shards import Refused, Shares, SlotId
 from everstep.elastic.wire.server import MOST_TOKEN_BYTES
 
 TOKEN_SECONDS = 30

@@ -31,7 +31,7 @@ long as it can need to reach the boundary (`seconds_to_stop`), and then severs t
 
 *Which gradients are kept.* At the boundary such a rank holds its replica's gradients. If a stop was
 announced before other replicas' gradients came into them, it keeps them, and the plan may let the
-replica go on from there (`elastic.planning.salvage`). Any other plan drops them.
+replica go on from there (`elastic.planning.kept_gradients`). Any other plan drops them.
 
 *When a checkpoint is saved.* After each `save_every` steps, and after the next step once the
 controller has asked for one, for each tier by itself. Ranks may hear of that before and after the

@@ -40,8 +40,8 @@ from everstep.elastic.worker.events import Effect, Event, Order, Progress
 from everstep.elastic.worker.heartbeat import HeartbeatSender
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.elastic.worker.machine import WorkerMachine
+from everstep.elastic.worker.stack_snapshot import FlightRecorder, whereabouts
 from everstep.elastic.worker.trainable import CheckpointUnusable, Trainable
-from everstep.elastic.worker.whereabouts import FlightRecorder, whereabouts
 from everstep.health.heartbeat import Activity
 from everstep.ntp.comm.process_groups import ProcessGroups, connection_error
 from everstep.ntp.comm.stable_group import StableGroup

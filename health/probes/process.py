@@ -10,8 +10,8 @@ from pathlib import Path
 
 from everstep.health.classify import ProcessExited, Signal
 from everstep.health.events import DeviceId
+from everstep.health.formatting import gist
 from everstep.health.liveness import Liveness
-from everstep.health.words import gist
 
 PROC = Path("/proc")
 TAIL_BYTES, LOG_LINES = 1 << 20, 4

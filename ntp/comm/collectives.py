@@ -21,9 +21,9 @@ replicas x TP4 on 2 cores: processor time of all ranks in a step that takes 155 
 
 The ring runs in gloo's own thread and so needs no work of the training thread, but its 2(n-1)
 dependent rounds wake that thread as often, in competition with backward; and it cannot be guarded
-against a peer that is lost in the middle of a message (see `ntp.comm.marked_exchange`). Letting the
-owner add and answer within backward, whenever it has launched another bucket, was no faster than at
-its end; and it would make backward wait for other replicas (see `ntp.sync.grad_sync`).
+against a peer that is lost in the middle of a message (see `ntp.comm.sentinel_exchange`). Letting
+the owner add and answer within backward, whenever it has launched another bucket, was no faster
+than at its end; and it would make backward wait for other replicas (see `ntp.sync.grad_sync`).
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from torch._C._distributed_c10d import AllgatherOptions, ReduceScatterOptions
 
 from everstep.ntp.comm import gloo
 from everstep.ntp.comm.exchange import Message
-from everstep.ntp.comm.marked_exchange import MarkedExchange
+from everstep.ntp.comm.sentinel_exchange import MarkedExchange
 from everstep.ntp.comm.stable_group import StableGroup
 
 PART_TAG = 4

@@ -68,7 +68,7 @@ class Communicator(ABC):
     `wait_timeout` bounds the wait for a message; None leaves it to the backend. `queues`: see the
     module. `severed` is set before the group is ended, so that who reads a result can tell.
     `confirmed` counts the results that were read together; `name` and `begun` are for
-    `ntp.comm.trail`.
+    `ntp.comm.collective_log`.
     """
 
     queues: ClassVar[bool]

@@ -2,8 +2,8 @@
 
 Messages of one exchange are matched by sender, receiver and tag, in the order in which both sides
 list them; both derive that order from the same plan. Everything is posted before anything is waited
-for, so an exchange cannot deadlock whatever the pattern. `ntp.comm.marked_exchange` and
-`ntp.comm.confirmed_exchange` add how to wait for one whose peers may be lost.
+for, so an exchange cannot deadlock whatever the pattern. `ntp.comm.sentinel_exchange` and
+`ntp.comm.acked_exchange` add how to wait for one whose peers may be lost.
 """
 
 from __future__ import annotations

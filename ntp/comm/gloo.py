@@ -8,7 +8,7 @@ Its rules, as measured with torch 2.13:
   sockets. Duplicates, so that a descriptor number which gloo closed and the kernel reused is never
   hit.
 - An operation that is partly through when its connection breaks is forgotten
-  (`ntp.comm.marked_exchange`).
+  (`ntp.comm.sentinel_exchange`).
 - Its all-reduce is a ring, which is slow for small tensors: they take `ntp.comm.star`.
 
 Gloo's own collectives have no marks: large all-reduces, and those of sequence parallelism. A rank

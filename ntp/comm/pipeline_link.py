@@ -1,7 +1,7 @@
 """The messages between neighbouring pipeline stages, behind megatron-core's interface.
 
 `Neighbours` exchanges tensors over a stable group. It does not wait for what it sent, as gloo may
-not notice a receiver that is lost in the middle of it (see `ntp.comm.marked_exchange`): its owner
+not notice a receiver that is lost in the middle of it (see `ntp.comm.sentinel_exchange`): its owner
 does, once it is known to be received. The interleaved schedule also waits for what it receives only
 when it needs that, so messages travel while the stage computes (`overlap_p2p_comm`).
 
@@ -25,8 +25,8 @@ import torch
 from torch import Tensor
 
 from everstep.ntp.comm.exchange import Message
-from everstep.ntp.comm.marked_exchange import MarkedExchange
 from everstep.ntp.comm.partial_sums import PartialSums
+from everstep.ntp.comm.sentinel_exchange import MarkedExchange
 from everstep.ntp.comm.stable_group import StableGroup
 
 FORWARD_TAG = 8

@@ -19,9 +19,9 @@ import torch
 import torch.distributed as dist
 
 from everstep.ntp.comm import communicator, gloo, nccl, staged
+from everstep.ntp.comm.collective_log import Trail
 from everstep.ntp.comm.communicator import Communicator, GroupSettings, GroupSevered
 from everstep.ntp.comm.stable_group import NoObserver, StableGroup, WaitObserver
-from everstep.ntp.comm.trail import Trail
 from everstep.ntp.comm.work_clock import CudaWorkClock
 from everstep.ntp.layout.groups import GroupAxis, GroupKey, GroupSpec
 

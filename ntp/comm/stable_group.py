@@ -20,9 +20,9 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from everstep.ntp.comm.collective_log import Operation, Trail
 from everstep.ntp.comm.communicator import Communicator, GroupSevered
 from everstep.ntp.comm.partial_sums import PartialSums
-from everstep.ntp.comm.trail import Operation, Trail
 from everstep.ntp.layout.groups import GroupAxis
 
 

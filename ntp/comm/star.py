@@ -4,10 +4,10 @@ Gloo's ring has 2(n-1) dependent rounds, which cost milliseconds each on a busy 
 rank adds what the others send it, in order of rank, and returns the sum.
 
 No rank waits for a message that may be partly through, which gloo would forget with its connection
-(`ntp.comm.marked_exchange`): a mark follows a part or a sum that does not leave as a whole, and its
-sender waits for it when an answer shows that it was received. For a part that is the sum;
-for a sum it is the receiver's part of the next all-reduce. Until then the sum is on its way, so it
-is sent from a copy. It is not made of MarkedExchanges, as the group's observer sees each of their
+(`ntp.comm.sentinel_exchange`): a mark follows a part or a sum that does not leave as a whole, and
+its sender waits for it when an answer shows that it was received. For a part that is the sum; for a
+sum it is the receiver's part of the next all-reduce. Until then the sum is on its way, so it is
+sent from a copy. It is not made of MarkedExchanges, as the group's observer sees each of their
 waits, and here it sees one for all of them.
 """
 
@@ -20,7 +20,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from everstep.ntp.comm.marked_exchange import WHOLE_BYTES
+from everstep.ntp.comm.sentinel_exchange import WHOLE_BYTES
 
 STAR_TAG = 1 << 20
 """Tag of the parts, followed by that of the sums; the exchanges of `ntp.comm.exchange` stay below

@@ -6,8 +6,8 @@ The usual ones:
 
 - ``kv_group``: a KV head with the query heads that read it, and the matching columns of the output
   projection.
-- ``query_head``: in its place, where groups are cut (`ntp.model.fragments`): a head, or as few as
-  the group's rows allow, with as large a part of these.
+- ``query_head``: in its place, where groups are cut (`ntp.model.split_kv_groups`): a head, or as
+  few as the group's rows allow, with as large a part of these.
 - ``mlp_column``: column j of the MLP: gate j and up j (or only up j), and column j of down.
 - ``vocab_row``: one token id, in the embedding and in the output layer.
 - ``expert``: one expert of the mixture-of-experts layers, whole: its gate, up and down.

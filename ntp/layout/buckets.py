@@ -19,10 +19,10 @@ from math import lcm
 from typing import Final, NamedTuple
 
 from everstep.ntp.layout.atoms import Axis, TensorSpec, Update
-from everstep.ntp.layout.description import EMBEDDING
 from everstep.ntp.layout.geometry import ShardMap
 from everstep.ntp.layout.guest_routes import Box, boxes_of
-from everstep.ntp.layout.parts import Part
+from everstep.ntp.layout.model_metadata import EMBEDDING
+from everstep.ntp.layout.optimizer_shards import Part
 from everstep.ntp.layout.ranges import Range
 
 PARAMETER_ALIGNMENT: Final = 64

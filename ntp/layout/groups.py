@@ -8,8 +8,8 @@ instance, and those that hold the same shard in all instances (`ntp.layout.roles
 the world is the stage and nothing is in a pipeline, so those groups are left out, as is a
 data-parallel group of one, which has nobody to reduce with.
 
-Where there are teams (`ntp.layout.teams`), each has a group in each stage, which comes before the
-data-parallel groups; and the data-parallel groups of its experts come last.
+Where there are teams (`ntp.layout.expert_parallel`), each has a group in each stage, which comes
+before the data-parallel groups; and the data-parallel groups of its experts come last.
 
 Now and then a worker that has no place any more holds what others need: a *donor*. Its rank follows
 those of the world, and it is only in the meeting, a group of all that take part in the change of
@@ -27,9 +27,9 @@ from enum import StrEnum
 from operator import itemgetter
 from typing import NamedTuple
 
+from everstep.ntp.layout.expert_parallel import ExpertMap, Teams, together
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
 from everstep.ntp.layout.roles import Holders, Roles
-from everstep.ntp.layout.teams import ExpertMap, Teams, together
 
 
 class GroupAxis(StrEnum):

@@ -21,7 +21,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from everstep.ntp.layout.geometry import ParallelLayout, ShardMap
-from everstep.ntp.layout.parts import Part
+from everstep.ntp.layout.optimizer_shards import Part
 
 Holders = tuple[tuple[int, ...], ...]
 """For each optimizer shard, the replicas that hold it: the owner, then its mirrors. Without any

@@ -24,7 +24,7 @@ from everstep.ntp.layout.atoms import (
     Update,
     summed,
 )
-from everstep.ntp.layout.description import EMBEDDING, OUTPUT, Description
+from everstep.ntp.layout.model_metadata import EMBEDDING, OUTPUT, Description
 
 # Transformer Engine fuses a norm with the linear layer behind it, which then owns its weights.
 FUSED_NORMS = {

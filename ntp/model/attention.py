@@ -24,7 +24,7 @@ import torch.nn.functional as functional
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
-from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.ntp.model.dropout import dropped, hashes, query_hashes
 from everstep.ntp.model.slot import Slot
 

@@ -29,10 +29,10 @@ from everstep.ntp.layout.atoms import (
     VOCAB_ROW,
     Axis,
 )
-from everstep.ntp.layout.description import NOT_IN_FLOAT64, ModelRefused
-from everstep.ntp.model.fragments import Fragments
+from everstep.ntp.layout.model_metadata import NOT_IN_FLOAT64, ModelRefused
 from everstep.ntp.model.recurrent import DELTA_NET
 from everstep.ntp.model.slot import Slot
+from everstep.ntp.model.split_kv_groups import Fragments
 
 GPT_OPTIONS: Final[Mapping[str, Any]] = {
     "max_sequence_length": 4096,
@@ -198,7 +198,7 @@ class ModelNumerics:
     again in the backward pass rather than kept. ``implementation``: "local", megatron-core's own
     layers, "transformer_engine", or None: see `_suits_engine`.
     ``sums_shared_keys``: see `ntp.model.latent`. ``fills``: modules give their parameters initial
-    values. `shares_sequences`: see `ntp.model.context`.
+    values. `shares_sequences`: see `ntp.model.context_parallel`.
     `fixed_microbatches`: a loss may depend on the microbatch, as no failure changes that.
     `token_ids`: rows of the vocabulary from this one on are padding, and get no probability.
     """

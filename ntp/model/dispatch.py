@@ -5,7 +5,7 @@ comes back for a row is the sum over that slot's blocks of the expert, so any sl
 atoms. Gates stay with the sender. There is no capacity, and nothing is padded or dropped.
 
 megatron-core's dispatcher sends a token to one owner of an expert, and by gloo's own all-to-all
-(`ntp.comm.partners`), so it is not used.
+(`ntp.comm.all_to_all`), so it is not used.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from itertools import chain
 import torch
 from torch import Tensor
 
+from everstep.ntp.comm.all_to_all import Partners
 from everstep.ntp.comm.partial_sums import PartialSums
-from everstep.ntp.comm.partners import Partners
 from everstep.ntp.comm.stable_group import StableGroup
 from everstep.ntp.layout.ranges import Range, runs_of
 

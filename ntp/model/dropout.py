@@ -18,7 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from everstep.ntp.layout.atoms import KV_GROUP, QUERY_HEAD
-from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.ntp.model.slot import Slot
 
 _FACTORS: Final = 0x85EBCA6B - 2**32, 0xC2B2AE35 - 2**32

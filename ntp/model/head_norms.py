@@ -4,7 +4,7 @@ Each slot has only some heads, so the mean square is summed over the tensor-para
 number per token and norm, in forward and in backward.
 
 The weights are replicated, and a slot's gradient covers only its own heads. Sharded weights would
-have no single owner where a KV group lies on several slots (`ntp.model.fragments`).
+have no single owner where a KV group lies on several slots (`ntp.model.split_kv_groups`).
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from everstep.ntp.layout.atoms import KV_GROUP, QUERY_HEAD
-from everstep.ntp.model.fragments import Fragments
 from everstep.ntp.model.slot import Slot
+from everstep.ntp.model.split_kv_groups import Fragments
 
 
 def normalize_across_heads(attention: nn.Module, whole: Any, slot: Slot) -> None:

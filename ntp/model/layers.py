@@ -21,13 +21,11 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from everstep.ntp.layout.atoms import VOCAB_ROW
-from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.ntp.layout.stages import Chunk
 from everstep.ntp.model.attention import CausalAttention
 from everstep.ntp.model.definition import GPT_OPTIONS, Definition, ModelNumerics, slot_config
 from everstep.ntp.model.dropout import Place, drop_in_layer, hidden_dropout, refuse_other_dropout
-from everstep.ntp.model.fragments import Fragments
-from everstep.ntp.model.further_tokens import FurtherTokens
 from everstep.ntp.model.global_state import use_tensor_group
 from everstep.ntp.model.head_norms import normalize_across_heads
 from everstep.ntp.model.latent import sum_shared_keys
@@ -40,6 +38,7 @@ from everstep.ntp.model.megatron_layers import (
     with_fragments,
     without_pre_norms,
 )
+from everstep.ntp.model.mtp import FurtherTokens
 from everstep.ntp.model.rotary import (
     fuse_where_possible,
     layer_config,
@@ -48,6 +47,7 @@ from everstep.ntp.model.rotary import (
     scale_band,
 )
 from everstep.ntp.model.slot import Slot
+from everstep.ntp.model.split_kv_groups import Fragments
 from everstep.ntp.model.vocabulary import (
     VocabularyCrossEntropy,
     VocabularyShard,

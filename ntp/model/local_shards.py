@@ -31,7 +31,7 @@ from everstep.ntp.layout.atoms import TensorSpec
 from everstep.ntp.layout.buckets import Boxes, local_boxes, owned_atoms, part_elements, plan_buckets
 from everstep.ntp.layout.geometry import ShardMap
 from everstep.ntp.layout.guest_routes import Box
-from everstep.ntp.layout.parts import Part
+from everstep.ntp.layout.optimizer_shards import Part
 from everstep.ntp.layout.ranges import Range
 
 ALIGNMENT = 8

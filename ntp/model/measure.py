@@ -27,7 +27,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from everstep.ntp.layout.atoms import EXPERT, KV_GROUP, Axis, TensorSpec, Update
-from everstep.ntp.layout.description import EMBEDDING, OUTPUT, Description, ModelRefused
+from everstep.ntp.layout.model_metadata import EMBEDDING, OUTPUT, Description, ModelRefused
 from everstep.ntp.layout.ranges import Range
 from everstep.ntp.model.attention import CausalAttention
 from everstep.ntp.model.binding import tensors_of
@@ -134,7 +134,7 @@ def _other_mixers(model: nn.Module) -> tuple[str, ...]:
 
 
 def _pieces(model: Definition, specs: Sequence[TensorSpec]) -> int:
-    """Into how many atoms `ntp.model.fragments` can cut a KV group."""
+    """Into how many atoms `ntp.model.split_kv_groups` can cut a KV group."""
     heads, groups = model.config.num_attention_heads, model.config.num_query_groups
     attention = [each for each in specs if each.axis == KV_GROUP]
     if not attention or heads == groups or len(model.axes[KV_GROUP]) != 2:

@@ -19,13 +19,13 @@ from typing import Any, Final
 
 from torch import Tensor, nn
 
-from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.ntp.model import recurrent
 from everstep.ntp.model.attention import CausalAttention, engine_attention
 from everstep.ntp.model.experts import ExpertShard
-from everstep.ntp.model.fragments import Fragments
 from everstep.ntp.model.latent import whole_linear
 from everstep.ntp.model.slot import Slot
+from everstep.ntp.model.split_kv_groups import Fragments
 
 HYBRID_LAYERS: Final = {
     "*": "attention_layer",

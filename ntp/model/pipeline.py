@@ -24,12 +24,12 @@ import torch.nn.functional as functional
 from torch import Tensor, nn
 
 from everstep.ntp.comm.exchange import Message
-from everstep.ntp.comm.marked_exchange import MarkedExchange
 from everstep.ntp.comm.partial_sums import PartialSums
 from everstep.ntp.comm.pipeline_link import Neighbours, pipeline_link_class
+from everstep.ntp.comm.sentinel_exchange import MarkedExchange
 from everstep.ntp.comm.stable_group import StableGroup
 from everstep.ntp.layout.micro_batches import arrivals, group_size
-from everstep.ntp.model.context import Context
+from everstep.ntp.model.context_parallel import Context
 from everstep.ntp.model.sequences import Packing, Sequences
 from everstep.ntp.model.slot import Slot
 

@@ -17,7 +17,7 @@ from unittest.mock import Mock
 import torch
 from torch import Tensor, nn
 
-from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.ntp.model import recurrent_kernels as kernels
 
 DELTA_NET: Final = ("gated_delta_net", "gdn")

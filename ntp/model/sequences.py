@@ -16,7 +16,7 @@ import torch
 import torch.nn.functional as functional
 from torch import Tensor
 
-from everstep.ntp.model.context import Context
+from everstep.ntp.model.context_parallel import Context
 
 
 @dataclass(frozen=True, slots=True)

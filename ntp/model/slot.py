@@ -12,7 +12,7 @@ from torch import Tensor
 from everstep.ntp.layout.atoms import QUERY_HEAD, Axis
 from everstep.ntp.layout.geometry import ShardMap
 from everstep.ntp.layout.ranges import Range
-from everstep.ntp.model.context import Context
+from everstep.ntp.model.context_parallel import Context
 from everstep.ntp.model.dispatch import Dispatch
 from everstep.ntp.model.sequences import Sequences
 

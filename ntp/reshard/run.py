@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 import torch
 
-from everstep.ntp.comm.confirmed_exchange import ConfirmedExchange
+from everstep.ntp.comm.acked_exchange import ConfirmedExchange
 from everstep.ntp.comm.exchange import Message
 from everstep.ntp.comm.stable_group import StableGroup
 from everstep.ntp.layout.buckets import Boxes

@@ -23,7 +23,7 @@ from torch import Tensor
 
 from everstep.ntp.comm.collectives import all_reduce, reduce_scatter
 from everstep.ntp.comm.exchange import Message
-from everstep.ntp.comm.marked_exchange import MarkedExchange
+from everstep.ntp.comm.sentinel_exchange import MarkedExchange
 from everstep.ntp.comm.stable_group import StableGroup
 from everstep.ntp.sync.bundles import Bundle
 from everstep.ntp.sync.ddp import DdpBucket

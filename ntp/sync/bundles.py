@@ -11,7 +11,7 @@ from torch import Tensor
 from everstep.ntp.comm.exchange import Message
 from everstep.ntp.layout.buckets import part_boxes
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
-from everstep.ntp.layout.parts import Part
+from everstep.ntp.layout.optimizer_shards import Part
 from everstep.ntp.layout.ranges import common
 from everstep.ntp.layout.roles import Roles
 from everstep.ntp.model.local_shards import common_views

@@ -29,7 +29,7 @@ from everstep.ntp.layout.buckets import (
     part_elements,
 )
 from everstep.ntp.layout.geometry import ShardMap
-from everstep.ntp.layout.parts import Part
+from everstep.ntp.layout.optimizer_shards import Part
 from everstep.ntp.model.local_shards import Placement, StateBlock, block_places, blocks_at
 from everstep.ntp.reshard.layout_change import free
 

@@ -42,8 +42,8 @@ from functools import partial
 
 import torch
 
-from everstep.ntp.comm.marked_exchange import MarkedExchange
 from everstep.ntp.comm.process_groups import is_connection_error
+from everstep.ntp.comm.sentinel_exchange import MarkedExchange
 from everstep.ntp.sync.bucket_sync import BucketSync
 from everstep.ntp.sync.parameter_sync import ParameterSync
 

@@ -23,8 +23,8 @@ import torch
 from torch import Tensor, nn
 
 from everstep.ntp.comm.collectives import all_gather
-from everstep.ntp.comm.marked_exchange import MarkedExchange
 from everstep.ntp.comm.process_groups import ProcessGroups
+from everstep.ntp.comm.sentinel_exchange import MarkedExchange
 from everstep.ntp.sync.bundles import Bundle, Peers
 from everstep.ntp.sync.ddp import DdpBucket
 

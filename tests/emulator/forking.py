@@ -6,7 +6,7 @@ import tempfile
 import traceback
 from pathlib import Path
 
-from tests.chaos.forked import server
+from tests.e2e.jobs.forked import server
 from tests.emulator.environment import emulated_gpus
 
 LIMIT_SECONDS = 300

@@ -5,7 +5,7 @@ from contextlib import chdir
 
 import pytest
 
-from tests.chaos.forked import run_everstep
+from tests.e2e.jobs.forked import run_everstep
 
 BFLOAT16_JOBS = {"experts"}
 

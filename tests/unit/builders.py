@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 
 from hypothesis import strategies as st
 
-from benchmarks.layouts import heal, vacate
-from benchmarks.shapes import ModelShape, atom_counts
+from benchmarks.lib.layouts import heal, vacate
+from benchmarks.lib.shapes import ModelShape, atom_counts
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.faults.schema import Fault, FaultInjection, SlotTarget
 from everstep.elastic.planning.job_shape import JobShape

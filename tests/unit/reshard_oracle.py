@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from benchmarks.layouts import by_replica
+from benchmarks.lib.layouts import by_replica
 from everstep.ntp.layout.atoms import Axis
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
 from everstep.ntp.layout.ranges import Range, common, merged

@@ -8,13 +8,13 @@ from pathlib import Path
 
 import torch
 
-from benchmarks.shapes import ModelShape, tensor_specs
+from benchmarks.lib.shapes import ModelShape, tensor_specs
 from everstep.elastic.checkpoint.folder import Checkpoint, join
 from everstep.elastic.checkpoint.manifest import Manifest, StateKind, saved_tensors, share_file
 from everstep.ntp.layout.atoms import TensorSpec
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
 from everstep.ntp.layout.stages import copied_names, stage_chunks, stage_specs
-from everstep.trainer.checkpoint.region_file import write_share
+from everstep.trainer.checkpoint.chunk_file import write_share
 from everstep.trainer.checkpoint.saved_job import SlotState
 from everstep.trainer.checkpoint.torch_metadata import seal
 from everstep.trainer.step.shard_state import ShardState

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from everstep.elastic.agent.progress import fresh_status, updated_status
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
-from everstep.elastic.checkpoint.parts import Part
+from everstep.elastic.checkpoint.node_local import Part
 from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.controller.controller import Controller

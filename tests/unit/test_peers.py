@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.peers.systems import PEERS
+from benchmarks.lib.peers.systems import PEERS
 
 
 def test_a_peer_that_is_installed_but_cannot_be_imported_says_why(

@@ -26,13 +26,13 @@ CALLS = {
     *("send_object_list", "recv_object_list"),
 }
 EXCEPTIONS = {
-    "everstep.trainer.examination.copies": {"pickle"},
+    "everstep.trainer.inspection.copies": {"pickle"},
     "everstep.trainer.checkpoint.torch_metadata": {"pickle"},
     "everstep.trainer.weights.torch_dist": {"pickle"},
 }
 """They only write pickles: into such a pipe, and as `.metadata` for readers of PyTorch."""
 INERT = {"everstep.trainer.weights.torch_records": {"pickle"}}
-"""It reads that of Megatron, and gives it nothing to call: tests/weights tries that."""
+"""It reads that of Megatron, and gives it nothing to call: tests/e2e/weights tries that."""
 
 
 def unpickling(tree: ast.AST) -> Iterator[str]:

@@ -14,8 +14,8 @@ from itertools import cycle, islice
 import torch
 
 from everstep.trainer.burn_in.findings import Finding, Outcome
+from everstep.trainer.burn_in.matmuls import Multiply, known_products
 from everstep.trainer.burn_in.memory import wrong_word
-from everstep.trainer.burn_in.products import Multiply, known_products
 
 GIGABYTE = 1e9
 COPIES, SUM = "copies between devices", "sum over all devices"

@@ -21,17 +21,17 @@ from everstep.elastic.checkpoint.manifest import (
     share_file,
 )
 from everstep.elastic.protocol.messages import Seal
+from everstep.ntp.layout.checkpoint_shards import share
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.roles import Holders
-from everstep.ntp.layout.shares import share
 from everstep.ntp.layout.stages import copied_names, stage_chunks
 from everstep.ntp.model.local_shards import LocalShards, StateBlock
-from everstep.trainer.checkpoint.region_file import StateRegion, as_saved, of_each_kind
+from everstep.trainer.checkpoint.chunk_file import StateRegion, as_saved, of_each_kind
 from everstep.trainer.checkpoint.staging import Share
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.described import described, sharded
-from everstep.trainer.model.mathematics import settings_digest, stored_settings
+from everstep.trainer.model.metadata import described, sharded
+from everstep.trainer.model.resume_invariants import settings_digest, stored_settings
 
 PLAIN_SCALE_FIELDS = 3
 """The numbers that a loss scale has before format 4."""

@@ -41,9 +41,9 @@ from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import Update
 from everstep.ntp.layout.geometry import ParallelLayout
 from everstep.ntp.layout.groups import Coordinate
+from everstep.trainer.checkpoint.faults import SaveStrikes
 from everstep.trainer.checkpoint.saved_job import SavedJob, SlotState
 from everstep.trainer.checkpoint.staging import Staging, drop_up_to
-from everstep.trainer.checkpoint.strikes import SaveStrikes
 from everstep.trainer.checkpoint.writer import (
     CopyShare,
     NotWritten,

@@ -21,7 +21,7 @@ from everstep.elastic.checkpoint.manifest import StateKind
 from everstep.elastic.linux.system_calls import memfd_create
 from everstep.ntp.layout.atoms import TensorSpec
 from everstep.ntp.layout.guest_routes import Box
-from everstep.trainer.checkpoint.region_file import StateRegion
+from everstep.trainer.checkpoint.chunk_file import StateRegion
 
 HEADER_BYTES = mmap.PAGESIZE
 COPY_BYTES = 8 << 20

@@ -36,9 +36,9 @@ from everstep.elastic.faults.in_worker import carry_out
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.linux.system_calls import end_with
 from everstep.health.classify import describe_exit
-from everstep.health.words import duration
-from everstep.trainer.checkpoint.region_digest import box_digest
-from everstep.trainer.checkpoint.region_file import StateRegion, write_share
+from everstep.health.formatting import duration
+from everstep.trainer.checkpoint.chunk_digest import box_digest
+from everstep.trainer.checkpoint.chunk_file import StateRegion, write_share
 from everstep.trainer.checkpoint.staging import COPY_BYTES, Share, is_dropped
 from everstep.trainer.checkpoint.torch_metadata import seal
 

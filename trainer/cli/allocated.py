@@ -23,7 +23,7 @@ from xxhash import xxh3_64_hexdigest
 import everstep
 from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.allocation.node import NodeWork, serve_node
-from everstep.elastic.allocation.roll import (
+from everstep.elastic.allocation.node_membership import (
     NODES_LOST,
     SERVERS,
     Card,
@@ -33,7 +33,7 @@ from everstep.elastic.allocation.roll import (
     verdict,
     without_unfit,
 )
-from everstep.elastic.allocation.roll_call import StartFolder, current_start
+from everstep.elastic.allocation.node_rendezvous import StartFolder, current_start
 from everstep.elastic.allocation.slurm import end_if_script_is_lost, missing_options, step_nodes
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.config.store import StoreConfig
@@ -54,13 +54,13 @@ from everstep.elastic.store.port import StoreRefused, StoreUnavailable
 from everstep.elastic.store.private_etcd import PrivateEtcd, find_etcd
 from everstep.health.node_signals import NodeState
 from everstep.trainer.cli.exit_codes import ExitCode
-from everstep.trainer.cli.job_output import shown_job, shown_node
 from everstep.trainer.cli.launch import PASSWORD
 from everstep.trainer.cli.parts import KUBE_NODE
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.job_code import join_allocation
 from everstep.trainer.launch.new_stage import as_asked
 from everstep.trainer.launch.prepare import Prepared, Role, all_settings, newest_saved, prepare
+from everstep.trainer.views.job_output import shown_job, shown_node
 
 END_FILE = "EVERSTEP_END_FILE"
 """Environment variable with a file that gets the job's exit code, and `again` if it is to be queued

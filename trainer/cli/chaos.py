@@ -29,7 +29,7 @@ from everstep.elastic.faults.campaign import (
     tally,
 )
 from everstep.elastic.linux.system_calls import adopt_orphans, as_child
-from everstep.elastic.run_files.job_figures import Condition
+from everstep.elastic.run_files.job_stats import Condition
 from everstep.elastic.run_files.output import open_log
 from everstep.elastic.run_files.run_dir import STEPS, check_free
 from everstep.health.stragglers import LEARNED

@@ -26,8 +26,8 @@ def list_checkpoints(where: RunDirOrLocation) -> None:
     What has no manifest is a save that is under way or was given up; its job removes it. Of
     Megatron's checkpoints, `latest` is the one that its tracker file names.
     """
-    from everstep.trainer.cli import megatron_checkpoints as megatron
-    from everstep.trainer.cli.checkpoint_list import HEADINGS, locations_of, rows
+    from everstep.trainer.views import megatron_checkpoints as megatron
+    from everstep.trainer.views.checkpoint_list import HEADINGS, locations_of, rows
 
     try:
         found = {location: rows(location) for location in locations_of(where)}
@@ -60,8 +60,8 @@ def verify_checkpoints(where: RunDirOrLocation) -> None:
     """
     from everstep.elastic.checkpoint.folder import folders
     from everstep.elastic.checkpoint.verify import verify
-    from everstep.trainer.cli.checkpoint_list import locations_of, missing_here
-    from everstep.trainer.cli.megatron_checkpoints import found_in, verify_all
+    from everstep.trainer.views.checkpoint_list import locations_of, missing_here
+    from everstep.trainer.views.megatron_checkpoints import found_in, verify_all
 
     try:
         locations = locations_of(where)
@@ -94,8 +94,8 @@ def remove_checkpoints(
     Megatron's checkpoints are yours, and everstep removes none of them.
     """
     from everstep.elastic.checkpoint.folder import join, remove
-    from everstep.trainer.cli.checkpoint_list import chosen, locations_of
-    from everstep.trainer.cli.megatron_checkpoints import found_in
+    from everstep.trainer.views.checkpoint_list import chosen, locations_of
+    from everstep.trainer.views.megatron_checkpoints import found_in
 
     try:
         locations = locations_of(where)

@@ -16,12 +16,12 @@ from rich.table import Column, Table
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.run_files.lines import read_summary
 from everstep.elastic.run_files.run_dir import CHECKPOINTS
-from everstep.trainer.cli.compare import Comparison, compare_runs
-from everstep.trainer.cli.console import console
 from everstep.trainer.cli.exit_codes import ExitCode
 from everstep.trainer.cli.launch import run_job
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.prepare import Existing
+from everstep.trainer.views.compare import Comparison, compare_runs
+from everstep.trainer.views.console import console
 
 TOLERANCE = {"float64": 1e-9, "float32": 1e-4, "bfloat16": 5e-2, "float16": 1e-2}
 """Largest loss difference between the runs that rounding explains, by dtype."""

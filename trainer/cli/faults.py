@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from everstep.trainer.cli.console import console
 from everstep.trainer.cli.exit_codes import ExitCode, refuse
 from everstep.trainer.cli.options import Overrides, load_job, refusing, run_dir_or_new
+from everstep.trainer.views.console import console
 
 if TYPE_CHECKING:
     from everstep.trainer.cli.running_job import RunningJob

@@ -7,8 +7,8 @@ from typing import Annotated
 
 import typer
 
-from everstep.trainer.cli.console import console
 from everstep.trainer.cli.exit_codes import refuse
+from everstep.trainer.views.console import console
 
 app = typer.Typer(no_args_is_help=True, rich_markup_mode="markdown")
 

@@ -34,13 +34,13 @@ from everstep.elastic.run_files.run_dir import (
 from everstep.elastic.store.port import StoreRefused, StoreUnavailable
 from everstep.elastic.store.private_etcd import EtcdMissing
 from everstep.trainer.cli.exit_codes import ExitCode
-from everstep.trainer.cli.job_output import shown_job
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.prepare import Existing, Role, RunRefused, prepare
 from everstep.trainer.launch.resume import (
     Resumable,
 )
 from everstep.trainer.script import snapshot
+from everstep.trainer.views.job_output import shown_job
 
 PASSWORD = "EVERSTEP_STORE_PASSWORD"
 """Environment variable in which the launcher passes a password of the configuration on."""

@@ -20,7 +20,6 @@ import everstep
 from everstep.elastic.run_files.output import survive_lost_output
 from everstep.trainer.cli import hosts
 from everstep.trainer.cli.checkpoint import app as checkpoint
-from everstep.trainer.cli.console import console
 from everstep.trainer.cli.data import app as data
 from everstep.trainer.cli.exit_codes import ExitCode, refuse
 from everstep.trainer.cli.faults import chaos, inject
@@ -34,6 +33,7 @@ from everstep.trainer.cli.simulate import simulate
 from everstep.trainer.cli.torchrun_options import InPlaceOfTorchrun
 from everstep.trainer.cli.update import update
 from everstep.trainer.cli.weights import export, sample
+from everstep.trainer.views.console import console
 
 if TYPE_CHECKING:
     from everstep.elastic.run_files.status import JobStatus
@@ -100,7 +100,7 @@ def compare(
 
     Exit code 1 where losses differ beyond --tolerance, or samples or step counts differ.
     """
-    from everstep.trainer.cli.compare import compare_runs, render
+    from everstep.trainer.views.compare import compare_runs, render
 
     with refusing(ValueError):
         comparison = compare_runs(run_a, run_b, tolerance)
@@ -132,7 +132,7 @@ def status(
     """
     import msgspec
 
-    from everstep.trainer.cli.status import EXIT_CODES, StatusReader, read_store, render, watched
+    from everstep.trainer.views.status import EXIT_CODES, StatusReader, read_store, render, watched
 
     with refusing(ValueError, RuntimeError):
         known = 0
@@ -167,7 +167,7 @@ def report(
 
     It needs no network, and the run may still go on.
     """
-    from everstep.trainer.cli.report import report as page
+    from everstep.trainer.views.report import report as page
 
     is_new = not output.exists()
     try:
@@ -258,15 +258,15 @@ def plan(
     """
     from everstep.elastic.planning.forecast import Plans, failed_places, forecast
     from everstep.elastic.protocol.plan import NoPlan
-    from everstep.trainer.cli.plan_losses import random_losses, what_would_help
-    from everstep.trainer.cli.plan_megatron import forecast_losses
-    from everstep.trainer.cli.plan_stages import stage_report
-    from everstep.trainer.cli.plan_svg import draw
-    from everstep.trainer.cli.plan_teams import team_figures
-    from everstep.trainer.cli.plan_text import render
     from everstep.trainer.launch.written_job import Use
-    from everstep.trainer.model.described import described
     from everstep.trainer.model.job_shape import cluster_devices, element_bytes, job_shape
+    from everstep.trainer.model.metadata import described
+    from everstep.trainer.views.plan_ep_groups import team_figures
+    from everstep.trainer.views.plan_failure_costs import random_losses, what_would_help
+    from everstep.trainer.views.plan_megatron import forecast_losses
+    from everstep.trainer.views.plan_stages import stage_report
+    from everstep.trainer.views.plan_svg import draw
+    from everstep.trainer.views.plan_text import render
 
     loaded, _ = load_job(config, overrides or [], None, Use(option="--svg" if svg else ""))
     with refusing(ValueError):
@@ -327,11 +327,11 @@ def check_model(config: ConfigFile, overrides: Overrides = None) -> None:
     A narrow copy trains three steps on CPUs in float64, in one piece and at an uneven degree;
     losses and gradients must agree. Exit codes: 0 they do, 1 they do not, 2 refused.
     """
-    from everstep.trainer.cli.model import tensors_by_axis, verdict
     from everstep.trainer.launch.script_job import tried
     from everstep.trainer.launch.written_job import Use
-    from everstep.trainer.model.described import examine
     from everstep.trainer.model.fit import misfits
+    from everstep.trainer.model.metadata import examine
+    from everstep.trainer.views.model_check import tensors_by_axis, verdict
 
     loaded, _ = load_job(config, overrides or [], None, Use(option="`model check`"))
     if loaded.on_megatron_loop:

@@ -19,10 +19,10 @@ from everstep.elastic.launch.signals import outlive_terminal
 from everstep.elastic.launch.stored_job import end_job, request_drain
 from everstep.elastic.linux.system_calls import end_with
 from everstep.elastic.run_files.output import STDOUT
-from everstep.trainer.cli.job_output import shown_node
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.job_code import join_stored_job
 from everstep.trainer.launch.prepare import Role, prepare
+from everstep.trainer.views.job_output import shown_node
 
 NODE_VARIABLES = ("EVERSTEP_NODE", "JOB_COMPLETION_INDEX")
 """Environment variables that may have the number of an agent's node."""

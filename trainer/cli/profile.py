@@ -100,7 +100,7 @@ class _Following:
 
     def ask(self, request: ProfileRequested) -> None:
         """Send the request, and wait until each of its ranks has a trace or has failed."""
-        from everstep.health.words import counted
+        from everstep.health.formatting import counted
 
         self._request, self._job.listener = request, self._listen
         what = f"{counted(request.steps, 'step')} of {counted(len(request.ranks), 'rank')}"
@@ -111,8 +111,8 @@ class _Following:
 
     def wait(self, happened: Callable[[], object]) -> None:
         """Wait with progress; ends the command if that is in vain."""
-        from everstep.elastic.run_files.job_figures import Condition
-        from everstep.trainer.cli.status import status_now
+        from everstep.elastic.run_files.job_stats import Condition
+        from everstep.trainer.views.status import status_now
 
         job, until = self._job, self._began + self._seconds
         while not job.wait(happened, min(PROGRESS_SECONDS, until - time.monotonic())):

@@ -15,14 +15,14 @@ from everstep.elastic.faults.checks import check_faults
 from everstep.elastic.faults.injection import hand_in
 from everstep.elastic.faults.schema import Component, ComponentTarget, fault_of
 from everstep.elastic.launch import requests
-from everstep.elastic.launch.strikes import launcher_faults
+from everstep.elastic.launch.component_faults import launcher_faults
 from everstep.elastic.protocol.messages import HandedIn
 from everstep.elastic.run_files.earlier_run import read_config
-from everstep.elastic.run_files.job_figures import ENDED, JobFigures
+from everstep.elastic.run_files.job_stats import ENDED, JobFigures
 from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.run_dir import LOCK
-from everstep.trainer.cli.status import open_run
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.views.status import open_run
 
 LOOK_SECONDS, PROGRESS_SECONDS = 0.1, 10.0
 TAKE_SECONDS = 90.0

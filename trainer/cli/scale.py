@@ -98,7 +98,7 @@ class _Answers:
 
     def listen(self, event: str, fields: Mapping[str, Any]) -> None:
         """Take an entry of the journal."""
-        from everstep.trainer.cli.live import describe
+        from everstep.trainer.views.live import describe
 
         if self.code is not None:
             return
@@ -125,7 +125,7 @@ class _Answers:
             typer.echo(describe(event, fields, self.config.script.loop))
 
     def _accepted(self) -> None:
-        from everstep.trainer.cli.progress_words import size_asked
+        from everstep.trainer.views.progress_text import size_asked
 
         self._is_accepted, wanted = True, self.request.replicas
         typer.echo(size_asked(wanted, self.request.reason))
@@ -141,7 +141,7 @@ class _Answers:
 
     def still_waiting(self, how: str) -> None:
         """Say `how` the job is doing, or give up if the time is over."""
-        from everstep.health.words import duration
+        from everstep.health.formatting import duration
 
         waited = time.monotonic() - self._began
         if waited < self._seconds:
@@ -158,7 +158,7 @@ class _Answers:
 def _consequences(config: RunConfig, replicas: int, adds_agents: bool) -> Iterator[str]:
     """What a user must do or know about a size."""
     from everstep.elastic.config.cluster import nodes_for
-    from everstep.health.words import counted
+    from everstep.health.formatting import counted
 
     cluster, parallel = config.cluster, config.parallel
     nodes, last = nodes_for(cluster, parallel, replicas), nodes_for(cluster, parallel) - 1
@@ -181,7 +181,7 @@ def _consequences(config: RunConfig, replicas: int, adds_agents: bool) -> Iterat
 
 def _through_directory(run_dir: Path, answers: _Answers) -> None:
     from everstep.elastic.run_files.run_dir import LOCK
-    from everstep.health.words import counted
+    from everstep.health.formatting import counted
     from everstep.trainer.cli.running_job import RunningJob
 
     job = RunningJob(run_dir)

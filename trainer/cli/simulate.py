@@ -10,9 +10,9 @@ from typing import Annotated, Literal
 import typer
 from typer import Option
 
-from everstep.trainer.cli.console import console
 from everstep.trainer.cli.exit_codes import ExitCode, refuse
 from everstep.trainer.cli.options import ConfigFile, Overrides, load_job, refusing
+from everstep.trainer.views.console import console
 
 
 def simulate(
@@ -77,7 +77,7 @@ def simulate(
     from everstep.elastic.simulation.scenario import Batch
     from everstep.trainer.cli import simulate_runs
     from everstep.trainer.cli.simulate_job import failures_of, scenario_of
-    from everstep.trainer.cli.simulate_text import assumptions, draw, render, verdict
+    from everstep.trainer.views.simulate_text import assumptions, draw, render, verdict
 
     if plot and (plot.suffix not in (".svg", ".png", ".pdf") or not plot.parent.is_dir()):
         refuse(f"--plot {plot}: name a .svg, .png or .pdf file in a folder that exists")

@@ -9,8 +9,8 @@ from operator import itemgetter
 from pathlib import Path
 from statistics import fmean
 
-from everstep.elastic.run_files.ledger import WORTH, Entry, Ledger, Recovery, State
-from everstep.trainer.cli.status import open_run
+from everstep.elastic.run_files.time_breakdown import WORTH, Entry, Ledger, Recovery, State
+from everstep.trainer.views.status import open_run
 
 
 def calibrate(run_dir: Path) -> dict[str, float]:

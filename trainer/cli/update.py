@@ -74,7 +74,7 @@ def update(
     from everstep.elastic.protocol.updates import UpdateRequested
     from everstep.trainer.cli.running_job import RunningJob
     from everstep.trainer.cli.update_file import overrides_of
-    from everstep.trainer.cli.update_words import sentence_of
+    from everstep.trainer.views.update_text import sentence_of
 
     id, settings = uuid4().hex[:8], tuple(overrides or ())
     codes: list[ExitCode] = []

@@ -35,7 +35,7 @@ from everstep.elastic.config.yaml_file import (
     read_yaml,
     shown,
 )
-from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.bridged import BRIDGE_MODEL, bridged_settings
 from everstep.trainer.config.checks import beyond_limits
 from everstep.trainer.config.hf import settings_of

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from everstep.elastic.config.limits import MOST_LAYERS
 from everstep.elastic.config.yaml_file import shown
-from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.families.family import (
     ACTIVATIONS,
     Keys,

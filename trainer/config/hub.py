@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from everstep.elastic.config.paths import located
-from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.layout.model_metadata import ModelRefused
 
 REPORT_SECONDS: Final = (2.0, 15.0)
 """When a download first reports its progress to a log, and how often after that."""

@@ -8,8 +8,8 @@ the share that has their last sample.
 
 from __future__ import annotations
 
+from everstep.elastic.protocol.kept_gradients import StepShare
 from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.protocol.salvage import StepShare
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.run import TrainConfig
 from everstep.trainer.config.stages import stage_at

@@ -15,7 +15,7 @@ from contextlib import AbstractContextManager, nullcontext
 from types import TracebackType
 from typing import Any, TypeVar
 
-from everstep.health.words import duration
+from everstep.health.formatting import duration
 from everstep.trainer.data.sample import Sample
 from everstep.trainer.data.samples import Samples
 

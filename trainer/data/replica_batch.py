@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from everstep.elastic.protocol.salvage import StepShare, count
+from everstep.elastic.protocol.kept_gradients import StepShare, count
 from everstep.ntp.layout.micro_batches import micro_batch_sizes
 from everstep.ntp.model.pipeline import MicroBatch
 from everstep.ntp.model.sequences import Packing

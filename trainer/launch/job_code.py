@@ -14,8 +14,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from everstep.elastic.allocation.roll import Roll
-from everstep.elastic.allocation.roll_call import current_start
+from everstep.elastic.allocation.node_membership import Roll
+from everstep.elastic.allocation.node_rendezvous import current_start
 from everstep.elastic.launch.code import Code, stored_digests
 from everstep.elastic.planning.explain import few
 from everstep.elastic.run_files.run_dir import CODE_FILE

@@ -17,14 +17,14 @@ from typing import Final, NamedTuple
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER
 from everstep.elastic.faults.checks import check_faults
 from everstep.elastic.faults.schema import Fault, FaultsError, load_faults
-from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.file import ConfigError, overridden
 from everstep.trainer.config.megatron_checks import is_of_own_loop
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.megatron_job import Flags
 from everstep.trainer.launch.megatron_start import has_everstep_checkpoints, loop_of_run
 from everstep.trainer.launch.preflight import count_accelerators
-from everstep.trainer.weights.places import newest_checkpoint
+from everstep.trainer.weights.find_checkpoint import newest_checkpoint
 
 NO_GPUS: Final = "this machine has no GPUs"
 IO_ERROR: Final = re.compile(r"\[Errno \d+\]|\b(OS|Timeout)Error: ")

@@ -8,16 +8,16 @@ import msgspec
 
 from everstep.elastic.config.health import PAIRS
 from everstep.elastic.launch.code import Code
-from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.megatron_checks import disagreements
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import SCRIPT_MODEL, Script
 from everstep.trainer.launch.job_code import final_code
 from everstep.trainer.launch.script_job import job_name, open_script, use_checkout
-from everstep.trainer.model.apart import apart
+from everstep.trainer.model.in_subprocess import apart
 from everstep.trainer.script import snapshot
 
-READING: Final = "everstep.trainer.examination.megatron_script"
+READING: Final = "everstep.trainer.inspection.megatron_script"
 
 HEALTH: Final = {
     # Importing Megatron and Transformer Engine from a shared file system takes minutes.

@@ -28,7 +28,7 @@ from everstep.elastic.protocol.updates import Update
 from everstep.elastic.run_files.earlier_run import EarlierRun, read_config, read_earlier
 from everstep.elastic.run_files.run_dir import STEPS
 from everstep.elastic.snapshots.files import newest_on_disk
-from everstep.health.words import counted
+from everstep.health.formatting import counted
 from everstep.trainer.config.megatron import LoadConfig
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.updated import updated, value_of, with_settings

@@ -25,7 +25,7 @@ from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.protocol.data_order import merged
 from everstep.elastic.protocol.updates import Update
 from everstep.elastic.run_files.earlier_run import STAGES
-from everstep.health.words import counted
+from everstep.health.formatting import counted
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.changes import (
     DATA,

@@ -49,8 +49,8 @@ from everstep.trainer.launch.resume import (
     look_beside_job,
 )
 from everstep.trainer.launch.run_spec import run_spec
-from everstep.trainer.model.apart import apart
-from everstep.trainer.model.described import described
+from everstep.trainer.model.in_subprocess import apart
+from everstep.trainer.model.metadata import described
 from everstep.trainer.model.revisions import may_differ
 from everstep.trainer.model.stage_record import may_have_other_stages
 from everstep.trainer.weights.hf_files import download_initial

@@ -24,7 +24,7 @@ from everstep.elastic.checkpoint.manifest import (
     saved_tensors,
 )
 from everstep.elastic.checkpoint.node_directory import list_parts
-from everstep.elastic.checkpoint.parts import whole_checkpoints
+from everstep.elastic.checkpoint.node_local import whole_checkpoints
 from everstep.elastic.config.differences import differing
 from everstep.elastic.launch.code import Code, changed_files
 from everstep.elastic.launch.restart import Restart
@@ -32,12 +32,12 @@ from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.protocol.data_order import merged
 from everstep.elastic.run_files.earlier_run import STAGES, EarlierRun, read_earlier
 from everstep.elastic.run_files.run_dir import RunDirTaken, check_free
-from everstep.health.words import counted
+from everstep.health.formatting import counted
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.ramp import samples_before
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.described import described
-from everstep.trainer.model.mathematics import LEAVE_OUT, UNPADDED, VOCABULARY, changes_within
+from everstep.trainer.model.metadata import described
+from everstep.trainer.model.resume_invariants import LEAVE_OUT, UNPADDED, VOCABULARY, changes_within
 from everstep.trainer.model.revisions import REVISION, refusals, revised
 
 MOST_DIFFERENCES: Final = 10

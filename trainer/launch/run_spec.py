@@ -16,7 +16,7 @@ from everstep.elastic.controller.stage_updates import Staging
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.launch.code import Code
 from everstep.elastic.launch.run_spec import RunSpec
-from everstep.elastic.metrics.curves import TOOLS
+from everstep.elastic.metrics.scalar_log import TOOLS
 from everstep.trainer.config.changes import paths_of
 from everstep.trainer.config.payload import Payload
 from everstep.trainer.config.restaging import restaged
@@ -30,9 +30,9 @@ from everstep.trainer.launch.resume import (
 )
 from everstep.trainer.launch.script_job import tried
 from everstep.trainer.launch.stored_text import as_trained
-from everstep.trainer.model.described import described, model_digest, provider_files
 from everstep.trainer.model.job_shape import job_shape
-from everstep.trainer.model.mathematics import stored_settings
+from everstep.trainer.model.metadata import described, model_digest, provider_files
+from everstep.trainer.model.resume_invariants import stored_settings
 from everstep.trainer.model.revisions import has_fixed_microbatches
 from everstep.trainer.script import snapshot
 from everstep.trainer.step.worker_entry import worker_main

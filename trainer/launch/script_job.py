@@ -12,15 +12,15 @@ from typing import Any
 
 import msgspec
 
-from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script
 from everstep.trainer.launch.job_code import keep_script
-from everstep.trainer.model.apart import apart
-from everstep.trainer.model.described import described, examine
+from everstep.trainer.model.in_subprocess import apart
+from everstep.trainer.model.metadata import described, examine
 from everstep.trainer.script import snapshot
 
-READING = "everstep.trainer.examination.script"
+READING = "everstep.trainer.inspection.script"
 
 
 class Read(msgspec.Struct, frozen=True):

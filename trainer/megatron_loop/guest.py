@@ -20,13 +20,13 @@ from everstep.health.heartbeat import Activity
 from everstep.ntp.sync.guest_link import OneByOne, buffer_for
 from everstep.trainer.megatron_loop.adapter.fewer_replicas_batch import Replicas
 from everstep.trainer.megatron_loop.adapter.guest_blocks import Shards
-from everstep.trainer.megatron_loop.adapter.guest_figures import Buffers, Sums
 from everstep.trainer.megatron_loop.adapter.guest_loop import GuestLoop
+from everstep.trainer.megatron_loop.adapter.guest_metrics import Buffers, Sums
 from everstep.trainer.megatron_loop.adapter.guest_model import PaddedModel
 from everstep.trainer.megatron_loop.adapter.state import Progress
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.errors import Dismissed, Paused
-from everstep.trainer.megatron_loop.guest_meeting import (
+from everstep.trainer.megatron_loop.guest_rendezvous import (
     BUFFERS,
     FROZEN,
     GRADIENTS,
@@ -35,7 +35,7 @@ from everstep.trainer.megatron_loop.guest_meeting import (
     Meeting,
 )
 from everstep.trainer.megatron_loop.watch import Watch
-from everstep.trainer.process.gpu_figures import peak_memory
+from everstep.trainer.process.gpu_metrics import peak_memory
 
 
 class GuestRank:

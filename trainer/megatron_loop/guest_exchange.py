@@ -18,12 +18,12 @@ from everstep.ntp.sync.guest_link import AllAtOnce
 from everstep.trainer.megatron_loop.adapter import guest_steps
 from everstep.trainer.megatron_loop.adapter.fewer_replicas_batch import Replicas
 from everstep.trainer.megatron_loop.adapter.guest_blocks import Shards
-from everstep.trainer.megatron_loop.adapter.guest_figures import Buffers, Reports, Sums
+from everstep.trainer.megatron_loop.adapter.guest_metrics import Buffers, Reports, Sums
 from everstep.trainer.megatron_loop.adapter.guest_model import why_not_padded
 from everstep.trainer.megatron_loop.adapter.state import TrainingState, progress_at
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.errors import GuestUnfit
-from everstep.trainer.megatron_loop.guest_meeting import (
+from everstep.trainer.megatron_loop.guest_rendezvous import (
     BUFFERS,
     FROZEN,
     GRADIENTS,

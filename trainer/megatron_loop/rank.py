@@ -45,7 +45,7 @@ from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.errors import Dismissed, GuestUnfit, Paused, is_lost_peer
 from everstep.trainer.megatron_loop.guest import GuestRank
 from everstep.trainer.megatron_loop.guest_exchange import GuestCheck, GuestExchange
-from everstep.trainer.megatron_loop.guest_meeting import Meeting
+from everstep.trainer.megatron_loop.guest_rendezvous import Meeting
 from everstep.trainer.megatron_loop.reruns import Reruns
 from everstep.trainer.megatron_loop.signals import outlive_managers_signals
 from everstep.trainer.megatron_loop.snapshots import WeightsNotFinite

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from everstep.ntp.layout.ranges import Range, subtract
-from everstep.trainer.megatron_loop.regions import Entry, Form, Index, Region
+from everstep.trainer.megatron_loop.snapshot_layout import Entry, Form, Index, Region
 
 BATCH_BYTES = 256 << 20
 """So much is read into host memory at a time."""

@@ -27,7 +27,7 @@ from torch import Tensor
 
 from everstep.elastic.protocol.messages import StepDone
 from everstep.trainer.megatron_loop.host_copies import HostCopies, current_stream, wait_for
-from everstep.trainer.megatron_loop.regions import (
+from everstep.trainer.megatron_loop.snapshot_layout import (
     WEIGHT,
     Entry,
     Index,

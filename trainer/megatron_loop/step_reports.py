@@ -22,7 +22,7 @@ from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.loop import Logged
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.host_copies import HostCopies
-from everstep.trainer.process.gpu_figures import gpus_of, peak_flops, peak_memory
+from everstep.trainer.process.gpu_metrics import gpus_of, peak_flops, peak_memory
 
 GRAD_NORM, VALID_LOSS = "grad norm", "validation loss"
 

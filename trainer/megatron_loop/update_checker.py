@@ -10,11 +10,11 @@ from pkgutil import resolve_name
 from typing import Final
 
 from everstep.elastic.protocol.updates import CheckUpdate, UpdateChecked
-from everstep.health.words import duration
+from everstep.health.formatting import duration
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.megatron_loop.children import Child
 
-CHECK: Final = "everstep.trainer.examination.update:check_update"
+CHECK: Final = "everstep.trainer.inspection.update:check_update"
 """Only the child imports it, with the launcher's code that it needs."""
 
 

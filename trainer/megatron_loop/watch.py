@@ -31,10 +31,10 @@ from everstep.trainer.megatron_loop.adapter import data_waits
 from everstep.trainer.megatron_loop.adapter.attention import around_core_attention
 from everstep.trainer.megatron_loop.adapter.fault_points import FaultPoints
 from everstep.trainer.megatron_loop.assignment import Assignment
+from everstep.trainer.megatron_loop.faults import Strikes
 from everstep.trainer.megatron_loop.host_copies import current_stream
 from everstep.trainer.megatron_loop.own_time import OwnTime
-from everstep.trainer.megatron_loop.strikes import Strikes
-from everstep.trainer.megatron_loop.whereabouts import Locator, identity_of
+from everstep.trainer.megatron_loop.stack_snapshot import Locator, identity_of
 from everstep.trainer.process.profiler import Profiler
 
 COLD_STEPS: Final = 2

@@ -8,13 +8,13 @@ from importlib.metadata import version
 from math import gcd, inf
 
 from everstep.ntp.layout.atoms import EXPERT, Update
-from everstep.ntp.layout.description import Description, ModelRefused, is_named
+from everstep.ntp.layout.model_metadata import Description, ModelRefused, is_named
 from everstep.ntp.reshard.senders import atom_name
 from everstep.trainer.config.hf import too_long
 from everstep.trainer.config.run import USUALLY_UNDECAYED, RunConfig
 from everstep.trainer.config.stages import stages_of
 from everstep.trainer.data.samples import has_conversations
-from everstep.trainer.model.described import described, expert_blocks
+from everstep.trainer.model.metadata import described, expert_blocks
 
 
 def fitting(config: RunConfig, *, checked: bool = False) -> Description:

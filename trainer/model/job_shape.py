@@ -22,16 +22,16 @@ from everstep.elastic.planning.pace import paces
 from everstep.elastic.protocol.data_order import merged
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import EXPERT, EXPERT_BLOCK, AtomCounts, atom_elements_by_axis
+from everstep.ntp.layout.expert_parallel import Teams
 from everstep.ntp.layout.padding import Sizes
 from everstep.ntp.layout.ranges import Range
 from everstep.ntp.layout.stages import stage_chunks, stage_specs, stage_work
-from everstep.ntp.layout.teams import Teams
 from everstep.trainer.config.ramp import samples_before
 from everstep.trainer.config.replica_range import why_fixed
 from everstep.trainer.config.run import MOST_STEPS, RunConfig
 from everstep.trainer.config.stages import largest_batch
-from everstep.trainer.model.described import sharded
 from everstep.trainer.model.fit import fitting
+from everstep.trainer.model.metadata import sharded
 from everstep.trainer.model.revisions import has_fixed_microbatches
 
 USUAL_PEAK_FLOPS = 989e12

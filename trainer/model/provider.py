@@ -18,7 +18,7 @@ from typing import Any, Final
 import torch.nn.functional as functional
 
 from everstep.elastic.config.yaml_file import closest
-from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.ntp.model.definition import GPT_OPTIONS, OWN_OPTIONS, YARN_OPTIONS, Definition
 from everstep.ntp.model.megatron_cpu import prepare
 from everstep.ntp.model.rotary import SAME_BASE

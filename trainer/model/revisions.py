@@ -12,7 +12,7 @@ from math import ceil
 from typing import Any, Final
 
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.described import described
+from everstep.trainer.model.metadata import described
 
 REVISION: Final = "train.revision"
 _LENGTHS: Final = {"warmup_steps", "decay_steps", "lr_wsd_decay_steps"}

@@ -14,7 +14,7 @@ The first rule finds what one wrong computation causes, the second a jump that s
 they ask for the largest values, as the MAD alone says nothing of how heavy the tails are. At the
 default there is at most 1 false alarm in 10,000 steps, in normal noise and in noise with heavy
 tails (Laplace; Student's t with 5 degrees of freedom), and jumps by 8 MADs are found within 2 steps
-(`tests/unit/rerun/test_spike.py`).
+(`tests/unit/trainer/rerun/test_spike.py`).
 
 Spikes are not added to the scatter: else the second one would be believed.
 """

@@ -12,7 +12,7 @@ from functools import partial
 from types import ModuleType
 from typing import Any, NoReturn
 
-from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.script import megatron_form as form
 from everstep.trainer.script.arguments import judge
 from everstep.trainer.script.container import least_workers, settings_of

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from everstep.elastic.run_files.output import STDOUT
-from everstep.health.words import duration
+from everstep.health.formatting import duration
 from everstep.trainer.script.tracebacks import USER_ERRORS, UserError, is_device_error
 
 MOST_PRINTED_BYTES = 4096

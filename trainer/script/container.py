@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER
-from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.layout.model_metadata import ModelRefused
 
 
 def settings_of(container: Any, model: Any, length: int, notes: list[str]) -> dict[str, Any]:

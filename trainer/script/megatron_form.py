@@ -17,7 +17,7 @@ from unittest.mock import patch
 import torch
 from torch.utils._pytree import tree_leaves
 
-from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.ntp.model.definition import FOR_GPUS, GPT_OPTIONS, UNDIVIDED
 from everstep.trainer.script.whole_model import alone
 

@@ -19,7 +19,7 @@ from importlib.metadata import distribution
 from typing import Any, NoReturn
 from unittest.mock import patch
 
-from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.script import megatron_form as form
 from everstep.trainer.script.arguments import judge
 from everstep.trainer.script.container import least_workers, settings_of, start_calculator

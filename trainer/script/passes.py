@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
 from torch.utils.data import default_collate
 
-from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.ntp.model.pipeline import ForwardBackward, MicroBatch
 from everstep.trainer.script.samples import Sample
 from everstep.trainer.script.token_ids import IGNORED_LABEL, Checked

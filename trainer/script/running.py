@@ -17,7 +17,7 @@ from unittest.mock import patch
 
 import torch
 
-from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.ntp.model.megatron_cpu import prepare
 from everstep.trainer.config.script import Script
 from everstep.trainer.script import bridge, megatron_lm, snapshot

@@ -20,7 +20,7 @@ from torch.utils._pytree import tree_leaves
 from torch.utils.data import IterableDataset, default_collate
 from xxhash import xxh3_64
 
-from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.ntp.model.pipeline import MicroBatch
 from everstep.trainer.config.ramp import samples_before
 from everstep.trainer.config.run import TrainConfig

@@ -16,7 +16,7 @@ from typing import Any
 import torch.nn.functional as functional
 from torch import Tensor
 
-from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.ntp.model.global_state import register, using_groups
 from everstep.ntp.model.measure import Pretended
 from everstep.trainer.script.token_ids import IGNORED_LABEL, Checked, checked

@@ -13,8 +13,8 @@ from everstep.ntp.comm.process_groups import ProcessGroups
 from everstep.ntp.comm.stable_group import StableGroup
 from everstep.ntp.layout.atoms import TensorSpec
 from everstep.ntp.layout.buckets import in_backward_order
-from everstep.ntp.layout.description import EMBEDDING
 from everstep.ntp.layout.groups import Coordinate
+from everstep.ntp.layout.model_metadata import EMBEDDING
 from everstep.ntp.layout.roles import Roles
 from everstep.ntp.sync.bucket_sync import BucketSync
 from everstep.ntp.sync.bundles import Peers

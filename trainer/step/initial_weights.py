@@ -30,7 +30,7 @@ from everstep.ntp.model.definition import Definition
 from everstep.ntp.model.local_shards import StateBlock
 from everstep.ntp.model.measure import filled, usual_value, whole_slot
 from everstep.ntp.model.windows import window_on
-from everstep.trainer.checkpoint.region_file import as_saved
+from everstep.trainer.checkpoint.chunk_file import as_saved
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.step.shard_state import ShardState
 from everstep.trainer.weights.initial import open_initial

@@ -26,8 +26,8 @@ from everstep.elastic.protocol.plan import Plan, StateSource
 from everstep.ntp.comm.partial_sums import PartialSums
 from everstep.ntp.comm.process_groups import ProcessGroups
 from everstep.ntp.layout.atoms import EXPERT, EXPERT_BLOCK
-from everstep.ntp.layout.description import EMBEDDING
 from everstep.ntp.layout.groups import Coordinate
+from everstep.ntp.layout.model_metadata import EMBEDDING
 from everstep.ntp.layout.stages import (
     Chunk,
     copied_names,
@@ -46,7 +46,7 @@ from everstep.ntp.reshard.layout_change import free
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.stages import stage_at
 from everstep.trainer.config.updated import train_under
-from everstep.trainer.model.described import described, expert_blocks, sharded
+from everstep.trainer.model.metadata import described, expert_blocks, sharded
 from everstep.trainer.model.provider import definition_of
 from everstep.trainer.model.request import request_of
 from everstep.trainer.rerun.runtime import Reruns
@@ -55,13 +55,13 @@ from everstep.trainer.rerun.state_check import StateCheck
 from everstep.trainer.rerun.state_digest import Compared
 from everstep.trainer.script.task import Task
 from everstep.trainer.step.data_parallel import connect
+from everstep.trainer.step.ep_group_links import link_to_team
 from everstep.trainer.step.initial_weights import initialize, own_values, read_initial
 from everstep.trainer.step.loss_scale import NO_SCALE, LossScale, initial_scale
 from everstep.trainer.step.optim import Optimizer, adam_settings
 from everstep.trainer.step.resharding import Resharding, StageStates
 from everstep.trainer.step.restoring import Restoring
 from everstep.trainer.step.shard_state import ShardState, state_dtype
-from everstep.trainer.step.team_links import link_to_team
 from everstep.trainer.step.train_state import NextState, Totals, TrainState
 
 DTYPES = {

@@ -12,8 +12,8 @@ from torch import Tensor
 from everstep.elastic.agent.processes import WorkerSpec
 from everstep.elastic.faults.in_worker import FaultHook
 from everstep.elastic.faults.schema import FaultPhase
+from everstep.elastic.protocol.kept_gradients import StepShare, count, dealt
 from everstep.elastic.protocol.messages import Anomaly
-from everstep.elastic.protocol.salvage import StepShare, count, dealt
 from everstep.elastic.worker.runtime import Worker
 from everstep.health.heartbeat import Activity
 from everstep.trainer.checkpoint.saver import Saver

@@ -22,7 +22,7 @@ from torch import Tensor
 
 from everstep.ntp.layout.atoms import TensorSpec, Update
 from everstep.ntp.layout.buckets import in_backward_order, plan_buckets
-from everstep.ntp.layout.description import is_named
+from everstep.ntp.layout.model_metadata import is_named
 from everstep.ntp.model.router import follow_counts
 from everstep.ntp.reshard.layout_change import free
 from everstep.ntp.sync.ddp import DdpBucket

@@ -35,14 +35,14 @@ from everstep.elastic.checkpoint.manifest import (
     TensorRecord,
     differences,
 )
-from everstep.elastic.checkpoint.parts import Source
+from everstep.elastic.checkpoint.node_local import Source
 from everstep.elastic.checkpoint.served_files import served_checkpoint
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.worker.trainable import CheckpointUnusable
-from everstep.health.words import duration
+from everstep.health.formatting import duration
 from everstep.ntp.comm.process_groups import ProcessGroups
 from everstep.ntp.layout.groups import Coordinate
-from everstep.trainer.checkpoint.region_file import held_regions, read_regions
+from everstep.trainer.checkpoint.chunk_file import held_regions, read_regions
 from everstep.trainer.step.shard_state import ShardState
 from everstep.trainer.step.weights_digest import WeightsDigest
 

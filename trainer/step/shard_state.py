@@ -13,7 +13,7 @@ import torch
 
 from everstep.ntp.layout.atoms import TensorSpec
 from everstep.ntp.layout.geometry import ReplicaLayout
-from everstep.ntp.layout.parts import Part
+from everstep.ntp.layout.optimizer_shards import Part
 from everstep.ntp.layout.ranges import runs_of
 from everstep.ntp.model.local_shards import LocalShards, StateBlock
 from everstep.ntp.reshard.layout_change import FlatState

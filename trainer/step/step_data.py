@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from everstep.elastic.protocol.salvage import StepShare
+from everstep.elastic.protocol.kept_gradients import StepShare
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.stages import TrainingStage, data_order, stage_at
 from everstep.trainer.config.updated import sources_of

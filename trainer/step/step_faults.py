@@ -14,8 +14,8 @@ from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.store.job_clock import JobClock
 from everstep.elastic.worker.runtime import Worker
 from everstep.ntp.model.slot import Slot
+from everstep.trainer.step.numerical_faults import WrongNumbers
 from everstep.trainer.step.train_state import TrainState
-from everstep.trainer.step.wrong_numbers import WrongNumbers
 
 
 class StepFaults:

@@ -10,8 +10,8 @@ import torch
 from torch import Tensor, nn
 
 from everstep.elastic.protocol.data_order import data_step
+from everstep.elastic.protocol.kept_gradients import StepShare
 from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.protocol.salvage import StepShare
 from everstep.ntp.layout.atoms import Update
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.model.pipeline import ForwardBackward

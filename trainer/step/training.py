@@ -18,7 +18,7 @@ from everstep.elastic.protocol.messages import Seal, StepFigures
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.worker.trainable import StepOutcome
 from everstep.ntp.comm.process_groups import ProcessGroups
-from everstep.ntp.layout.description import EMBEDDING
+from everstep.ntp.layout.model_metadata import EMBEDDING
 from everstep.trainer.checkpoint.saved_job import SlotState
 from everstep.trainer.checkpoint.saver import Saver
 from everstep.trainer.config.ramp import batch_size, lag_of
@@ -26,7 +26,7 @@ from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.schedule import rates_of, schedule_at
 from everstep.trainer.config.stages import stage_at
 from everstep.trainer.data.sampling import format_digest
-from everstep.trainer.process.gpu_figures import gpus_of, peak_flops, peak_memory
+from everstep.trainer.process.gpu_metrics import gpus_of, peak_flops, peak_memory
 from everstep.trainer.script.task import Task
 from everstep.trainer.step.layout_switch import LayoutSwitch
 from everstep.trainer.step.vote import Vote

@@ -16,11 +16,11 @@ import msgspec
 
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import CheckUpdate, UpdateChecked
-from everstep.health.words import duration
+from everstep.health.formatting import duration
 from everstep.trainer.config.payload import Payload
 from everstep.trainer.script import snapshot
 
-CHECK: Final = "everstep.trainer.examination.stage_update"
+CHECK: Final = "everstep.trainer.inspection.stage_update"
 
 
 def begin_check(

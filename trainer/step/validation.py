@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from functools import partial
 
+from everstep.elastic.protocol.kept_gradients import dealt
 from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.protocol.salvage import dealt
 from everstep.elastic.worker.runtime import Worker
 from everstep.ntp.layout.ranges import EvenParts, Range
 from everstep.trainer.config.run import TrainConfig

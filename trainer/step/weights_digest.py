@@ -1,7 +1,7 @@
 """A digest of logical weights that slots compute in parts.
 
 The parts of a replica's slots, or of all optimizer shards, add up to the same digest at any layout
-(`trainer.checkpoint.region_digest`). Two copies of the weights are bitwise equal exactly if their
+(`trainer.checkpoint.chunk_digest`). Two copies of the weights are bitwise equal exactly if their
 digests are, up to a chance that is given there.
 """
 
@@ -10,7 +10,7 @@ from __future__ import annotations
 import torch
 
 from everstep.ntp.model.local_shards import Placement
-from everstep.trainer.checkpoint.region_digest import Table, region_digest, region_keys
+from everstep.trainer.checkpoint.chunk_digest import Table, region_digest, region_keys
 from everstep.trainer.step.shard_state import ShardState
 
 

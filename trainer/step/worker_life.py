@@ -20,16 +20,16 @@ from everstep.elastic.worker.runtime import StepAborted, Worker
 from everstep.ntp.comm.communicator import GroupSettings
 from everstep.ntp.comm.nccl import failed_allocation
 from everstep.ntp.comm.process_groups import ProcessGroups, is_connection_error
-from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.burn_in.admission import accelerator_name, find_defect, in_training
+from everstep.trainer.checkpoint.faults import SaveStrikes
 from everstep.trainer.checkpoint.saved_job import SavedJob
 from everstep.trainer.checkpoint.saver import Saver
 from everstep.trainer.checkpoint.staging import new_memory
-from everstep.trainer.checkpoint.strikes import SaveStrikes
 from everstep.trainer.checkpoint.writer import Writer
 from everstep.trainer.config.payload import Payload
-from everstep.trainer.model.described import described, model_digest
 from everstep.trainer.model.megatron_import import import_megatron
+from everstep.trainer.model.metadata import described, model_digest
 from everstep.trainer.process.profiler import Profiler
 from everstep.trainer.step.device import take_device
 from everstep.trainer.step.garbage import manual_collection

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.bridged import has_bridge
 from everstep.trainer.config.hub import model_place
 from everstep.trainer.megatron_loop.adapter import bridge_export

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from everstep.ntp.layout.atoms import EXPERT, VOCAB_ROW, TensorSpec, Update
-from everstep.ntp.layout.description import OUTPUT, ModelRefused
+from everstep.ntp.layout.model_metadata import OUTPUT, ModelRefused
 from everstep.trainer.config.bridged import has_bridge
 from everstep.trainer.config.hub import model_place
 from everstep.trainer.config.model import ModelConfig, is_for_speed

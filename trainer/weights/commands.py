@@ -19,7 +19,7 @@ from rich.console import Console
 from rich.progress import Progress
 
 from everstep.elastic.checkpoint.manifest import StateKind
-from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.bridged import BRIDGE_MODEL
 from everstep.trainer.config.families.table import FAMILIES
 from everstep.trainer.config.hf import model_of
@@ -28,9 +28,9 @@ from everstep.trainer.model.megatron_import import import_megatron
 from everstep.trainer.model.request import request_of
 from everstep.trainer.weights.adapters import Adapters
 from everstep.trainer.weights.bridge import saved_by_bridge, write_bridges_checkpoint
+from everstep.trainer.weights.find_checkpoint import Place, find_checkpoint
 from everstep.trainer.weights.hf_export import write_hf
 from everstep.trainer.weights.hf_tokenizer import GENERIC_CLASS, HfTokenizer
-from everstep.trainer.weights.places import Place, find_checkpoint
 from everstep.trainer.weights.sources import Saved
 from everstep.trainer.weights.torch_dist import write_torch_dist
 from everstep.trainer.weights.trained import Weights, open_weights

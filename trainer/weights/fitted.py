@@ -16,9 +16,9 @@ import torch
 from torch import Tensor
 
 from everstep.elastic.planning.explain import few
-from everstep.health.words import counted
+from everstep.health.formatting import counted
 from everstep.ntp.layout.atoms import VOCAB_ROW, TensorSpec
-from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.weights.hf_files import LATER_LAYERS, MULTI_TOKEN, layer_of
 from everstep.trainer.weights.hf_names import Cut

@@ -13,7 +13,7 @@ from contextlib import suppress
 from textwrap import shorten
 from typing import Any, Final
 
-from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.ntp.model.definition import GPT_OPTIONS, OWN_OPTIONS, YARN_OPTIONS
 from everstep.trainer.config.families.family import ACTIVATIONS, Ours, Theirs
 from everstep.trainer.config.families.table import FAMILIES

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from everstep.elastic.config.limits import MOST_HF_CONFIG_BYTES, MOST_INDEX_BYTES, read_json
-from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.hf import text_model, text_tensor
 from everstep.trainer.config.hub import local_path, main_file, model_file, optional_file
 from everstep.trainer.config.run import RunConfig

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from torch import Tensor
 
-from everstep.ntp.layout.description import EMBEDDING, OUTPUT
+from everstep.ntp.layout.model_metadata import EMBEDDING, OUTPUT
 from everstep.trainer.config.families.family import Family, Packed
 from everstep.trainer.config.families.table import FAMILIES
 from everstep.trainer.config.model import ModelConfig

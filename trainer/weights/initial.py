@@ -11,7 +11,7 @@ import msgspec
 
 from everstep.elastic.checkpoint.folder import read_manifest
 from everstep.ntp.layout.atoms import TensorSpec
-from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.bridged import BRIDGE_MODEL
 from everstep.trainer.config.hf import model_of, text_model
 from everstep.trainer.config.hub import optional_file
@@ -20,11 +20,11 @@ from everstep.trainer.data.builder.tokenizers import Tokenizer, open_tokenizer
 from everstep.trainer.data.errors import DataError
 from everstep.trainer.data.record import SetRecord, read_record
 from everstep.trainer.data.samples import data_sets
-from everstep.trainer.model.described import described
+from everstep.trainer.model.metadata import described
 from everstep.trainer.model.stage_record import stage_of
+from everstep.trainer.weights.find_checkpoint import pinned
 from everstep.trainer.weights.fitted import Fitted
 from everstep.trainer.weights.hf_files import hf_initial
-from everstep.trainer.weights.places import pinned
 from everstep.trainer.weights.sources import HuggingFace, Saved, Source
 
 UNSEEN = (

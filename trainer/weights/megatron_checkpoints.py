@@ -23,7 +23,7 @@ from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.run_dir import INPUTS
 from everstep.elastic.snapshots import files
 from everstep.elastic.snapshots.checksums import BLOCK_BYTES
-from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.weights.torch_records import read_records
 
 TORCH_DIST, TORCH_DCP, TORCH, SNAPSHOT = "torch_dist", "torch_dcp", "torch", "snapshot"

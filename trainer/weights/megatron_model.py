@@ -15,7 +15,7 @@ from typing import Any, Final
 import yaml
 
 from everstep.elastic.config.limits import read_limited
-from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.weights.hf_config import hf_config
 from everstep.trainer.weights.megatron_checkpoints import COMMON_ENTRY, COMMON_FILE, METADATA
 from everstep.trainer.weights.torch_records import read_records, read_saved

@@ -13,12 +13,12 @@ from torch import Tensor
 from everstep.elastic.checkpoint.folder import Checkpoint, join, read_manifest
 from everstep.elastic.checkpoint.manifest import RegionRecord, StateKind
 from everstep.ntp.layout.atoms import TensorSpec, Update
-from everstep.ntp.layout.description import ModelRefused
-from everstep.trainer.checkpoint.region_file import read_index, read_region
+from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.trainer.checkpoint.chunk_file import read_index, read_region
 from everstep.trainer.config.families.table import FAMILIES
 from everstep.trainer.config.hf import text_model
 from everstep.trainer.config.model import ModelConfig
-from everstep.trainer.model.mathematics import UNPADDED
+from everstep.trainer.model.resume_invariants import UNPADDED
 from everstep.trainer.weights import hf_files
 from everstep.trainer.weights.hf_names import Cut, hf_cuts
 

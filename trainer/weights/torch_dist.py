@@ -20,10 +20,10 @@ from torch.distributed.checkpoint.filesystem import _StorageInfo
 from everstep.elastic.checkpoint.manifest import StateKind
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER
 from everstep.ntp.layout.atoms import EXPERT, VOCAB_ROW, TensorSpec, Update
-from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.ntp.model.definition import OWN_OPTIONS
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.described import described
+from everstep.trainer.model.metadata import described
 from everstep.trainer.weights.hf_names import Cut
 from everstep.trainer.weights.megatron_flags import WITHOUT_FLAG, Flags, flags_of
 from everstep.trainer.weights.sources import Saved, Source

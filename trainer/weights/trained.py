@@ -17,7 +17,7 @@ from everstep.elastic.checkpoint.folder import read_manifest
 from everstep.elastic.checkpoint.manifest import Manifest
 from everstep.elastic.config.cluster import ParallelConfig
 from everstep.ntp.layout.atoms import TensorSpec
-from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.bridged import BRIDGE_MODEL
 from everstep.trainer.config.changes import with_staged
 from everstep.trainer.config.file import load
@@ -25,15 +25,15 @@ from everstep.trainer.config.hf import model_of
 from everstep.trainer.config.model import SIZES, ModelConfig
 from everstep.trainer.config.run import DataConfig, RunConfig, TrainConfig
 from everstep.trainer.config.script import ScriptConfig
-from everstep.trainer.model.described import described
-from everstep.trainer.model.mathematics import MEGATRON, VOCABULARY, softmax_rows
+from everstep.trainer.model.metadata import described
+from everstep.trainer.model.resume_invariants import MEGATRON, VOCABULARY, softmax_rows
 from everstep.trainer.model.revisions import revised
 from everstep.trainer.model.stage_record import of_checkpoint, stage_of
 from everstep.trainer.weights.bridge import bridged_config
+from everstep.trainer.weights.find_checkpoint import CONFIG, Place
 from everstep.trainer.weights.hf_config import hf_config
 from everstep.trainer.weights.megatron_model import hf_config_of, read_run_config, saved_settings
 from everstep.trainer.weights.megatron_tokenizer import Arguments, of_command_line
-from everstep.trainer.weights.places import CONFIG, Place
 from everstep.trainer.weights.sources import Saved, Source
 from everstep.trainer.weights.torch_dist import Megatron
 

@@ -17,7 +17,7 @@ from itertools import dropwhile, takewhile
 from typing import Any, Final
 
 from everstep.elastic.config.paths import located
-from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.hub import optional_file
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.data.conversations import open_marks

@@ -17,10 +17,10 @@ from everstep.health.classify import (
     classify,
 )
 from everstep.health.events import DeviceId, FailureEvent, FaultKind, Severity
+from everstep.health.formatting import GIST_CHARACTERS
 from everstep.health.heartbeat import Activity
 from everstep.health.policy import Deadline
 from everstep.health.probes.process import read_exit
-from everstep.health.words import GIST_CHARACTERS
 
 DEVICE = DeviceId(2, 5)
 

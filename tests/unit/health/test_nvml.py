@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.fake_nvml import (
+from benchmarks.lib.fake_nvml import (
     ACTION_EVENT,
     COMPILER,
     ECC_ERRORS,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from everstep.health.words import GIST_CHARACTERS, duration, gist
+from everstep.health.formatting import GIST_CHARACTERS, duration, gist
 
 PEER = "Connection closed by peer [127.0.0.1]:17273"
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
-from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.layout.model_metadata import ModelRefused
 
 _IDLE: Final = re.compile(
     r"_.*|.*_token_ids?|(torch_)?dtype|architectures|auto_map|transformers.*|unsloth.*|use_cache"

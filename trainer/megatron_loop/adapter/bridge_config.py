@@ -15,7 +15,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final, NoReturn
 
-from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.run import MOST_STEPS
 from everstep.trainer.megatron_loop.adapter import arguments, names
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around

@@ -16,7 +16,7 @@ from unittest.mock import patch
 import torch
 from torch import Tensor, nn
 
-from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.ntp.model.definition import FOR_GPUS
 from everstep.trainer.config.bridged import has_bridge
 

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from everstep.ntp.layout.guest_routes import Block, Box, boxes_of
 from everstep.ntp.sync.guest_link import Held
 from everstep.trainer.megatron_loop.errors import GuestUnfit
-from everstep.trainer.megatron_loop.regions import divide
+from everstep.trainer.megatron_loop.snapshot_layout import divide
 
 PRIVATE = (
     "megatron.core.distributed.param_and_grad_buffer:_ParamAndGradBucket.offset",

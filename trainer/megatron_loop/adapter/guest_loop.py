@@ -12,7 +12,7 @@ from typing import Any, Final, NoReturn, Protocol
 import torch
 from torch import Tensor
 
-from everstep.trainer.megatron_loop.adapter.guest_figures import Reports
+from everstep.trainer.megatron_loop.adapter.guest_metrics import Reports
 from everstep.trainer.megatron_loop.adapter.state import Progress, counters
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 

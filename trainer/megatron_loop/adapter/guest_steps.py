@@ -10,7 +10,7 @@ from unittest.mock import patch
 from torch import Tensor
 
 from everstep.trainer.megatron_loop.adapter.fewer_replicas_batch import Replicas
-from everstep.trainer.megatron_loop.adapter.guest_figures import Reports
+from everstep.trainer.megatron_loop.adapter.guest_metrics import Reports
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 
 PRIVATE = ("megatron.training.training:train_step",)

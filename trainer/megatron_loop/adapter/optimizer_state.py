@@ -21,7 +21,7 @@ from everstep.trainer.megatron_loop.adapter.fsdp_shards import (
     fsdp_shards,
     is_megatron_fsdp,
 )
-from everstep.trainer.megatron_loop.regions import WEIGHT, Form, Region, divide
+from everstep.trainer.megatron_loop.snapshot_layout import WEIGHT, Form, Region, divide
 from everstep.trainer.megatron_loop.state_entries import as_tensors, from_tensors
 
 PRIVATE = (

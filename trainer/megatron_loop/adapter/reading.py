@@ -20,7 +20,7 @@ from typing import Any, Final, NoReturn
 
 import torch
 
-from everstep.ntp.layout.description import ModelRefused
+from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.script import Script
 from everstep.trainer.megatron_loop.adapter import arguments, bridge_config, workarounds
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around

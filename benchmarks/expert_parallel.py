@@ -1,0 +1,59 @@
+"""What one lost device costs the large jobs of configs/ that have teams, and how long planning
+takes.
+
+python -m benchmarks.expert_parallel
+
+Throughput and memory are the planner's forecast. The time is that of the plan after the loss, with
+its digest and the moves of experts in all stages, which the controller makes for its journal.
+"""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from statistics import median
+
+from everstep.elastic.planning import ep_group_pace
+from everstep.elastic.planning.forecast import Forecast, forecast, stopped
+from everstep.elastic.planning.job_shape import home_devices
+from everstep.elastic.planning.planner import plan_generation
+from everstep.elastic.protocol.expert_moves import expert_moves
+from everstep.elastic.protocol.plan import Plan
+from everstep.trainer.config.file import load
+from everstep.trainer.model.job_shape import cluster_devices, element_bytes, job_shape
+
+CONFIGS = Path(__file__).parents[1] / "configs"
+JOBS = ("mixtral-8x7b", "deepseek-v3", "llama-3.1-405b")
+RUNS = 7
+
+
+def row(job: str) -> str:
+    """The figures of one job."""
+    config = load(CONFIGS / f"{job}.yaml", ())
+    shape, devices = job_shape(config), cluster_devices(config)
+    homes = home_devices(shape, devices)
+    lost = next(iter(homes))
+    ahead = forecast(shape, devices, [lost])
+    assert isinstance(ahead, Forecast), ahead
+    workers = {member.device: member for place, member in ahead.before.placement if place != lost}
+    seconds = []
+    for _ in range(RUNS):
+        situation = stopped(ahead.before, workers, homes)
+        ep_group_pace._team_costs.cache_clear()
+        began = time.perf_counter()
+        plan = plan_generation(shape, situation)
+        assert isinstance(plan, Plan) and plan.digest
+        for stage in range(plan.stages):
+            expert_moves(plan, stage)
+        seconds.append(time.perf_counter() - began)
+    before, after = (each / 1e9 for each in ahead.memory(element_bytes(config)))
+    return (
+        f"{job:16}{shape.workers:8}{ahead.after.throughput:12.1%}{before:8.1f}{after:7.1f} GB"
+        f"{median(seconds) * 1e3:8.0f} ms (at most {max(seconds) * 1e3:.0f})"
+    )
+
+
+if __name__ == "__main__":
+    print(f"{'job':16}{'devices':>8}{'throughput':>12}{'memory':>8}{'after':>7}{'planning':>14}")
+    for name in JOBS:
+        print(row(name), flush=True)

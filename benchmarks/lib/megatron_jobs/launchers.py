@@ -1,0 +1,135 @@
+"""Runs `pretrain.py` by a real command of everstep, torchrun or ft_launcher, on one host.
+
+The job runs on this machine's GPUs, or on emulated ones if it has none.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from importlib.util import find_spec
+from pathlib import Path
+
+from benchmarks.gpu_check.session import is_emulated
+from benchmarks.lib import common
+from benchmarks.lib.common import ROOT, command, line_count, read_lines, wait_for
+from benchmarks.lib.megatron_jobs.records import Records
+from benchmarks.lib.peers.offspring import no_offspring
+from benchmarks.lib.peers.systems import UNSHARED
+from everstep.trainer.launch import preflight
+
+SCRIPT = Path(__file__).with_name("pretrain.py")
+NVRX = ROOT / ".venv-nvrx"
+"""`make nvrx-install` puts nvidia-resiliency-ext here, since Megatron imports it where it can."""
+NEEDED = "megatron.training, which megatron-core has from 0.19 on (Python 3.12 or later)"
+MICROBATCHES = 4
+
+COMMON = """--bf16 --lr 0.0001 --lr-warmup-iters 2 --hidden-dropout 0.1 --attention-dropout 0.1
+--micro-batch-size 2 --eval-iters 0 --eval-interval 1000 --log-interval 1 --num-workers 0
+--no-one-logger --no-gradient-accumulation-fusion --no-masked-softmax-fusion"""
+TINY = """--num-layers 2 --hidden-size 32 --num-attention-heads 4 --seq-length 16
+--max-position-embeddings 16 --vocab-size 127"""
+WITH_ENGINE = "--use-distributed-optimizer --overlap-grad-reduce --overlap-param-gather"
+WITHOUT_ENGINE = "--transformer-impl local --no-persist-layer-norm --no-rope-fusion"
+"""With torch's Adam, stock Megatron cannot load a checkpoint of the distributed optimizer."""
+
+
+@dataclass(frozen=True, slots=True)
+class Launcher:
+    """`arguments` are Python's, for a job's folder; `flags` are the script's."""
+
+    name: str
+    arguments: Callable[[Path], Sequence[str]]
+    flags: str = ""
+    environment: Mapping[str, str] = field(default_factory=dict)
+    packages: Path | None = None
+
+
+def everstep(program: Sequence[str] = common.EVERSTEP, options: Sequence[str] = ()) -> Launcher:
+    """It has no spare. With the burn-in, the GPU of a killed rank would be tested for a minute."""
+    options = "--loop", "megatron", "--set", "health.burn_in='off'", *options
+    return Launcher(
+        "everstep", lambda folder: (*program, "megatron", *options, f"--run-dir={folder}/run")
+    )
+
+
+_RESTARTING = "--standalone", "--max-restarts=1", "--monitor-interval=0.05"
+EVERSTEP = everstep()
+TORCHRUN = Launcher(
+    "torchrun", lambda _: ("-m", "torch.distributed.run", *_RESTARTING), environment=UNSHARED
+)
+FT_LAUNCHER = Launcher(
+    "ft_launcher",
+    lambda _: (
+        *("-m", "nvidia_resiliency_ext.fault_tolerance.launcher", *_RESTARTING),
+        *("--workers-stop-timeout=1", "--ft-gpu-memory-poll-interval=0.1"),
+        "--ft-rank-section-timeouts=setup:600,step:180,checkpointing:420",
+    ),
+    flags="--enable-ft-package",
+    packages=NVRX,
+)
+
+
+def has_megatron_training() -> bool:
+    """Whether this Python can run the script."""
+    return find_spec("megatron.training") is not None
+
+
+def has_engine() -> bool:
+    """Whether this Python has Transformer Engine."""
+    return find_spec("transformer_engine") is not None
+
+
+def has_real_gpus() -> bool:
+    """Whether jobs run on real GPUs."""
+    return not is_emulated() and preflight.count_accelerators() != 0
+
+
+def kill_between_checkpoints(folder: Path, interval: int) -> str:
+    """Flags of a job that is killed when half the interval after its first checkpoint is done."""
+    kill_in, saved = interval + interval // 2 + 1, folder / "checkpoints"
+    return f"--save {saved} --load {saved} --save-interval {interval} --kill-in {kill_in}"
+
+
+def run(
+    launcher: Launcher,
+    folder: Path,
+    ranks: int,
+    *flags: str,
+    limit_seconds: float,
+    environment: Mapping[str, str] | None = None,
+) -> Records:
+    """Run a job to its end, and leave its files but for the checkpoints. Raises BenchmarkError."""
+    folder.mkdir(parents=True)
+    records, log = folder / "records.jsonl", folder / "log"
+    layers = WITH_ENGINE if has_engine() else WITHOUT_ENGINE
+    batch = f"--global-batch-size {2 * MICROBATCHES * ranks}"
+    words = " ".join([COMMON, layers, batch, launcher.flags, *flags]).split()
+    line = [sys.executable, *launcher.arguments(folder), f"--nproc-per-node={ranks}", str(SCRIPT)]
+    if preflight.count_accelerators() == 0:
+        line = [sys.executable, "-m", "tests.emulator", "--gpus", str(ranks), "--", *line]
+    path = filter(None, (os.environ.get("PYTHONPATH"), launcher.packages))
+    variables = {
+        "CUDA_DEVICE_MAX_CONNECTIONS": "1",
+        # Without the cache of bytecode, each restart would compile thousands of modules.
+        "PYTHONDONTWRITEBYTECODE": "",
+        "PYTHONPATH": os.pathsep.join(map(str, path)),
+        **launcher.environment,
+        **(environment or {}),
+    }
+
+    def describe() -> str:
+        return f"{launcher.name}: {line_count(records)} records"
+
+    try:
+        with (
+            no_offspring(),
+            command([*line, *words, f"--records={records}"], log, variables) as job,
+        ):
+            wait_for(job, log, describe, limit_seconds)
+    finally:
+        shutil.rmtree(folder / "checkpoints", ignore_errors=True)
+    return Records(read_lines(records))

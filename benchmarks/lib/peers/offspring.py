@@ -1,0 +1,32 @@
+"""Leave no process behind, whatever a launcher starts, detaches or abandons.
+
+torchrun gives each rank a session of its own, and nvidia-resiliency-ext starts monitors that detach
+themselves. The benchmark therefore adopts orphans (as a *subreaper*, Linux) and kills its children
+until no new one turns up.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+from collections.abc import Iterator
+
+from benchmarks.lib.common import children_of
+from everstep.elastic.linux.system_calls import adopt_orphans
+
+
+@contextlib.contextmanager
+def no_offspring() -> Iterator[None]:
+    """Kill every process that was started within the block, directly or not, at its end."""
+    adopt_orphans()
+    before = set(children_of(os.getpid()))
+    try:
+        yield
+    finally:
+        # The children of a killed process become ours: each round reaches one level deeper.
+        while new := set(children_of(os.getpid())) - before:
+            for pid in new:
+                os.kill(pid, signal.SIGKILL)
+            for pid in new:
+                os.waitpid(pid, 0)

@@ -1,0 +1,103 @@
+"""Recovery in this checkout beside that of an earlier commit, without and with shard_optimizer.
+
+`benchmarks.recovery --against COMMIT` runs it. The two versions run the same job alternately, each
+time in the other order. A run loses a worker to SIGKILL once in each phase of a step, and has no
+spare, so each loss changes the number of optimizer shards of a job that has any.
+"""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Sequence
+from dataclasses import dataclass
+from math import ceil
+from pathlib import Path
+from statistics import median
+
+from rich.table import Table
+
+from benchmarks.lib.common import ROOT, BenchmarkError, progress, scratch_folder
+from benchmarks.lib.everstep_recovery import PARTS, PHASES, REPLICAS, PhasedRecovery, measure
+from benchmarks.lib.faults import Strike
+from benchmarks.lib.samples import verdict
+
+OURS = "this checkout"
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """The job of `benchmarks.recovery` on two nodes, with other degrees."""
+
+    replicas: int
+    tensor: int
+    shards_optimizer: bool
+
+    @property
+    def settings(self) -> tuple[str, ...]:
+        """Overrides of that job's."""
+        return (
+            f"cluster.devices_per_node={self.replicas * self.tensor // REPLICAS}",
+            f"parallel.replicas={self.replicas}",
+            f"train.global_batch_size={max(8, 2 * self.replicas)}",
+            f"train.shard_optimizer={str(self.shards_optimizer).lower()}",
+        )
+
+    @property
+    def most_ratio(self) -> float:
+        """The target for its median recovery, over that of the other commit."""
+        return 1.5 if self.shards_optimizer else 1.0
+
+
+JOBS = {
+    "tp2-dp2": Job(2, 2, False),
+    "tp4-dp2": Job(2, 4, False),
+    # After a loss every replica holds all of the state, where there were two shards.
+    "tp2-dp4-sharded": Job(4, 2, True),
+    # After a loss three shards are cut into two, and one replica is a guest.
+    "tp1-dp6-sharded": Job(6, 1, True),
+}
+
+
+def compare(commit: str, names: Sequence[str], runs: int, limit_seconds: float) -> Table:
+    """Strike each version of each job at least `runs` times."""
+    rounds = ceil(runs / len(PHASES))
+    title = f"Seconds from SIGKILL to the next committed step, medians of {rounds * len(PHASES)}"
+    table = Table("job", "version", *PARTS, "total", "ratio", "target", title=title)
+    with scratch_folder() as scratch:
+        checkouts = {commit: _export(commit, scratch / "checkout"), OURS: ROOT}
+        for name in names:
+            job = JOBS[name]
+            found: dict[str, list[PhasedRecovery]] = {version: [] for version in checkouts}
+            for number in range(rounds):
+                for version in reversed(checkouts) if number % 2 else checkouts:
+                    progress(f"{name}, {version}: run {number + 1} of {rounds}")
+                    found[version] += measure(
+                        Strike.SIGKILL,
+                        REPLICAS * job.tensor,
+                        len(PHASES),
+                        scratch / f"{name}-{number}-{version == OURS}",
+                        limit_seconds,
+                        job.settings,
+                        checkouts[version],
+                    )
+            theirs, ours = map(_medians, found.values())
+            ratio = ours[-1] / theirs[-1]
+            judged = f"{ratio:.2f}", f"{job.most_ratio:g}: {verdict(ratio, job.most_ratio)}"
+            table.add_row(name, commit, *(f"{each:.3f}" for each in theirs))
+            table.add_row("", OURS, *(f"{each:.3f}" for each in ours), *judged)
+    return table
+
+
+def _export(commit: str, folder: Path) -> Path:
+    folder.mkdir()
+    archive = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, check=False)
+    if archive.returncode:
+        raise BenchmarkError(f"git cannot export {commit}: {archive.stderr.decode().strip()}")
+    subprocess.run(["tar", "-x"], cwd=folder, input=archive.stdout, check=True)
+    return folder
+
+
+def _medians(found: Sequence[PhasedRecovery]) -> list[float]:
+    """Of each part, and last of the whole recovery."""
+    rows = ((*each.parts, each.recovery.seconds) for each in found)
+    return [median(column) for column in zip(*rows, strict=True)]

@@ -1,0 +1,117 @@
+"""A real job with faults, and the same failures in the simulator, at the costs that the job had.
+
+Four CPU workers lose single workers and a node, get them back, and have one quarantined. Their
+work is a wait in proportion to their shard (`benchmarks.lib.waiting_devices`), as they share the
+cores. `python -m benchmarks.simulate` prints the comparison.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from itertools import groupby
+from math import inf
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from benchmarks.lib.common import DEMO_CONFIG, read_lines, run_everstep
+from everstep.elastic.run_files.time_breakdown import Entry, State, ledger_of
+from everstep.elastic.simulation.engine import simulate
+from everstep.elastic.simulation.failures import DAY, Failure
+from everstep.elastic.simulation.scenario import Policy, Scenario
+from everstep.trainer.cli.simulate_runs import calibrate
+from everstep.trainer.config.file import load
+from everstep.trainer.model.job_shape import job_shape
+
+SETTINGS = (
+    *("cluster.devices_per_node=2", "cluster.tensor_across_nodes=false", "parallel.tensor=2"),
+    *("model.num_layers=1", "model.hidden_size=32", "model.ffn_hidden_size=64"),
+    *("model.num_attention_heads=4", "model.num_query_groups=2", "train.seq_length=4"),
+    *("train.global_batch_size=96", "train.micro_batch_size=48"),
+    *("train.weights_digest_every=0", "train.steps=70"),
+)
+FAULTS: list[dict[str, Any]] = [
+    dict(zip(("at_step", "phase", "kind", "target", "heal_at_step"), each, strict=True))
+    for each in (
+        (10, "backward", "sigkill", {"replica": 1, "slot": 1}, 30),
+        (20, "forward", "segfault", {"replica": 0, "slot": 0}, 36),
+        (44, "backward", "sigkill", {"node": 1}, 54),
+        (62, "grad_sync", "raise", {"replica": 0, "slot": 1}, 0),
+    )
+]
+WAITING = ("-c", "from benchmarks.lib.waiting_devices import main; main()")
+
+Degrees = tuple[tuple[int, int], ...]
+
+
+class Course(NamedTuple):
+    """Each new set of degrees, as in a `Layout`, and the goodput."""
+
+    degrees: list[Degrees]
+    goodput: float
+
+
+def record(run_dir: Path) -> None:
+    """Run the job, which takes two and a half minutes."""
+    run_everstep(DEMO_CONFIG, SETTINGS, FAULTS, run_dir, program=WAITING)
+
+
+def replay(run_dir: Path) -> tuple[Course, Course]:
+    """The real course of the job, and the simulated one.
+
+    The simulator is given only the times at which GPUs failed and returned, and the mean costs. It
+    has no startup, so the real one is added to its wall time.
+    """
+    config = load(DEMO_CONFIG, SETTINGS)
+    journal, steps = read_lines(run_dir / "journal.jsonl"), read_lines(run_dir / "steps.jsonl")
+    seconds, costs = ledger_of(journal, steps).seconds(), calibrate(run_dir)
+    wall, startup, node = sum(seconds.values()), costs["restart"], config.cluster.devices_per_node
+    scenario = Scenario(
+        job_shape(config),
+        domain=node,
+        node=node,
+        days=(wall - startup) / DAY,
+        # The run's goodput is relative to its own steps, and not to Megatron's.
+        costs=costs | {"everstep_ratio": 1.0},
+    )
+    failures = _failures(journal, journal[0]["at"] + startup, node)
+    result = simulate(scenario, failures, [Policy.EVERSTEP], timeline=True)[Policy.EVERSTEP]
+    plans = (each["degrees"] for each in journal if each["event"] == "plan")
+    real = (tuple(sorted(Counter(row[0] for row in rows).items(), reverse=True)) for rows in plans)
+    simulated = (layout.degrees for _, layout in result.timeline)
+    return (
+        Course(_changes(real), seconds[State.PRODUCTIVE] / wall),
+        Course(_changes(simulated), result.seconds["training"] / wall),
+    )
+
+
+def _failures(journal: Sequence[Entry], began: float, node: int) -> list[Failure]:
+    """A GPU is out from its fault until it has a new worker and no quarantine. Faults that one plan
+    answers, such as those of a node's workers, count as simultaneous."""
+    failures, first = [], 0.0
+    for place, entry in enumerate(journal):
+        if entry["event"] == "plan":
+            first = 0.0
+        elif entry["event"] == "failure":
+            first = first or entry["fault_at"] or entry["detected_at"]
+            host, index = map(int, re.findall(r"\d+", entry["device"]))
+            back = _return_of(entry, journal[place:])
+            failures.append(Failure(first - began, host * node + index, 1, back - first))
+    return sorted(failures)
+
+
+def _return_of(failure: Entry, later: Iterable[Entry]) -> float:
+    device, released = failure["device"], 0.0
+    for entry in later:
+        if entry["event"] == "quarantined" and entry["device"] == device:
+            released = entry["release_at"]
+        elif entry["event"] == "workers_ready":
+            others = set(entry["ready"]) - {failure["member"]}
+            if any(member.startswith(f"{device}#") for member in others):
+                return float(max(released, entry["at"]))
+    return inf
+
+
+def _changes(degrees: Iterable[Degrees]) -> list[Degrees]:
+    return [each for each, _ in groupby(degrees)]

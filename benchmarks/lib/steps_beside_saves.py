@@ -1,0 +1,175 @@
+"""Training steps while a checkpoint is saved, and the same number of them while none is.
+
+The ranks train `benchmarks.lib.bare_model`, and save with everstep's saver, as its workers do: the
+copy goes on beside forward and backward, and the update waits for it. Each save is sealed, as a
+controller would have it. A save lasts as many steps as it takes, and as many follow without one. So
+what else slows the machine strikes both alike.
+
+Writers share the cores with the training here, which costs steps whatever they do. How much, is
+known from the processor time of the least that a save can be: a copy of the share, its checksum,
+and a plain write. With enough cores that would cost no step. `sleep_seconds` simulates them:
+writers sleep for so long instead of writing.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import partial
+from multiprocessing.connection import Connection
+from pathlib import Path
+from unittest.mock import patch
+
+import torch
+import torch.distributed as dist
+from xxhash import xxh3_64
+
+from benchmarks.lib.bare_model import BareModel, layout_of, new_groups
+from benchmarks.lib.rank_saver import WRITER_SECONDS, RankSaver, share_of
+from benchmarks.lib.ranks import give
+from benchmarks.lib.turns import processor_seconds
+from everstep.elastic.protocol.messages import Sealed, ShareWritten
+from everstep.trainer.checkpoint.chunk_file import StateRegion
+from everstep.trainer.checkpoint.saved_job import SlotState
+from everstep.trainer.checkpoint.staging import new_memory
+from everstep.trainer.checkpoint.writer import WriteManifest, Writer, WriteShare, Written
+from everstep.trainer.config.run import RunConfig
+
+WARM_UP_STEPS = 3
+TIMEOUT = timedelta(minutes=5)
+
+
+@dataclass(frozen=True, slots=True)
+class Round:
+    """`steps` steps while a checkpoint was saved, and as many without, on one rank, in seconds.
+
+    `written` is the processor time of the rank's writer.
+    """
+
+    steps: int
+    saving: float
+    calm: float
+    written: float
+
+
+@dataclass(frozen=True, slots=True)
+class Rounds:
+    """What a rank did; `least` is the processor time that a save of its share takes at least."""
+
+    rounds: list[Round]
+    least: float
+
+
+def by_round(ranks: Sequence[Rounds]) -> list[tuple[Round, ...]]:
+    """What all ranks did in each round."""
+    return list(zip(*(rank.rounds for rank in ranks), strict=True))
+
+
+def step_beside_saves(
+    connection: Connection,
+    rank: int,
+    size: int,
+    _address: str,
+    payload: str,
+    rounds: int,
+    seconds: float,
+    sleep_seconds: float | None,
+) -> None:
+    """One rank: give its `Rounds`, of which none begins after `seconds`."""
+    deadline = time.monotonic() + seconds
+    config = RunConfig.model_validate_json(payload)
+    # To be forked before this process has threads.
+    writer = Writer(new_memory(), WRITER_SECONDS)
+    carry_out = writer.carry_out if sleep_seconds is None else partial(_sleep, sleep_seconds)
+    with patch.object(writer, "carry_out", carry_out):
+        store = dist.FileStore(str(Path(config.checkpoint.location) / "store"), size)
+        dist.init_process_group("gloo", store=store, rank=rank, world_size=size)
+        layout, parallel = layout_of(config), config.parallel
+        slot = layout.slots()[rank]
+        tensor_group, data_group = new_groups(parallel.tensor, parallel.replicas, slot, TIMEOUT)
+        model = BareModel(config, slot, tensor_group)
+        state = SlotState(model.state.shards, model.state.persistent)
+        saver = RankSaver(config, layout, slot, state, writer)
+        training = _Training(model, data_group, saver, writer.pid or 0)
+        training.step_until(lambda: training.step >= WARM_UP_STEPS)
+        # The first save, after which all memory has been used, counts as warm-up too.
+        training.measure(0)
+        measured = [training.measure(1)]
+        while len(measured) < rounds and training.all_find(time.monotonic() < deadline):
+            measured.append(training.measure(len(measured) + 1))
+    share = share_of(config, layout, slot, state)
+    least = _least_seconds(share, Path(config.checkpoint.location) / f"least{rank}")
+    give(connection, Rounds(measured, least))
+
+
+def _sleep(seconds: float, order: WriteShare | WriteManifest, _timeout_seconds: float) -> Written:
+    """Stands for `Writer.carry_out`."""
+    if isinstance(order, WriteShare):
+        time.sleep(seconds)
+    return Written(0)
+
+
+class _Training:
+    """The training of one rank, and its saver, whose writer is the process `writer`."""
+
+    def __init__(
+        self, model: BareModel, data_group: dist.ProcessGroup, saver: RankSaver, writer: int
+    ) -> None:
+        self.step = 0
+        self._model, self._data_group = model, data_group
+        self._saver = saver
+        self._writer = writer
+
+    def measure(self, number: int) -> Round:
+        """Step while a checkpoint is saved, and then without."""
+        first, used, began = self.step, processor_seconds(self._writer), time.perf_counter()
+        self._save(number)
+        saved, written = time.perf_counter(), processor_seconds(self._writer) - used
+        steps, last = self.step - first, 2 * self.step - first
+        self.step_until(lambda: self.step >= last)
+        return Round(steps, saved - began, time.perf_counter() - saved, written)
+
+    def step_until(self, is_over: Callable[[], bool]) -> None:
+        """Step until it is over on all ranks, which they find out with a vote in each step."""
+        while True:
+            self._model.compute_gradients(self.step)
+            dist.all_reduce(self._model.gradients, group=self._data_group)
+            self._saver.wait_for_copy()
+            self._model.apply_gradients(self.step)
+            self.step += 1
+            if self.all_find(is_over()):
+                return
+
+    def all_find(self, so: bool) -> bool:
+        """Whether all ranks find something to be so."""
+        others = torch.tensor(float(not so))
+        dist.all_reduce(others)
+        return not others
+
+    def _save(self, number: int) -> None:
+        self._saver.begin(number)
+        self.step_until(lambda: self._saver.has_report)
+        self._saver.expect(ShareWritten)
+        seals = dist.get_rank() == 0
+        if seals:
+            self._saver.seal(number)
+        self.step_until(lambda: not seals or self._saver.has_report)
+        if seals:
+            self._saver.expect(Sealed)
+
+
+def _least_seconds(share: tuple[StateRegion, ...], path: Path) -> float:
+    """Processor time of copying, checking and writing the values of a share."""
+    used = [region.values.clone() for region in share]
+    began = time.process_time()
+    with path.open("wb", buffering=0) as file:
+        checksum = xxh3_64()
+        for copy, region in zip(used, share, strict=True):
+            data = copy.copy_(region.values).numpy().data
+            checksum.update(data)
+            file.write(data)
+        os.fsync(file.fileno())
+    return time.process_time() - began

@@ -1,0 +1,76 @@
+"""Runs the worker's resharding on moves that no controller planned, and counts its messages."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+
+from everstep.ntp.comm.acked_exchange import MARK_TAG
+from everstep.ntp.layout.atoms import TensorSpec
+from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
+from everstep.ntp.reshard.chunks import TransferLimits
+from everstep.ntp.reshard.plan import ReshardPlan
+from everstep.trainer.step.resharding import Resharding, StageStates
+from everstep.trainer.step.shard_state import ShardState
+
+CPU = torch.device("cpu")
+
+
+class CountingGroup:
+    """Counts the `messages` to each rank and the bytes `received`, without confirmations."""
+
+    def __init__(self, group: Any) -> None:
+        self._group, self.messages, self.received = group, Counter[int](), 0
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._group, name)
+
+    def send(self, tensors: list[torch.Tensor], peer: int, tag: int) -> Any:
+        """Count, and delegate."""
+        if tag < MARK_TAG:
+            self.messages[peer] += 1
+        return self._group.send(tensors, peer, tag)
+
+    def recv(self, tensors: list[torch.Tensor], peer: int, tag: int) -> Any:
+        """Count, and delegate."""
+        self.received += tensors[0].nbytes * (tag < MARK_TAG)
+        return self._group.recv(tensors, peer, tag)
+
+
+class Exchange:
+    """Receives, in float32, what `slot` lacks for the layout `target` beside what it `held`."""
+
+    def __init__(
+        self,
+        moves: ReshardPlan,
+        target: ParallelLayout,
+        slot: SlotRef,
+        ranks: Mapping[SlotRef, int],
+        group: Any,
+        specs: Sequence[TensorSpec],
+        held: ShardState | None,
+        limits: TransferLimits,
+    ) -> None:
+        self.group = CountingGroup(group)
+        groups: Any = SimpleNamespace(meeting=self.group)
+        plan: Any = SimpleNamespace(
+            moves_of=lambda _: moves,
+            meeting_ranks=lambda _: ranks,
+            layout=target,
+            recuts=False,
+            experts=None,
+        )
+        layout = target.replica(slot.replica)
+        self._state = ShardState(specs, layout, slot.slot, torch.float32, CPU, persistent=())
+        had, wanted = StageStates(0, [held]) if held else None, StageStates(0, [self._state])
+        self._changes = Resharding(groups, limits, torch.float32, CPU).exchange(plan, had, wanted)
+
+    def complete(self) -> ShardState:
+        """The next state. That uses up the one that was held, if it differs."""
+        for change in self._changes:
+            change.complete()
+        return self._state

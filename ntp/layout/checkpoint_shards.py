@@ -1,0 +1,38 @@
+"""Which rank writes which elements of a checkpoint, of the state that every replica holds.
+
+Any replica could write any of that state. Each one writes an equal part of the tensor-parallel
+tensors, from the ranks that hold these atoms at the replica's degree, so all nodes write about as
+many bytes. Replicated tensors are small, and each is written whole by one rank.
+
+The shares follow from the layout alone, so ranks need not agree on them when they save.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from everstep.ntp.layout.atoms import TensorSpec
+from everstep.ntp.layout.buckets import atom_box
+from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
+from everstep.ntp.layout.guest_routes import Box
+from everstep.ntp.layout.optimizer_shards import Part, atoms_of_part
+from everstep.ntp.layout.ranges import merged
+
+
+def share(
+    specs: Sequence[TensorSpec], layout: ParallelLayout, writer: SlotRef
+) -> dict[str, list[Box]]:
+    """For each tensor, the boxes of which `writer` writes the elements that it holds.
+
+    `specs` are those of one stage, the same for all slots. Raises ValueError if the writer's
+    replica is not in the layout.
+    """
+    place = layout.replicas.index(layout.replica(writer.replica))
+    within = atoms_of_part(specs, layout.homes, Part(place, len(layout.replicas)))
+    boxes = {e.name: [atom_box(e, run) for run in merged(within.get(e.name, ()))] for e in specs}
+    slots = layout.slots()
+    replicated = [spec for spec in specs if spec.axis is None]
+    for number, spec in enumerate(replicated):
+        if slots[number % len(slots)] == writer:
+            boxes[spec.name].append(Box((0,) * len(spec.shape), spec.shape))
+    return boxes

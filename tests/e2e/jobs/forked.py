@@ -1,0 +1,176 @@
+"""The command line in processes that are forked with all of its imports.
+
+Within `tests.emulator.environment.emulated_gpus`, the workers have emulated GPUs.
+
+The imports take most of the time of a small job. What a launcher does then is the product's own
+code; only its fork server is forked, too, in the place of being started.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import socket
+import sys
+import tempfile
+import traceback
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import cache
+from importlib.util import find_spec
+from multiprocessing.connection import Connection
+from pathlib import Path
+from unittest.mock import patch
+
+from everstep.elastic.agent import fork_server, spawn
+from everstep.elastic.linux.system_calls import adopt_orphans, end_with
+from everstep.trainer.cli.main import app
+from everstep.trainer.inspection.model import reply
+from everstep.trainer.model import in_subprocess
+from tests.emulator.environment import ENGINE, GPUS, TRANSFORMER_ENGINE
+from tests.gpu.stock_megatron import bridge
+
+
+def server() -> spawn.ForkServer:
+    """Forks processes that have all that a job imports, and emulated GPUs if the environment asks
+    for them at this moment. It ends with this process."""
+    has_engine = bool(os.environ.get(TRANSFORMER_ENGINE))
+    return _server(GPUS in os.environ, has_engine, bridge.is_wanted())
+
+
+@cache
+def _server(is_emulated: bool, has_engine: bool, has_bridge: bool) -> spawn.ForkServer:
+    preload = ("everstep.trainer.step.preload", "everstep.trainer.cli.launch", __name__)
+    preload += ("everstep.trainer.step.script_preload",)
+    if is_emulated and find_spec("megatron.training"):
+        preload += ("everstep.trainer.megatron_loop.preload", "tests.gpu.stock_megatron.help_texts")
+    if is_emulated:
+        # Ranks that run a function of a test would each take a second to import the last two.
+        preload = ("tests.emulator.preload", *preload, "pytest", "hypothesis.strategies")
+    if has_bridge:
+        preload = (*bridge.MODULES, *preload)
+    # A fork server takes the path of this process, and not PYTHONPATH.
+    path = [*bridge.FOLDERS * has_bridge, *sys.path, *[ENGINE] * has_engine]
+    with patch.object(sys, "path", [*map(str, path)]):
+        return spawn.ForkServer(preload, Path(tempfile.mkdtemp()) / "fork_server.log")
+
+
+def run_everstep(
+    arguments: Sequence[str], log: Path, patches: Sequence[Callable[[], None]] = ()
+) -> tuple[int, tuple[str, ...]]:
+    """Run ``everstep ARGUMENTS``; returns its exit code, and the commands that it left running.
+
+    `patches` are called before the launcher is forked, so what they change holds in all workers.
+    """
+    here = (dict(os.environ), str(Path.cwd()), patches)
+    process = server().start(_run, log.with_suffix(".runner"), list(arguments), str(log), *here)
+    try:
+        ended: tuple[int, tuple[str, ...]] = process.connection.recv()
+        return ended
+    finally:
+        process.kill()
+        process.join()
+        process.connection.close()
+
+
+def _run(
+    connection: Connection,
+    arguments: list[str],
+    log: str,
+    environment: Mapping[str, str],
+    folder: str,
+    patches: Sequence[Callable[[], None]],
+) -> None:
+    """Whatever the launcher leaves behind becomes a child of this process."""
+    os.environ.clear()
+    os.environ.update(environment)
+    os.chdir(folder)
+    for each in patches:
+        each()
+    adopt_orphans()
+    _, status = os.waitpid(start(arguments, Path(log)), 0)
+    connection.send((os.waitstatus_to_exitcode(status), left_over()))
+
+
+def start(arguments: list[str], log: Path) -> int:
+    """Fork ``everstep ARGUMENTS``, which ends with this process; returns its process id."""
+    parent, launcher = os.getpid(), os.fork()
+    if launcher:
+        return launcher
+    end_with(parent)
+    for number in fork_server.MANAGERS_SIGNALS:
+        signal.signal(number, signal.SIG_DFL)
+    os.setsid()
+    output = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+    os.dup2(output, 1)
+    os.dup2(output, 2)
+    control, theirs = socket.socketpair()
+    launcher = os.getpid()
+    server = os.fork()
+    if server == 0:
+        os.dup2(theirs.fileno(), 3)
+        os.closerange(4, 1000)
+        fork_server.main(3, launcher, ())
+    theirs.close()
+
+    in_subprocess._ask = reply_without_gpus
+    begin = spawn.ForkServer.__init__
+
+    def adopt(self: spawn.ForkServer, preload: tuple[str, ...], log: Path) -> None:
+        # If this one ends, the next one is started as in the product.
+        spawn.ForkServer.__init__ = begin  # type: ignore[method-assign]
+        adopt_orphans()
+        self.control, self._process = control, Forked(server)  # type: ignore[assignment]
+
+    spawn.ForkServer.__init__ = adopt  # type: ignore[method-assign]
+    status = 1
+    try:
+        app(arguments)
+    except SystemExit as exit:
+        status = exit.code if isinstance(exit.code, int) else 1
+    except BaseException:
+        traceback.print_exc()
+    finally:
+        # A run that finds its job complete has no use for it, and does not end it.
+        with contextlib.suppress(ProcessLookupError, ChildProcessError):
+            os.kill(server, signal.SIGKILL)
+            os.waitpid(server, 0)
+        sys.stdout.flush()
+        os._exit(status)
+
+
+def reply_without_gpus(function: str, question: bytes, *_: str) -> bytes:
+    """What `apart` asks a new process for, from this one, which has the imports."""
+    with patch.dict(os.environ, CUDA_VISIBLE_DEVICES=""):
+        return reply(function, question)
+
+
+def descendants(pid: int) -> Iterator[int]:
+    """All processes below this one, nearest first."""
+    with contextlib.suppress(OSError):
+        for thread in Path(f"/proc/{pid}/task").iterdir():
+            for child in (thread / "children").read_text().split():
+                yield int(child)
+                yield from descendants(int(child))
+
+
+def left_over() -> tuple[str, ...]:
+    """The commands of all processes below this one but those that are ending."""
+    commands = []
+    for pid in descendants(os.getpid()):
+        with contextlib.suppress(OSError):
+            commands.append(Path(f"/proc/{pid}/cmdline").read_text().replace("\0", " "))
+    return tuple(filter(None, commands))
+
+
+class Forked:
+    """What `subprocess.Popen` offers of a fork server that was forked instead of started."""
+
+    def __init__(self, pid: int) -> None:
+        self.pid = pid
+
+    def kill(self) -> None:
+        os.kill(self.pid, signal.SIGKILL)
+
+    def wait(self) -> int:
+        return os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])

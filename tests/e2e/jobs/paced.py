@@ -1,0 +1,46 @@
+"""The command ``everstep``, with workers that leave the cores alone for most of a step, as they do
+where a GPU computes.
+
+It is for jobs that train until a test has seen enough. At full speed such a job takes all cores
+from whatever the test waits for, and from the tests beside it.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from multiprocessing.connection import Connection
+from pathlib import Path
+from unittest.mock import patch
+
+from everstep.elastic.agent.processes import WorkerSpec
+from everstep.trainer.cli import main as commands
+from everstep.trainer.launch import run_spec
+from everstep.trainer.step.worker_entry import worker_main
+
+DEVICE_SECONDS = 0.2
+_ROOT = str(Path(__file__).parents[3])
+PACED = (
+    sys.executable,
+    "-c",
+    f"import sys; sys.path[0] = {_ROOT!r}; from {__name__} import main; main()",
+)
+
+
+def main() -> None:
+    """Carry the command line out."""
+    with patch.object(run_spec, "worker_main", _worker):
+        commands.main()
+
+
+def _worker(connection: Connection, spec: WorkerSpec) -> None:
+    from everstep.trainer.step.loop import StepLoop
+
+    take_step = StepLoop._step
+
+    def step(loop: StepLoop) -> None:
+        time.sleep(DEVICE_SECONDS)
+        take_step(loop)
+
+    with patch.object(StepLoop, "_step", step):
+        worker_main(connection, spec)

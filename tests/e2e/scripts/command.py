@@ -1,0 +1,28 @@
+"""Runs ``everstep megatron`` with the imports done."""
+
+import json
+
+from tests.e2e.jobs.forked import run_everstep
+from tests.e2e.jobs.launcher import Run
+
+
+def run_script(folder, *line, faults=(), patches=(), digests=True):
+    """`line`: options, script and arguments, of which each text may have several. `digests` of the
+    weights in each step are a setting of everstep's loop, and so choose that loop."""
+    folder.mkdir(exist_ok=True)
+    words = [word for part in line for word in str(part).split()]
+    if faults:
+        (folder / "faults.yaml").write_text(json.dumps(faults))
+        words = ["--faults", str(folder / "faults.yaml"), *words]
+    (log := folder / "everstep.log").unlink(missing_ok=True)
+    patient = ("--set", "health.quiesce_timeout_seconds=20")
+    if digests:
+        words = ["--set", "train.weights_digest_every=1", *words]
+    arguments = ["megatron", "--run-dir", str(folder / "run"), *patient, *words]
+    code, left = run_everstep(arguments, log, patches)
+    return Run(folder / "run", code, log.read_text(), left)
+
+
+def kill(step, phase, replica, slot, **more):
+    target = {"replica": replica, "slot": slot}
+    return {"at_step": step, "phase": phase, "kind": "sigkill", "target": target, **more}

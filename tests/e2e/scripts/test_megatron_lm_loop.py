@@ -1,0 +1,137 @@
+"""Which loop a script of Megatron-LM gets, and its job on Megatron's loop, on a host without GPUs.
+
+These tests need Megatron-LM's package, which `make conda-test` has.
+"""
+
+import os
+import shutil
+import subprocess
+import sys
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+import yaml
+
+from tests.e2e.scripts.command import run_script
+from tests.e2e.scripts.test_megatron_lm import BASE, SCRIPT, STEPS
+
+pytestmark = pytest.mark.skipif(not find_spec("megatron.training"), reason="megatron-core is old")
+
+ROOT = Path(__file__).parents[3]
+OLDEST = ROOT / ".venv-oldest"
+"""The oldest megatron-core that is supported, as `make conda-test` installs it."""
+SGD = "--optimizer sgd"
+
+
+def job_in(output):
+    return yaml.safe_load(output[output.index("\njob: ") :])
+
+
+def dry_run(folder, options, *flags):
+    run = run_script(folder, "--dry-run", options, SCRIPT, BASE, *flags, digests=False)
+    assert run.exit_code == 0 and not (run.directory / "journal.jsonl").exists(), run.output
+    return job_in(run.output), run.output
+
+
+def test_flags_that_need_gpus_and_kernels_become_a_job(tmp_path):
+    job, output = dry_run(
+        tmp_path,
+        "--nnodes 5 --nproc-per-node 8 --set cluster.spare_devices=8",
+        """--tensor-model-parallel-size 2 --pipeline-model-parallel-size 2 --sequence-parallel
+        --context-parallel-size 2 --num-experts 8 --expert-model-parallel-size 4 --bf16
+        --expert-tensor-parallel-size 1 --disable-bias-linear --moe-grouped-gemm --fp8-format e4m3
+        --use-distributed-optimizer --num-distributed-optimizer-instances 2 --qk-clip
+        --train-samples 100 --step-batch-size-schedule 0:4,96:8,288:16 --enable-ft-package""",
+        f"--save {tmp_path}/new --save-interval 3 --load {tmp_path}/old --ckpt-step 5",
+        f"--tensorboard-dir {tmp_path}/curves",
+    )
+    assert "# the job runs on Megatron's loop, as that is the default on GPUs" in output
+    assert "# if a GPU is lost, spares take the lost ranks" in output
+    assert "# --enable-ft-package: switched off" in output
+    assert job["script"]["loop"] == "megatron" and job["script"]["world_size"] == 32
+    assert job["parallel"] == {"tensor": 2, "pipeline": 2, "replicas": 8}
+    assert (job["megatron"]["context"], job["megatron"]["replicas_together"]) == (2, 4)
+    assert job["megatron"]["load"] == {"folder": f"{tmp_path}/old", "step": 5}
+    ramp = [{"samples": 4, "steps": 2}, {"samples": 8, "steps": 2}]
+    assert (job["train"]["steps"], job["train"]["batch_ramp"]) == (9, ramp)
+    assert job["checkpoint"].items() >= {"location": f"{tmp_path}/new", "every_steps": 3}.items()
+    assert not any((tmp_path / name).exists() for name in ("new", "curves"))
+
+
+def test_without_a_number_of_gpus_it_is_the_smallest_job(tmp_path):
+    flags = "--pipeline-model-parallel-size 2 --context-parallel-size 2 --use-tp-pp-dp-mapping"
+    job, output = dry_run(tmp_path, "--loop megatron", STEPS, flags)
+    assert job["parallel"]["replicas"] == job["megatron"]["adjacent_replicas"] == 2
+    assert job["checkpoint"]["every_seconds"] is None and "there is no --save" in output
+
+
+def test_a_dry_run_says_what_a_lost_gpu_costs_and_what_forbids_a_guest(tmp_path):
+    options = "--nproc-per-node 8 --set megatron.damaged_replicas=guest"
+    flags = STEPS, "--tensor-model-parallel-size 4"
+    job, output = dry_run(tmp_path, options, *flags)
+    assert job["script"]["fallback"] and "1 guest at TP3" in output
+    assert "# on this machine, --transformer-impl transformer_engine needs" in output
+    _, output = dry_run(tmp_path, options, *flags, "--bf16 --fp8-format hybrid")
+    assert "there is no guest: --fp8-recipe delayed" in output
+
+
+def test_a_setting_of_eversteps_loop_gets_that_loop(tmp_path):
+    job, output = dry_run(tmp_path, "--set train.dtype=float64", STEPS)
+    assert "loop" not in job["script"] and "does not take --set train.dtype" in output
+
+
+def test_a_run_that_has_begun_stays_on_its_loop(tmp_path):
+    (tmp_path / "run").mkdir()
+    (tmp_path / "run/steps.jsonl").write_text('{"step": 0}\n')
+    (tmp_path / "run/config.yaml").write_text("script: {loop: megatron}")
+    job, output = dry_run(tmp_path, "", STEPS)
+    assert job["script"]["loop"] == "megatron" and "run began on it" in output
+
+
+@pytest.mark.parametrize(
+    ("options", "flags", "words"),
+    [
+        ("", SGD, "has no GPUs; on GPUs, Megatron's own loop takes any flags"),
+        ("--loop megatron", SGD, "Megatron's loop runs on GPUs"),
+        ("--dry-run", "--flag-of-a-fork", "unrecognized arguments: --flag-of-a-fork"),
+        ("--loop megatron --nproc-per-node 3", "--tensor-model-parallel-size 2", "multiple of 2"),
+    ],
+)
+def test_a_job_that_cannot_run_is_refused_once(tmp_path, options, flags, words):
+    run = run_script(tmp_path, options, SCRIPT, BASE, STEPS, flags, digests=False)
+    assert run.exit_code == 2 and run.output.count(words) == 1, run.output
+
+
+def test_a_script_that_calls_everstep_train_is_for_eversteps_loop(tmp_path):
+    text = "import everstep; everstep.train(model=0, data=0, loss=0, config={})"
+    (tmp_path / "mine.py").write_text(text)
+    run = run_script(tmp_path, "--loop megatron", tmp_path / "mine.py", digests=False)
+    assert run.exit_code == 2 and "everstep.train, which needs --loop everstep" in run.output
+
+
+ON_THE_OLDEST = """
+from megatron.core import package_info
+from megatron.training import pretrain
+from megatron.training.arguments import parse_and_validate_args
+
+def own_flags(parser):
+    parser.add_argument("--flag-of-a-fork", action="store_true")
+    return parser
+
+assert package_info.MINOR == 19
+parse_and_validate_args(own_flags, args_defaults={"tokenizer_type": "NullTokenizer"})
+pretrain(None, None, None, None)
+"""
+
+
+@pytest.mark.skipif(not OLDEST.exists(), reason="make conda-test installs it")
+def test_the_oldest_megatron_beside_a_script_is_used_and_has_all_names(tmp_path):
+    shutil.copytree(OLDEST / "megatron", tmp_path / "megatron")
+    (tmp_path / "pretrain.py").write_text(ON_THE_OLDEST)
+    line = f"megatron --dry-run {tmp_path}/pretrain.py {BASE} {STEPS} --flag-of-a-fork"
+    environment = os.environ | {"PYTHONPATH": str(ROOT / "src")}
+    command = [sys.executable, "-m", "everstep", *line.split()]
+    ended = subprocess.run(command, env=environment, capture_output=True, text=True)
+    assert ended.returncode == 0, ended.stderr
+    assert job_in(ended.stdout)["script"]["loop"] == "megatron"

@@ -1,0 +1,216 @@
+"""What Slurm does to a job."""
+
+import asyncio
+import json
+import shlex
+import subprocess
+import sys
+from contextlib import suppress
+from functools import partial
+from types import SimpleNamespace
+
+import psutil
+import pytest
+
+from everstep.elastic.agent.agent import AgentFigures
+from everstep.elastic.agent.machine import DeviceState
+from everstep.elastic.allocation.slurm import node_states, report_broken
+from everstep.health.events import DeviceId
+from tests.e2e.jobs.launcher import EVERSTEP
+from tests.e2e.jobs.paced import PACED
+from tests.e2e.torchrun.jobs import Job, until
+
+
+def submit(slurm, job, *options, without=""):
+    script = slurm(EVERSTEP, "slurm", *job.words, "-o", f"{job.folder}/%j.out", *options)
+    slurm("bash", "-n", input=script)
+    slurm("sbatch", "--test-only", input=script)
+    paced = script.replace(f"{sys.executable} -m everstep", shlex.join(PACED))
+    return slurm("sbatch", "--parsable", input=paced.replace(without, ""))
+
+
+def ends(slurm, job, number):
+    """State, exit code and restarts, once nothing of the job runs."""
+    until(lambda: slurm.job(number)["JobState"] not in ("RUNNING", "COMPLETING"), job.logs)
+    until(lambda: not slurm.tasks(0, 1, 2), lambda: slurm.tasks(0, 1, 2))
+    return tuple(slurm.job(number)[name] for name in ("JobState", "ExitCode", "Restarts"))
+
+
+def start_again(slurm, number):
+    """Slurm would wait two minutes. In the second in which it ended, nodes refuse the job."""
+    slurm("scontrol", "update", f"JobId={number}", "TimeLimit=60", "StartTime=now+5")
+    until(lambda: slurm.job(number)["JobState"] != "PENDING", lambda: slurm.job(number))
+
+
+def drain_requests(job):
+    return [(each["node"], each["reason"]) for each in job.entries("drain_requested")]
+
+
+def leader(job, start):
+    command = [EVERSTEP, "status", job.run_dir / f"allocations/{start}/job0.yaml", "--json"]
+    until(command[2].exists, job.logs)
+    asked = partial(subprocess.run, command, capture_output=True)
+    name = until(lambda: json.loads(asked().stdout or "{}").get("leader"), job.logs)
+    return int(name[-1])
+
+
+def depose(slurm, job, node, start):
+    """Have the controller of another node lead; returns that node."""
+    while (leading := leader(job, start)) == node:
+        for each in slurm.tasks(node):
+            with suppress(psutil.NoSuchProcess):
+                if f"controller{node}" in each.cmdline():
+                    each.kill()
+    return leading
+
+
+def test_a_job_through_drain_lost_nodes_requeue_and_time_limit(slurm, tmp_path):
+    job = Job(tmp_path).write()
+    number = submit(slurm, job, "-N", "2-3", "--time=60")
+    job.trains_on(0, 1)
+
+    slurm.reset_connection(1)
+    job.trains_on(0, 1)
+    # /proc shows the variables that a process was started with: the agent has it, but no child.
+    until(lambda: len(slurm.tasks(1, having="SLURM_PTY_PORT")) == 1 < len(slurm.tasks(1)))
+
+    # The spare replaces n1. None is left for n0, which the job leaves only for a fault.
+    slurm("scontrol", "update", "NodeName=n1", "State=DRAIN", "Reason=new fans")
+    job.trains_on(0, 2)
+    slurm("scontrol", "update", "NodeName=n0", "State=DRAIN", "Reason=kernel update")
+    slurm("scontrol", "update", "NodeName=n2", "State=DRAIN", "Reason=NHC: Xid 79")
+    job.trains_on(0, 1)
+    slurm("scontrol", "update", "NodeName=n[0-2]", "State=RESUME")
+    asked = [(1, "Slurm: new fans on n1"), (1, ""), (2, "Slurm: NHC: Xid 79 on n2"), (2, "")]
+    until(lambda: drain_requests(job) == asked, lambda: drain_requests(job))
+    assert not job.entries("failure")
+
+    # Between one and two minutes are left: less than the notice. Without accounting, Slurm changes
+    # no job that has lost a node, so this comes first.
+    minutes = int(slurm.job(number)["RunTime"].split(":")[1]) + 2
+    slurm("scontrol", "update", f"JobId={number}", f"TimeLimit={minutes}")
+    assert ends(slurm, job, number)[::2] == ("PENDING", "1"), job.logs()
+    start_again(slurm, number)
+
+    depose(slurm, job, 1, start=2)
+    job.trains_on(0, 1)
+    slurm.lose(1)
+    job.trains_on(0, 2)
+    until(lambda: slurm.state(1).startswith("down"))
+    slurm.boot(1)
+    slurm("scontrol", "requeue", number)
+    assert ends(slurm, job, number)[::2] == ("PENDING", "2"), job.logs()
+
+    job.write(steps=len(job.steps()) + 60, replicas=3)
+    start_again(slurm, number)
+    leading = depose(slurm, job, 0, start=3)
+    job.trains_on(0, 1, 2)
+    slurm.lose(leading)
+    assert ends(slurm, job, number) == ("COMPLETED", "0:0", "2"), job.logs()
+    assert job.entries("took_over") and job.entries("failure")[-1]["device"] == f"node{leading}/0"
+    finishes = [(each["outcome"], each["reason"].split()[-1]) for each in job.entries("finish")]
+    assert finishes == [("saved", "SIGUSR1"), ("saved", "SIGTERM"), ("completed", "committed")]
+    assert "WARNING" not in (tmp_path / f"{number}.out").read_text()
+    job.check_like_calm()
+
+
+def test_without_the_variable_a_reset_connection_kills_the_step_and_the_job_is_requeued(
+    slurm, tmp_path
+):
+    job = Job(tmp_path).write(checkpoint={"every_steps": 2})
+    number = submit(slurm, job, "-N2", without="SLURM_PTY_PORT=0")
+    saved = until(lambda: job.entries("checkpoint"), job.logs)[-1]["step"]
+    slurm.reset_connection(1)
+    assert ends(slurm, job, number)[::2] == ("PENDING", "1"), job.logs()
+    said = (tmp_path / f"{number}.out").read_text()
+    assert "aborting, io error with slurmstepd on node 1" in said
+    assert "srun ended with code 137" in said and "put SLURM_PTY_PORT=0 before srun" in said
+    noted = (job.run_dir / f"allocations/srun-died-{number}").read_text()
+    assert int(noted.removeprefix("checkpoint ")) >= saved
+
+
+def test_a_job_that_is_cancelled_before_it_trains_is_not_requeued(slurm, tmp_path):
+    job = Job(tmp_path).write()
+    script = slurm(EVERSTEP, "slurm", *job.words, "-N2", f"-o{tmp_path}/1.out")
+    # The tasks die of the signal, as agents do while they import.
+    script = script.replace(f"{sys.executable} -m everstep", "sh -c 'touch $0; exec sleep 1d' up")
+    number = slurm("sbatch", "--parsable", input=script)
+    until((slurm.folder / "up").exists)
+    slurm("scancel", number)
+    assert ends(slurm, job, number)[::2] == ("CANCELLED", "0"), job.logs()
+    assert "srun ended with code 143" in (tmp_path / "1.out").read_text()
+
+
+def test_a_refused_job_says_so_once_and_is_not_queued_again(slurm, tmp_path):
+    job = Job(tmp_path).write(cluster={"network": "ib9"}, replicas=3)
+    options = "--submit", "-N3", "--parsable", f"--output={tmp_path}/1.out"
+    number = slurm(EVERSTEP, "slurm", *job.words, *options).split()[-1]
+    until((tmp_path / "1.out").exists)
+    assert ends(slurm, job, number) == ("FAILED", "2:0", "0"), job.logs()
+    assert (tmp_path / "1.out").read_text().count("on n0, n1, n2: cluster.network: this host") == 1
+
+
+def test_a_node_that_sees_another_directory_is_named_and_so_are_missing_options(slurm, tmp_path):
+    job = Job(tmp_path).write(health={"spawn_timeout_seconds": 15})
+    task = f"exec {EVERSTEP} agent --slurm {job.config} --run-dir {tmp_path}/$((SLURM_NODEID / 2))"
+    wrapped = f"srun sh -c {shlex.quote(task)}"
+    number = slurm("sbatch", "--parsable", "-N3", f"-o{tmp_path}/1.out", "--wrap", wrapped)
+    until((tmp_path / "1.out").exists)
+    assert ends(slurm, job, number) == ("FAILED", "2:0", "0"), job.logs()
+    said = (tmp_path / "1.out").read_text()
+    assert said.count("refused") == 1 and f"refused: n2: no sign in {tmp_path}/0" in said
+    assert "lacks #SBATCH --no-kill" in said and "give srun --no-kill" in said
+
+
+def test_a_broken_device_is_reported_and_its_node_is_not_left(slurm, monkeypatch):
+    monkeypatch.setenv("SLURM_CONF", slurm.environment["SLURM_CONF"])
+    device = DeviceId(1, 5)
+    injected, real = (
+        AgentFigures(1, None, {device: DeviceState.FAILED}, {(device, kind): 1}, 0.0, 0, was_struck)
+        for kind, was_struck in (("process_exit", True), ("xid", False))
+    )
+    asyncio.run(report_broken(SimpleNamespace(figures=iter((injected, real)).__next__), "n1", 0))
+    assert slurm("sinfo", "-h", "-n", "n1", "-o", "%T %E") == "drained everstep: device 5 xid"
+    assert node_states()["n1"].reason == ""
+
+
+@pytest.mark.chaos
+def test_the_loss_of_the_batch_host_a_second_allocation_and_scancel(slurm, tmp_path):
+    job = Job(tmp_path).write(checkpoint={"every_steps": 10})
+    number = submit(slurm, job, "-N", "2-3")
+    job.trains_on(0, 1)
+    slurm.lose(0)
+    job.trains_on(1, 2)
+    until(lambda: slurm.state(0).startswith("down"))
+    slurm("scancel", "--signal=USR1", number)
+    assert ends(slurm, job, number)[::2] == ("PENDING", "1"), job.logs()
+    start_again(slurm, number)
+    until(lambda: job.entries("restart"), job.logs)
+    job.trains_on(0, 1)
+
+    slurm.boot(0)
+    second = submit(slurm, job, "-N1", "--set=parallel.replicas=1")
+    until(lambda: slurm.job(second)["ExitCode"] == "2:0", job.logs)
+    assert f"Slurm job {number}.0 (start 1) runs in" in (tmp_path / f"{second}.out").read_text()
+
+    slurm("scancel", number)
+    assert ends(slurm, job, number) == ("CANCELLED", "18:0", "1"), job.logs()
+    assert [card["name"] for card in job.roll(2)["cards"]] == ["n1", "n2"]
+    job.check_like_calm()
+
+
+@pytest.mark.chaos
+def test_a_job_that_loses_its_etcd_is_queued_again_and_one_that_is_stopped_is_not(slurm, tmp_path):
+    job = Job(tmp_path).write(checkpoint={"every_steps": 10})
+    number = submit(slurm, job, "-N3")
+    job.trains_on(0, 1)
+    slurm.lose(1)
+    slurm.lose(2)
+    assert ends(slurm, job, number)[::2] == ("PENDING", "1"), job.logs()
+    assert "etcd on n0, n1, n2 does not answer" in (tmp_path / f"{number}.out").read_text()
+    slurm.boot(1, 2)
+    start_again(slurm, number)
+    job.trains_on(0, 1)
+    slurm(EVERSTEP, "stop", job.run_dir / "config.yaml", "--save", timeout=60)
+    assert ends(slurm, job, number) == ("FAILED", "18:0", "1"), job.logs()
+    job.check_like_calm(may_lose=True)

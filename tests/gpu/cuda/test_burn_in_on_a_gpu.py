@@ -1,0 +1,24 @@
+"""Every worker on a GPU runs the burn-in before it joins. Jobs on the emulator leave it out."""
+
+import torch
+
+from everstep.trainer.burn_in import matmuls
+from everstep.trainer.burn_in.admission import _wrong_product
+from everstep.trainer.burn_in.checks import Thoroughness, check_device
+from everstep.trainer.burn_in.findings import Outcome
+from tests.emulator.forking import call
+
+
+def burn_in(multiply):
+    matmuls.LARGE = (512, 512, 256)
+    torch.cuda.set_device(1)
+    # As in a worker.
+    torch.use_deterministic_algorithms(True)
+    device, dtypes = torch.device("cuda", 1), (torch.bfloat16, torch.float32)
+    found = check_device(device, dtypes, Thoroughness(2, 1 << 20, 1), multiply)
+    return [each.outcome for each in found]
+
+
+def test_it_passes_a_healthy_gpu_and_finds_a_wrong_matmul():
+    assert call(burn_in, torch.matmul, gpus=2) == [Outcome.WELL] * 3
+    assert call(burn_in, _wrong_product, gpus=2) == [Outcome.WRONG, Outcome.WRONG, Outcome.WELL]

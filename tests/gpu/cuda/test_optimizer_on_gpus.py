@@ -1,0 +1,12 @@
+"""The fused Adam makes torch's update, with the same bits at any place and in any shard."""
+
+import pytest
+import torch
+
+from tests.emulator.forking import call
+from tests.unit.trainer.step.test_optim import check_like_adamw, check_places_and_cuts
+
+
+@pytest.mark.parametrize("check", [check_like_adamw, check_places_and_cuts])
+def test_the_update_on_a_gpu(check):
+    call(check, torch.float32, torch.device("cuda"))

@@ -1,0 +1,132 @@
+"""Patches for `jobs.run_job` that do what no faults file can."""
+
+import os
+import threading
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+
+WAIT_SECONDS = 60
+
+
+def lose_memory_with_workers(*nodes):
+    """When the first fault strikes, the agents of `nodes` begin anew, without workers or memory."""
+    from everstep.elastic.agent.events import Notice
+    from everstep.elastic.agent.machine import AgentMachine
+    from everstep.elastic.protocol.messages import Struck
+
+    handle = AgentMachine.handle
+
+    def handling(machine, event):
+        is_lost = event == Struck(1) and machine.record.node in nodes
+        return handle(machine, Notice.RECORD_GONE if is_lost else event)
+
+    AgentMachine.handle = handling
+
+
+def wait_for_growth(step):
+    """A job that lacks replicas waits before `step` until it is asked to pause for more."""
+    from everstep.trainer.megatron_loop.steps import Steps
+
+    begin, receive, received = Steps.step_begins, Steps.receive, threading.Condition()
+
+    def notifying(steps, message):
+        receive(steps, message)
+        with received:
+            received.notify_all()
+
+    def beginning(steps, number):
+        assignment = steps._assignment
+        if number == step and assignment.world_size < assignment.config.parallel.devices:
+            with received:
+                received.wait_for(lambda: steps._wants_pause, WAIT_SECONDS)
+        begin(steps, number)
+
+    Steps.step_begins, Steps.receive = beginning, notifying
+
+
+def signal_the_job(step, number):
+    """Before `step`, all processes get a signal, as from Slurm. The ranks wait for its effect."""
+    from everstep.trainer.megatron_loop.steps import Steps
+
+    begin, receive, received = Steps.step_begins, Steps.receive, threading.Condition()
+
+    def notifying(steps, message):
+        receive(steps, message)
+        with received:
+            received.notify_all()
+
+    def beginning(steps, now):
+        if now == step:
+            if steps._assignment.rank == 0:
+                # A rank is a child of its worker, whose parent has the agent.
+                launcher = psutil.Process().parent().parent()
+                for process in (launcher, *launcher.children(recursive=True)):
+                    with suppress(psutil.NoSuchProcess):
+                        process.send_signal(number)
+            with received:
+                received.wait_for(lambda: steps._save_request, WAIT_SECONDS)
+        begin(steps, now)
+
+    Steps.step_begins, Steps.receive = beginning, notifying
+
+
+def damage_shares(node, rank):
+    """A bit flips in each share of `rank` on `node`, when the node reports them after a failure."""
+    from everstep.elastic.snapshots.server import SnapshotServer
+
+    fence = SnapshotServer.fence
+
+    def fencing(server, generation):
+        held = fence(server, generation)
+        for each in held if server._node == node else ():
+            if share := server._shares.find(each.snapshot, rank):
+                share.memory.view[2] ^= 64
+        return held
+
+    SnapshotServer.fence = fencing
+
+
+def spoil_while_training(*files):
+    """The files hold no Python any more, once the job has begun to train."""
+    from everstep.trainer.megatron_loop.steps import Steps
+
+    begin = Steps.training_begins
+
+    def beginning(steps):
+        for file in files:
+            file.write_text("half an edit (")
+        begin(steps)
+
+    Steps.training_begins = beginning
+
+
+def cut_checkpoint(iteration):
+    """A file of this checkpoint in the folder `saved` loses its end before Megatron loads it."""
+    from everstep.trainer.megatron_loop.adapter.loop import MegatronLoop
+
+    load = MegatronLoop.load_checkpoint
+
+    def loading(loop, wanted):
+        os.truncate(min(Path(f"saved/iter_{iteration:07}").glob("*.distcp")), 100)
+        load(loop, wanted)
+
+    MegatronLoop.load_checkpoint = loading
+
+
+def wait_for_updates(step):
+    """From `step` on the ranks take a step only to pause for an update, or to try it, until a file
+    `go` exists. A job that has had an update does not wait."""
+    from everstep.trainer.megatron_loop.steps import Steps
+    from tests.e2e.torchrun.jobs import until
+
+    begin = Steps.step_begins
+
+    def beginning(steps, number):
+        plan = steps._assignment.snapshots
+        if number >= step and plan.command is None:
+            until(lambda: steps._wants_pause or Path("go").exists())
+        begin(steps, number)
+
+    Steps.step_begins = beginning

@@ -1,0 +1,123 @@
+"""Runs ``everstep megatron --loop megatron`` on emulated GPUs, and compares it with stock Megatron.
+
+The imports are made once for all jobs. Each rank has the oracle's `Recorder`, so a job yields the
+same results as a stock run.
+"""
+
+import os
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from unittest.mock import patch
+
+from tests.e2e.jobs.launcher import Run
+from tests.e2e.scripts.command import run_script
+from tests.emulator import reports
+from tests.emulator.environment import MOST_GPUS, variables
+from tests.gpu.stock_megatron import results
+from tests.gpu.stock_megatron.oracle import FOCAL, connections
+
+SETTINGS = (
+    # Its large matmuls would take a minute of a CPU.
+    "health.burn_in='off'",
+    "health.quarantine_seconds=0.1",
+    "health.agent_timeout_seconds=20",
+    "health.lease_seconds=30",
+    "health.leader_lease_seconds=30",
+)
+
+
+@dataclass(frozen=True)
+class Job:
+    """`run` has everstep's files and output. `reports` are the emulator's."""
+
+    folder: Path
+    run: Run
+    reports: list
+
+    @property
+    def ranks(self):
+        """What the ranks of the last generation did, as a `results.Run`."""
+        last = max(self.folder.glob("ranks-*"), key=lambda each: int(each.name[6:]))
+        return results.read_run(last, len([*last.glob("rank-*.pt")]), self.reports)
+
+    def entries(self, event):
+        return [entry for entry in self.run.journal if entry["event"] == event]
+
+
+def run_job(
+    folder,
+    *flags,
+    gpus=2,
+    nodes=1,
+    spares=0,
+    faults=(),
+    settings=(),
+    script=FOCAL,
+    transformer_engine=False,
+    patches=(),
+    options="--loop megatron",
+):
+    """Run a job with `gpus` on each node, `spares` among them all, in `folder`.
+
+    The same call resumes it. `settings` are for --set, and `patches` as in `run_everstep`.
+    """
+    folder = Path(folder).resolve()
+    folder.mkdir(parents=True, exist_ok=True)
+    for old in folder.glob("ranks-*/*"):
+        old.unlink()
+    (reported := folder / "reports.jsonl").unlink(missing_ok=True)
+    settings = (*SETTINGS, f"cluster.spare_devices={spares}", *settings)
+    line = [options, f"--nnodes {nodes} --nproc-per-node {gpus}", *(f"--set {s}" for s in settings)]
+    environment = variables(MOST_GPUS, transformer_engine=transformer_engine)
+    environment |= {reports.VARIABLE: str(reported), **connections(*flags)}
+    patches = (partial(os.chdir, folder), partial(record_ranks, folder), *patches)
+    with patch.dict(os.environ, environment):
+        run = run_script(
+            folder, *line, script, *flags, faults=faults, patches=patches, digests=False
+        )
+    return Job(folder, run, reports.read_reports(reported))
+
+
+def record_ranks(folder):
+    """A patch: each rank whose script ends writes its results to `folder`/ranks-GENERATION."""
+    from everstep.trainer.megatron_loop import rank, steps
+
+    recorders, begin, end = [], steps.Steps.__init__, rank._exit_as_python_does
+
+    def begin_recording(self, assignment, *more, **named):
+        from tests.gpu.stock_megatron.recorder import Recorder
+
+        begin(self, assignment, *more, **named)
+        recorders.append((assignment, Recorder()))
+
+    def write():
+        end()
+        ((assignment, recorder),) = recorders
+        (target := folder / f"ranks-{assignment.plan.generation}").mkdir(exist_ok=True)
+        results.write_rank(target, assignment.rank, recorder.result())
+
+    steps.Steps.__init__, rank._exit_as_python_does = begin_recording, write
+
+
+def kill(step, phase, replica=0, slot=0, stage=0, **more):
+    """A fault. Without `heal_at_step` the GPU is lost for good; with 0 it gets a new worker."""
+    target = {"replica": replica, "stage": stage, "slot": slot}
+    return {"at_step": step, "phase": phase, "kind": "sigkill", "target": target, **more}
+
+
+def check_same_bits(job, stock, *, outcome="completed", first_step=0):
+    """Assert that the job has every step of the run `stock` from `first_step` on, once, and ends on
+    its weights and moments, and that the emulator found nothing new."""
+    assert job.run.summary["outcome"] == outcome, job.run.output
+    expected = {number - 1: step for number, step in stock.steps.items() if number > first_step}
+    assert [line["step"] for line in job.run.steps] == list(expected), job.run.output
+    for line in job.run.steps:
+        step = expected[line["step"]]
+        assert line["loss"] == next(iter(step.losses.values())), line
+        assert line["grad_norm"] == step.grad_norm or not step.grad_norm, line
+    ranks = job.ranks
+    differences = results.bit_differences(ranks, stock, from_step=min(ranks.steps, default=10**9))
+    assert not differences, differences[:5]
+    assert not results.reports_beyond(stock, job.reports)
+    assert not job.run.left_over

@@ -1,0 +1,51 @@
+"""Two jobs that touch most private names, for whichever megatron-core is first on the path.
+
+`make conda-test` runs them on the oldest version. All other tests have the newest.
+"""
+
+import re
+from functools import partial
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+
+from tests.gpu.megatron_loop import guests
+from tests.gpu.megatron_loop.disturbances import lose_memory_with_workers
+from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job
+from tests.gpu.megatron_loop.test_fewer_replicas import EXPERTS, SCRIPT, SHARDED
+from tests.gpu.stock_megatron.jobs import SMALL, TUNED
+
+FLAGS = (SMALL, TUNED, "--train-iters 8 --save saved --save-interval 3")
+
+
+def installed():
+    return Path(find_spec("megatron").submodule_search_locations[0]).parent
+
+
+@pytest.mark.chaos
+def test_a_job_recovers_from_a_checkpoint_and_then_from_a_snapshot(stock, tmp_path):
+    options = {"script": SCRIPT, "transformer_engine": True}
+    job = run_job(
+        tmp_path,
+        *FLAGS,
+        gpus=1,
+        nodes=2,
+        faults=[kill(4, "backward", 1, heal_at_step=0), kill(7, "backward", heal_at_step=0)],
+        patches=[partial(lose_memory_with_workers, 0, 1)],
+        **options,
+    )
+    check_same_bits(job, stock(*FLAGS, ranks=2, checkout=installed(), **options))
+    sources = [plan["state_source"] for plan in job.entries("plan")]
+    assert sources[-2:] == ["checkpoint", "peers"]
+
+
+@pytest.mark.chaos
+def test_a_guest_has_a_lower_degree_and_all_experts(stock, tmp_path):
+    by_samples = re.sub(r"--(train|lr-warmup)-iters \d+", "", guests.FLAGS)
+    flags = f"""{by_samples} {SHARDED} {EXPERTS} --tensor-model-parallel-size 2 --train-samples 24
+    --sequence-parallel --expert-model-parallel-size 2 --expert-tensor-parallel-size 1"""
+    job = guests.run_with_guests(tmp_path, flags, gpus=4, faults=[kill(1, "backward")])
+    assert guests.degrees(job) == [[2, 2], [1, 2]], job.run.output
+    options = {"script": SCRIPT, "transformer_engine": True, "checkout": installed()}
+    guests.check_like_stock(job, stock(flags, ranks=4, **options))

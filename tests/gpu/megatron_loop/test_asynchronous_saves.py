@@ -1,0 +1,37 @@
+"""Megatron's --async-save, which needs nvidia-resiliency-ext from megatron-core 0.20 on.
+
+`make chaos` runs this file with that package on the path.
+"""
+
+from pathlib import Path
+
+import pytest
+
+from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job
+from tests.gpu.stock_megatron.jobs import SMALL, TUNED
+from tests.gpu.stock_megatron.oracle import run_stock
+from tests.gpu.stock_megatron.results import bit_differences
+
+pytest.importorskip("nvidia_resiliency_ext", reason="see the first lines of this file")
+FLAGS = (SMALL, TUNED, "--train-iters 8")
+
+
+@pytest.mark.chaos
+def test_a_save_that_a_failure_cuts_short_is_made_again(stock, tmp_path):
+    job = run_job(
+        tmp_path / "everstep",
+        *FLAGS,
+        "--save saved --save-interval 3 --async-save --use-persistent-ckpt-worker",
+        # The emulator cannot share a GPU's memory with another process.
+        "--async-ckpt-use-cpu-shm",
+        gpus=1,
+        faults=[kill(3, "backward", heal_at_step=0)],
+        transformer_engine=True,
+    )
+    whole = stock(*FLAGS, transformer_engine=True)
+    check_same_bits(job, whole)
+    assert job.entries("plan")[-1]["snapshot"] == 2
+    assert [each["step"] + 1 for each in job.entries("checkpoint")] == [3, 6, 8]
+    load = f"--load {Path(job.folder, 'saved')} --ckpt-step 3"
+    rest = run_stock(tmp_path / "torchrun", *FLAGS, load, transformer_engine=True)
+    assert not bit_differences(rest, whole, from_step=4)

@@ -1,0 +1,55 @@
+"""The programs that compare this loop with stock Megatron work, by real commands."""
+
+import json
+import re
+import subprocess
+import sys
+
+import pytest
+
+from benchmarks.lib.common import ROOT
+from benchmarks.lib.megatron_jobs.records import Records, Recovery
+
+
+def run(*arguments):
+    done = subprocess.run(
+        [sys.executable, "-m", *arguments], cwd=ROOT, capture_output=True, text=True, check=False
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def test_a_recovery_lasts_until_the_last_rank_has_done_the_failed_step():
+    def process(pid, started, *steps):
+        yield {"event": "start", "pid": pid, "at": started}
+        for iteration, began, ended in steps:
+            yield {"event": "step", "pid": pid, "iteration": iteration, "began": began, "at": ended}
+
+    lines = [
+        {"event": "kill", "iteration": 4, "at": 10},
+        # A survivor may still end a step after the kill.
+        *process(1, 0, (2, 7, 8), (3, 8, 11)),
+        *process(2, 20, (3, 24, 26), (4, 26, 28), (5, 28, 30)),
+        *process(3, 21, (3, 25, 27), (4, 27, 30), (5, 30, 31)),
+    ]
+    assert Records(lines).recovery == Recovery(20, 11, 4, 2, 3, lost_steps=1)
+
+
+@pytest.mark.chaos
+def test_gpu_check_finds_the_bits_of_torchrun(tmp_path):
+    output = tmp_path / "gpu-check.json"
+    run("benchmarks.gpu_check", "--cpu", "--only", "Megatron", "--output", output)
+    rows = {row["what"]: row for row in json.loads(output.read_text())["rows"]}
+    for what in "same bits as under torchrun", "same bits after a kill", "peak memory, torchrun: 1":
+        assert rows[what]["verdict"] == "holds"
+    for what in "ends with a guest at TP1", "difference to the losses of torchrun":
+        assert rows[what]["verdict"] == "holds"
+    assert rows["everstep: steps redone"]["figure"] < rows["torchrun: steps redone"]["figure"] == 5
+
+
+@pytest.mark.chaos
+def test_the_host_time_is_measured_with_a_thousand_tensors():
+    said = run("benchmarks.snapshot", "--only", "host-time")
+    assert int(re.search(r"(\d+) tensors", said)[1]) >= 1000
+    assert float(re.search(r"training thread, CPU time: ([\d.]+)", said)[1]) > 0
+    assert "snapshot-copy" in said

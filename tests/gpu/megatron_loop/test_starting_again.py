@@ -1,0 +1,27 @@
+"""The same command line starts a job on Megatron's loop, finds it complete, and extends it."""
+
+from tests.gpu.megatron_loop.jobs import run_job
+from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
+
+FLAGS = (SMALL, TUNED, LOCAL_LAYERS, "--save saved --save-interval 2 --lr-decay-iters 6")
+LONGER = "--train-iters 5 --override-opt_param-scheduler"
+
+
+def test_a_job_with_dropout_gets_megatrons_loop_and_continues_from_its_save(tmp_path):
+    first = run_job(tmp_path, *FLAGS, "--train-iters 3", options="").run
+    assert first.exit_code == 0 and "# the job runs on Megatron's loop" in first.output, (
+        first.output
+    )
+    assert (tmp_path / "saved/iter_0000003").is_dir(), "ranks have the launcher's working directory"
+
+    again = run_job(tmp_path, *FLAGS, "--train-iters 3", options="").run
+    assert again.exit_code == 0 and "all 3 steps were committed before" in again.output
+
+    longer = run_job(tmp_path, *FLAGS, LONGER, options="").run
+    assert longer.exit_code == 0 and "resumes after iteration 3" in longer.output, longer.output
+    assert [line["step"] for line in longer.steps] == [0, 1, 2, 3, 4]
+
+    third = run_job(tmp_path, *FLAGS, LONGER, "--train-iters 6", options="")
+    assert third.run.exit_code == 0, third.run.output
+    assert [plan["resume_step"] for plan in third.entries("plan")] == [0, 3, 5]
+    assert [line["step"] for line in third.run.steps] == [0, 1, 2, 3, 4, 5]

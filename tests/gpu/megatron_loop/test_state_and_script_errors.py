@@ -1,0 +1,56 @@
+"""State that changes in the forward pass, weights that are not finite, and a script's own bugs."""
+
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from everstep.trainer.cli.exit_codes import ExitCode
+from tests.gpu.megatron_loop.disturbances import spoil_while_training
+from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job
+from tests.gpu.stock_megatron.jobs import SMALL, TUNED
+
+SAVES_THAT_STEP = "--save saved --save-interval 4"
+OPTIONS = {"script": Path(__file__).with_name("pretrain_troubled.py"), "transformer_engine": True}
+
+
+def test_buffers_extra_state_and_amax_history_are_those_of_the_steps_end(
+    stock, tmp_path, monkeypatch
+):
+    """The new ranks also run the code that the job started with, though it was edited since."""
+    monkeypatch.setenv("TROUBLE", "drift")
+    script, module = tmp_path / "mine.py", tmp_path / "my_module.py"
+    script.write_text("import runpy, my_module; runpy.run_path(my_module.PATH)")
+    module.write_text(f"PATH = '{OPTIONS['script']}'")
+    job = run_job(
+        tmp_path / "job",
+        SMALL,
+        TUNED,
+        script=script,
+        faults=[kill(4, "backward", heal_at_step=0)],
+        patches=[partial(spoil_while_training, script, module)],
+        transformer_engine=True,
+    )
+    check_same_bits(job, stock(SMALL, TUNED, ranks=2, environment={"TROUBLE": "drift"}, **OPTIONS))
+    assert job.entries("plan")[-1]["snapshot"] >= 2
+
+
+@pytest.mark.parametrize("saves", ["", pytest.param(SAVES_THAT_STEP, marks=pytest.mark.chaos)])
+def test_weights_that_are_not_finite_are_never_committed(stock, tmp_path, monkeypatch, saves):
+    """Megatron is told not to look, so only everstep can notice."""
+    monkeypatch.setenv("TROUBLE", "nan")
+    job = run_job(tmp_path, SMALL, TUNED, saves, "--no-check-for-nan-in-loss-and-grad", **OPTIONS)
+    check_same_bits(job, stock(SMALL, TUNED, ranks=2, transformer_engine=True))
+    (error,) = job.entries("script_error")
+    assert "not finite" in error["error"] and error["step"] == 3
+    assert job.entries("plan")[-1]["snapshot"] == 2
+
+
+def test_an_error_that_repeats_halts_the_job_with_a_checkpoint(tmp_path, monkeypatch):
+    monkeypatch.setenv("TROUBLE", "raise")
+    job = run_job(tmp_path, SMALL, TUNED, "--save saved --save-interval 100", **OPTIONS)
+    assert (job.run.summary["outcome"], job.run.exit_code) == ("halted", ExitCode.HALTED)
+    assert job.run.output.count("in look_up_the_label") == 1, job.run.output
+    assert not job.entries("failure") and not job.entries("quarantined")
+    assert (tmp_path / "saved/latest_checkpointed_iteration.txt").read_text() == "3"
+    assert [line["step"] for line in job.run.steps] == [0, 1, 2]

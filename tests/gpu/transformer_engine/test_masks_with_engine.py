@@ -1,0 +1,36 @@
+"""Transformer Engine's layers keep documents apart and drop what the local layers drop."""
+
+import pytest
+
+from benchmarks.gpu_check.session import Verdict
+from tests.emulator.forking import call
+from tests.gpu.cuda.one_rank import described_job, first_rank
+from tests.gpu.cuda.packed import check_documents_are_apart, computed
+from tests.gpu.transformer_engine.test_gpu_check_precisions import rows_of_check
+
+MODEL = {"num_layers": 2, "hidden_size": 32, "num_attention_heads": 4, "num_query_groups": 2}
+MODEL |= {"hidden_dropout": 0.2, "init_method_std": 0.2, "recompute_granularity": "selective"}
+
+
+def beside_local_layers(job, local):
+    check_documents_are_apart(job)
+    for ours, theirs in zip(computed(job), computed(local), strict=True):
+        assert (ours - theirs).norm() < 0.03 * theirs.norm()
+    return type(first_rank(*job).decoder.layers[0].self_attention.core_attention).__name__
+
+
+@pytest.mark.parametrize(
+    ("rate", "core"),
+    [(0, "TEDotProductAttention"), pytest.param(0.2, "CausalAttention", marks=pytest.mark.chaos)],
+)
+def test_packed_microbatches_with_dropout(rate, core):
+    model = MODEL | {"attention_dropout": rate}
+    fused = described_job(model | {"megatron": {"apply_rope_fusion": True}})
+    local = described_job(model | {"transformer_impl": "local"})
+    assert call(beside_local_layers, fused, local, transformer_engine=True) == core
+
+
+@pytest.mark.chaos
+def test_the_row_of_gpu_check_holds(tmp_path):
+    rows = rows_of_check(tmp_path, fp8=False, dropout="hidden_dropout")
+    assert [row.verdict for row in rows] == [Verdict.HOLDS] * 4, rows

@@ -1,0 +1,18 @@
+"""Transformer Engine's Adam makes torch's update, with the same bits at any place and cut."""
+
+import pytest
+import torch
+
+from everstep.trainer.step.optim import _adam_class
+from tests.emulator.forking import call
+from tests.unit.trainer.step.test_optim import check_like_adamw, check_places_and_cuts
+
+
+def with_fused_adam(check):
+    check(torch.float32, torch.device("cuda"))
+    return _adam_class(torch.zeros(1, device="cuda")).__module__
+
+
+@pytest.mark.parametrize("check", [check_like_adamw, check_places_and_cuts])
+def test_the_update_with_transformer_engine(check):
+    assert call(with_fused_adam, check, transformer_engine=True).startswith("transformer_engine")

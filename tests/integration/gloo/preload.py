@@ -1,0 +1,32 @@
+"""What the fork server of these tests imports before it forks ranks: beside what workers need, all
+modules of this folder.
+
+A rank would otherwise read, and where no bytecode is kept compile, the test's module and its
+helpers, which takes longer than most tests compute.
+"""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from pathlib import Path
+
+# Context parallelism imports it in the first step, which takes each rank over a second.
+import torch.nn.attention.bias
+
+import everstep.trainer.step.preload
+from everstep.trainer.inspection.model import reply
+from everstep.trainer.model import in_subprocess
+
+HERE = Path(__file__).parent
+
+# As pytest does, under whose names functions are pickled.
+sys.path[:0] = [str(HERE), str(HERE.parents[1] / "unit")]
+for path in sorted(HERE.glob("*.py")):
+    if path.stem not in ("conftest", Path(__file__).stem):
+        importlib.import_module(path.stem)
+
+in_subprocess._ask = reply
+
+
+__all__ = ["everstep", "torch"]

@@ -1,0 +1,88 @@
+"""The chart as Helm renders it, and what Kubernetes would say of that."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import helm_python as helm
+import jsonschema
+import kubernetes_validate
+import yaml
+
+Values = dict[str, Any]
+Object = dict[str, Any]
+HERE = Path(__file__).parent
+CHART = HERE.parents[2] / "helm" / "everstep"
+EXAMPLES = tuple(sorted(path.stem for path in (CHART / "examples").glob("*.yaml")))
+VERSIONS = ("1.28", "1.31", "1.34", kubernetes_validate.latest_version())
+
+
+def example(name: str) -> Values:
+    """The values of an example."""
+    found: Values = yaml.safe_load((CHART / "examples" / f"{name}.yaml").read_text())
+    return found
+
+
+def merged(values: Values, changes: Values) -> Values:
+    """Values with some of them changed."""
+    found = dict(values)
+    for name, value in changes.items():
+        within = found.get(name)
+        both = isinstance(value, dict) and isinstance(within, dict)
+        found[name] = merged(within, value) if both else value  # type: ignore[arg-type]
+    return found
+
+
+@cache
+def chart() -> helm.Chart:
+    """The chart, which is loaded once."""
+    return helm.Chart.load(CHART)
+
+
+def render(values: Values, name: str = "run1") -> dict[str, str]:
+    """The text of each template, as an install of release `name` in the namespace prod."""
+    chart().validate_schema(values)
+    rendered = chart().render(values, name=name, namespace="prod")
+    return {path.removeprefix("everstep/templates/"): text for path, text in rendered.items()}
+
+
+def objects(values: Values) -> list[Object]:
+    """All objects that the chart makes."""
+    texts = [text for path, text in render(values).items() if path.endswith(".yaml")]
+    return [each for text in texts for each in yaml.safe_load_all(text) if each]
+
+
+def find(found: list[Object], kind: str, name: str) -> Object:
+    """The object of a kind that has this name behind that of the release."""
+    (one,) = (o for o in found if (o["kind"], o["metadata"]["name"]) == (kind, f"run1{name}"))
+    return one
+
+
+def pods(found: list[Object]) -> Iterator[Object]:
+    """The specifications of all pods, with those that other objects make."""
+    for each in found:
+        match each["kind"]:
+            case "Pod":
+                yield each["spec"]
+            case "Deployment" | "StatefulSet" | "Job":
+                yield each["spec"]["template"]["spec"]
+            case "JobSet":
+                for jobs in each["spec"]["replicatedJobs"]:
+                    yield jobs["template"]["spec"]["template"]["spec"]
+
+
+def validate(found: Object, version: str) -> None:
+    """Raise what is wrong with an object for a version of Kubernetes."""
+    own = HERE / "schemas" / f"{found['kind']}.json"
+    if not own.exists():
+        kubernetes_validate.validate(found, version, strict=True)
+        return
+    jsonschema.validate(found, json.loads(own.read_text()))
+    if found["kind"] == "JobSet":
+        for jobs in found["spec"]["replicatedJobs"]:
+            job = {"apiVersion": "batch/v1", "kind": "Job", **jobs["template"]}
+            kubernetes_validate.validate(job, version, strict=True)

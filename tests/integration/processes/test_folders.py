@@ -1,0 +1,117 @@
+"""Folders have one owner, all processes of a job see the same ones, and a renamed one is
+followed."""
+
+import asyncio
+import shutil
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+
+import pytest
+
+from benchmarks.lib.common import DEMO_CONFIG
+from everstep.elastic.checkpoint import owner
+from everstep.elastic.checkpoint.manifest import CheckpointId
+from everstep.elastic.checkpoint.owner import FolderTaken, Owner
+from everstep.elastic.launch.same_job import check_folders, check_settings
+from everstep.elastic.launch.stored_job import OtherJob
+from everstep.elastic.leader.checkpoint_location import FolderLocation
+from everstep.elastic.run_files.lines import LineFile
+from everstep.elastic.run_files.moved_dir import FollowedDir
+from everstep.elastic.store.memory import MemoryStore
+from everstep.trainer.config.file import load
+from everstep.trainer.launch.run_spec import run_spec
+
+
+def spec(run_dir, *settings):
+    return run_spec(load(DEMO_CONFIG, ["data.kind=mock", *settings]), (), run_dir)
+
+
+@pytest.mark.parametrize("scheme", ["", "memory://"])
+def test_of_jobs_that_come_at_once_one_gets_the_folder(tmp_path, monkeypatch, scheme):
+    monkeypatch.setattr(owner, "RENEW_SECONDS", 0.05)
+    monkeypatch.setattr(owner, "STALE", 1000)
+
+    def claim(name):
+        mine = Owner(f"{scheme}{tmp_path}", name, name)
+        with suppress(FolderTaken):
+            mine.claim(print)
+            held.enter_context(mine.renewed())
+            return True
+        mine.remove()
+        return False
+
+    with ExitStack() as held, ThreadPoolExecutor(5) as pool:
+        assert sum(pool.map(claim, "cadbe")) == 1
+
+
+def test_a_killed_job_is_waited_for_by_others_and_not_by_itself(tmp_path, monkeypatch):
+    monkeypatch.setattr(owner, "RENEW_SECONDS", 0.01)
+    said = []
+    for name in ("first", "first", "second"):
+        Owner(str(tmp_path), name, name).claim(said.append)
+    assert len(said) == 1 and [each.name for each in tmp_path.iterdir()] == ["second.owner"]
+
+
+def test_nothing_is_removed_where_two_jobs_have_come_to_hold_the_folder(tmp_path):
+    for name in ("suspended", "newer"):
+        Owner(str(tmp_path), name, name).write(owner.HOLDS)
+    with pytest.raises(FolderTaken, match="both use it"):
+        asyncio.run(FolderLocation(str(tmp_path)).remove(CheckpointId(1, 1)))
+
+
+@pytest.mark.parametrize(("unmounted", "setting"), [("run", "--run-dir"), ("saved", "location")])
+def test_the_same_path_is_not_the_same_folder(tmp_path, monkeypatch, unmounted, setting):
+    monkeypatch.setattr(owner, "RENEW_SECONDS", 0.01)
+    run = spec(tmp_path / "run", f"checkpoint.location={tmp_path / 'saved'}")
+
+    async def join():
+        store = MemoryStore()
+        first, second = [await check_folders(store, run, with_files=True) for _ in range(2)]
+        assert first == second and len(first) == 2
+        (tmp_path / unmounted).rename(tmp_path / "elsewhere")
+        if unmounted == "run":
+            await check_folders(store, run, with_files=False)
+        with pytest.raises(OtherJob, match=f"{setting}: this process does not see.*everstep stop"):
+            await check_folders(store, run, with_files=True)
+
+    asyncio.run(join())
+
+
+def test_settings_that_differ_are_named_and_new_ones_are_none(tmp_path):
+    async def join():
+        store, run = MemoryStore(), spec(tmp_path)
+        older = run.payload.replace(',"share_gpus":null', "")
+        assert older != run.payload
+        await check_settings(store, replace(run, payload=older))
+        await check_settings(store, run)
+        await check_settings(store, spec(tmp_path / "logs", "train.learning_rate=0.5"))
+
+    with pytest.raises(OtherJob) as refusal:
+        asyncio.run(join())
+    rate = "train.learning_rate: the job has 0.001, this process 0.5"
+    assert all(each in str(refusal.value) for each in (rate, "--run-dir", "everstep stop"))
+
+
+def test_a_directory_is_followed_when_it_is_renamed_and_made_anew_when_it_is_removed(tmp_path):
+    run, second, third = (tmp_path / name for name in ("run", "second", "third"))
+    journal = LineFile(run / "journal.jsonl", FollowedDir(run).open_file)
+    journal.append(b"0\n")
+    shutil.rmtree(run)
+    journal.append(b"1\n")
+    run.rename(second)
+    (run / "checkpoints").mkdir(parents=True)
+    (run / "checkpoints" / "share").touch()
+    journal.append(b"2\n")
+    second.rename(third)
+    journal.append(b"3\n")
+    assert run.resolve() == third and (third / "journal.jsonl").read_text() == "1\n2\n3\n"
+    assert {each.name for each in third.rglob("*")} == {"journal.jsonl", "checkpoints", "share"}
+
+
+def test_two_controllers_take_over_the_folder_of_a_killed_job(tmp_path) -> None:
+    Owner(str(tmp_path), "killed", "job a").write("holds")
+    ours = Owner(str(tmp_path), "ours", "job a")
+    # While the second one waits, the first one is done.
+    ours.claim(lambda _: ours.claim(print))
+    assert [each.name for each in tmp_path.iterdir()] == ["ours.owner"]

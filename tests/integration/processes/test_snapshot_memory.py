@@ -1,0 +1,542 @@
+"""The agents' snapshot memory and its clients, over real sockets and with real processes."""
+
+from __future__ import annotations
+
+import errno
+import gc
+import mmap
+import os
+import queue
+import random
+import signal
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from benchmarks.snapshot import COPY, HOST, TOKEN, measure_copies
+from everstep.elastic.protocol.messages import SnapshotDamaged, SnapshotWritten, WriteSnapshot
+from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId, SnapshotPlan
+from everstep.elastic.snapshots import files, host_memory
+from everstep.elastic.snapshots.channel import (
+    Channel,
+    CopySlot,
+    Described,
+    Done,
+    OpenSlot,
+    ReadBlocks,
+    SealSlot,
+)
+from everstep.elastic.snapshots.checksums import BLOCK_BYTES, checksums_of
+from everstep.elastic.snapshots.client import SnapshotLost, SnapshotReader, SnapshotWriter
+from everstep.elastic.snapshots.commits import SLOTS
+from everstep.elastic.snapshots.held_shards import SlotId
+from everstep.elastic.snapshots.server import SnapshotServer
+from everstep.elastic.wire.server import HEADER, frame
+
+SIZE = 2 * BLOCK_BYTES + 12_345
+FIRST = SnapshotId(1, 0)
+TIMEOUT_SECONDS = 60
+"""Spent only by a test that fails."""
+
+
+def state(step: int, rank: int = 0, size: int = SIZE) -> bytes:
+    return random.Random(f"{step} {rank}").randbytes(size)
+
+
+def take(writer: SnapshotWriter, step: int, rank: int = 0, size: int = SIZE) -> mmap.mmap:
+    memory = writer.memory(step % SLOTS, size)
+    memory[:size] = state(step, rank, size)
+    writer.seal(step % SLOTS, step, f"index {step} {rank}".encode())
+    return memory
+
+
+def whole(reader: SnapshotReader, rank: int = 0, size: int = SIZE) -> bytes:
+    data = bytearray(size)
+    reader.read(rank, [(0, memoryview(data))])
+    return bytes(data)
+
+
+def join_threads(*names: str) -> None:
+    """Wait for the servers' threads with these names, and for those that they start."""
+    while threads := [each for each in threading.enumerate() if each.name in names]:
+        # One that is only about to start is found again.
+        with suppress(RuntimeError):
+            threads[0].join(TIMEOUT_SECONDS)
+            assert not threads[0].is_alive()
+
+
+class Nodes:
+    """Two nodes that are each other's buddies."""
+
+    def __init__(self, stack: ExitStack) -> None:
+        self.stack = stack
+        self.notices: queue.Queue[SnapshotDamaged | SnapshotWritten] = queue.Queue()
+        self.servers = [SnapshotServer(node, TOKEN, self.notices.put) for node in (0, 1)]
+        self.addresses = {node: each.start(HOST) for node, each in enumerate(self.servers)}
+        for server in self.servers:
+            stack.callback(server.close)
+
+    def writer(
+        self, generation: int = 1, rank: int = 0, world_size: int = 1, token: str = TOKEN
+    ) -> SnapshotWriter:
+        plan = SnapshotPlan(servers=self.addresses, buddies={0: 1, 1: 0})
+        writer = SnapshotWriter(plan, rank % 2, token, generation, rank, world_size)
+        return self.stack.enter_context(closing(writer))
+
+    def reader(
+        self, *holders: int, snapshot: SnapshotId = FIRST, token: str = TOKEN, folder: str = ""
+    ) -> SnapshotReader:
+        plan = SnapshotPlan(
+            servers=self.addresses, buddies={}, restore=snapshot, holders=(holders,), folder=folder
+        )
+        return self.stack.enter_context(closing(SnapshotReader(plan, 0, token)))
+
+    def connect(self, node: int) -> Channel:
+        channel = Channel.connect(self.addresses[node], TOKEN, TIMEOUT_SECONDS)
+        return self.stack.enter_context(closing(channel))
+
+    def python(self, program: str, *arguments: str) -> subprocess.Popen[str]:
+        command = [sys.executable, "-c", program, *arguments]
+        process = self.stack.enter_context(
+            subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        )
+        self.stack.callback(process.kill)
+        return process
+
+    def steps(self, generation: int = 2) -> list[list[int]]:
+        """Fence, and return the steps that each node holds."""
+        return [[held.snapshot.step for held in each.fence(generation)] for each in self.servers]
+
+    def notice(self) -> SnapshotDamaged | SnapshotWritten:
+        return self.notices.get(timeout=TIMEOUT_SECONDS)
+
+    def damage(self, node: int) -> None:
+        """Flip a bit in the second block of the node's copy."""
+        self.servers[node]._find(FIRST, 0).memory.view[BLOCK_BYTES + 5] ^= 1
+
+
+@pytest.fixture
+def nodes() -> Iterator[Nodes]:
+    with ExitStack() as stack:
+        yield Nodes(stack)
+    join_threads("snapshots", "snapshot listener")
+
+
+# Writing and reading.
+
+
+@pytest.mark.parametrize("size", [0, 1, BLOCK_BYTES, SIZE])
+def test_a_sealed_share_is_on_both_nodes(nodes: Nodes, size: int) -> None:
+    take(nodes.writer(), 0, size=size)
+    for node, server in enumerate(nodes.servers):
+        assert server.fence(2) == (HeldSnapshot(FIRST, 1, (0,)),)
+        reader = nodes.reader(node)
+        assert (reader.world_size, reader.index(0)) == (1, b"index 0 0")
+        assert whole(reader, size=size) == state(0, size=size)
+
+
+def test_a_single_node_holds_the_only_copy_with_a_large_index(nodes: Nodes) -> None:
+    plan, index = SnapshotPlan(servers=nodes.addresses, buddies={}), state(1, size=1 << 20) * 30
+    with closing(SnapshotWriter(plan, 0, TOKEN, 1, 0, 1)) as writer:
+        writer.memory(0, 8)
+        writer.seal(0, 0, index)
+        writer.release(0)
+    assert nodes.steps() == [[0], []]
+    assert nodes.reader(0).index(0) == index
+
+
+def test_ranges_may_overlap_cross_blocks_and_come_in_any_order(nodes: Nodes) -> None:
+    take(nodes.writer(), 0)
+    reader, expected, draw = nodes.reader(1), state(0), random.Random(0)
+    small = [(draw.randrange(SIZE - 64), draw.randrange(64)) for _ in range(5000)]
+    for spans in (small, [(SIZE - 1, 1), (3, 4)], [(BLOCK_BYTES - 2, BLOCK_BYTES + 4), (0, SIZE)]):
+        ranges = [(offset, memoryview(bytearray(size))) for offset, size in spans]
+        reader.read(0, ranges)
+        assert all(target == expected[at : at + len(target)] for at, target in ranges)
+    with pytest.raises(ValueError, match=f"ends at byte {SIZE + 1:,}"):
+        reader.read(0, [(SIZE - 3, memoryview(bytearray(4)).cast("f"))])
+
+
+def test_slots_keep_their_memory_until_their_size_changes(nodes: Nodes) -> None:
+    writer, mapped, on_buddy = nodes.writer(), [], []
+    for step in range(2 * SLOTS):
+        mapped.append(take(writer, step))
+        writer.release(step)
+        on_buddy.append(nodes.servers[1]._find(SnapshotId(1, step), 0).memory)
+    for each in (mapped, on_buddy):
+        assert all(each[slot] is each[slot + SLOTS] for slot in range(SLOTS))
+    assert len(take(writer, 6, size=100)) == 100
+    assert nodes.steps() == [[5, 6], [5, 6]]
+    assert whole(nodes.reader(1, snapshot=SnapshotId(1, 6)), size=100) == state(6, size=100)
+
+
+def test_the_committed_share_is_never_overwritten(nodes: Nodes) -> None:
+    writer = nodes.writer()
+    take(writer, 0)
+    writer.release(0)
+    with pytest.raises(ConnectionError, match="committed snapshot of step 0"):
+        writer.memory(0, SIZE)
+    with pytest.raises(ConnectionError, match="slot 0 of rank 0 was not opened"):
+        writer.seal(0, 1, b"")
+    to_buddy = nodes.connect(1)
+    to_buddy.send(CopySlot(SlotId(1, 0, 0), 1, 1, SIZE, 0))
+    with pytest.raises(ConnectionError, match="committed snapshot of step 0"):
+        to_buddy.answer(Done)
+    assert whole(nodes.reader(0)) == whole(nodes.reader(1)) == state(0)
+
+
+def test_too_little_memory_is_refused_and_is_no_lost_connection(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    writer = nodes.writer()
+    writer.memory(0, SIZE)
+    monkeypatch.setattr(host_memory, "RESERVE_BYTES", 1 << 60)
+    for node, ask in enumerate([lambda: writer.memory(1, SIZE), lambda: writer.seal(0, 0, b"")]):
+        with pytest.raises(OSError, match=f"Node {node} has no room .* 2.0 MiB more") as raised:
+            ask()
+        assert raised.value.errno == errno.ENOMEM
+
+
+# Failures.
+
+KILLED_WRITER = """
+import os, signal, sys
+from everstep.elastic.protocol.snapshots import SnapshotPlan
+from everstep.elastic.snapshots.client import SnapshotWriter
+
+plan = SnapshotPlan(servers=dict(enumerate(sys.argv[2:])), buddies={0: 1, 1: 0})
+writer = SnapshotWriter(plan, 0, sys.argv[1], 1, 0, 1)
+for step in range(3):
+    writer.memory(step, 4096)[:] = bytes([step]) * 4096
+    writer.seal(step, step, b"")
+writer.memory(0, 4096)[:2048] = bytes([3]) * 2048
+os.kill(os.getpid(), signal.SIGKILL)
+"""
+BUDDY = """
+import sys
+from everstep.elastic.snapshots.server import SnapshotServer
+
+print(SnapshotServer(1, sys.argv[1], print).start(sys.argv[2]), flush=True)
+sys.stdin.read()
+"""
+
+
+def test_shares_outlive_a_writer_that_is_killed_while_it_fills_a_slot(nodes: Nodes) -> None:
+    process = nodes.python(KILLED_WRITER, TOKEN, *nodes.addresses.values())
+    assert process.wait(TIMEOUT_SECONDS) == -signal.SIGKILL
+    assert nodes.steps() == [[1, 2], [0, 1, 2]]
+    assert whole(nodes.reader(0, snapshot=SnapshotId(1, 2)), size=4096) == bytes([2]) * 4096
+
+
+def test_a_seal_or_a_copy_that_breaks_off_is_not_held(nodes: Nodes) -> None:
+    slot = SlotId(1, 0, 0)
+    with closing(nodes.writer()) as writer:
+        writer.memory(0, SIZE)
+    with closing(Channel.connect_locally(nodes.addresses[0], TOKEN)) as rank:
+        rank.send(OpenSlot(slot, SIZE))
+        rank.answer(Done)
+        os.close(rank.receive_descriptor())
+        rank.send(SealSlot(slot, 0, 1, 100, ""))
+        rank.send_bytes(bytes(50))
+    with closing(nodes.connect(1)) as agent:
+        agent.send(CopySlot(slot, 0, 1, SIZE, 0))
+        agent.answer(Done)
+        agent.send_bytes(bytes(SIZE // 2))
+    join_threads("snapshots")
+    assert nodes.steps() == [[], []]
+
+
+def test_a_lost_buddy_fails_the_seal_and_leaves_the_own_copies(nodes: Nodes) -> None:
+    buddy = nodes.python(BUDDY, TOKEN, HOST)
+    assert buddy.stdout is not None
+    nodes.addresses[1] = buddy.stdout.readline().strip()
+    writer = nodes.writer()
+    take(writer, 0)
+    buddy.kill()
+    buddy.wait()
+    for ask in (lambda: take(writer, 1), lambda: writer.release(0), lambda: whole(nodes.reader(1))):
+        with pytest.raises(ConnectionError, match=nodes.addresses[1]):
+            ask()
+    assert nodes.steps()[0] == [0, 1]
+
+
+def test_a_buddy_that_hangs_holds_up_no_other_slot_and_no_new_generation(nodes: Nodes) -> None:
+    with ThreadPoolExecutor() as pool, socket.create_server((HOST, 0)) as hanging:
+        nodes.addresses[1] = f"{HOST}:{hanging.getsockname()[1]}"
+        writer = nodes.writer()
+        sealing = pool.submit(take, writer, 0)
+        with hanging.accept()[0]:
+            assert len(writer.memory(1, SIZE)) == SIZE
+            assert not sealing.done()
+            nodes.servers[0].fence(2)
+            assert isinstance(sealing.exception(TIMEOUT_SECONDS), ConnectionError)
+
+
+def test_a_reader_turns_to_the_other_node_if_one_is_gone(nodes: Nodes) -> None:
+    take(nodes.writer(), 0)
+    reader = nodes.reader(0, 1)
+    assert reader.index(0) == b"index 0 0"
+    nodes.servers[0].close()
+    assert whole(reader) == state(0)
+
+
+def test_a_damaged_copy_is_dropped_and_reported_and_the_other_is_used(nodes: Nodes) -> None:
+    take(nodes.writer(), 0)
+    nodes.damage(0)
+    assert whole(nodes.reader(1, 0)) == state(0)
+    assert nodes.notice() == SnapshotDamaged(0, FIRST, 0)
+    assert nodes.steps() == [[], [0]]
+
+    nodes.damage(1)
+    with pytest.raises(SnapshotLost, match=r"rank 0 for step 0 .* node 1 dropped its damaged copy"):
+        whole(nodes.reader(1, 0))
+    assert nodes.notice() == SnapshotDamaged(1, FIRST, 0)
+    assert nodes.steps() == [[], []]
+
+
+def test_damage_on_the_way_to_a_reader_costs_no_copy(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    take(nodes.writer(), 0)
+    receive = Channel.receive_into
+
+    def flip_once(channel: Channel, target: memoryview) -> None:
+        receive(channel, target)
+        target[0] ^= 1
+        monkeypatch.undo()
+
+    monkeypatch.setattr(Channel, "receive_into", flip_once)
+    assert whole(nodes.reader(1)) == state(0)
+    assert nodes.steps() == [[0], [0]]
+
+
+def test_a_buddy_refuses_a_copy_that_arrives_damaged(nodes: Nodes) -> None:
+    agent = nodes.connect(1)
+    agent.send(CopySlot(SlotId(1, 0, 0), 0, 1, SIZE, 0))
+    agent.answer(Done)
+    agent.send_bytes(state(0)[:-1] + bytes([state(0)[-1] ^ 1]))
+    agent.send(Described(checksums_of(memoryview(state(0)), b"")))
+    with pytest.raises(ConnectionError, match="arrived damaged on node 1"):
+        agent.answer(Done)
+    assert nodes.notice() == SnapshotDamaged(1, FIRST, 0)
+    assert nodes.steps() == [[], []]
+
+
+# Fences.
+
+
+@pytest.mark.parametrize(
+    "late",
+    [
+        lambda writer: writer.memory(0, SIZE),
+        lambda writer: writer.seal(2, 2, b""),
+        lambda writer: writer.release(1),
+    ],
+    ids=["overwrite", "add", "drop"],
+)
+def test_a_late_writer_changes_nothing_that_was_reported(
+    nodes: Nodes, late: Callable[[SnapshotWriter], object]
+) -> None:
+    writer = nodes.writer()
+    take(writer, 0)
+    take(writer, 1)
+    writer.memory(2, SIZE)
+    assert nodes.steps() == [[0, 1], [0, 1]]
+    with pytest.raises(ConnectionError, match="generation 1 is over"):
+        late(writer)
+    assert nodes.steps() == [[0, 1], [0, 1]]
+
+
+def test_a_copy_that_is_under_way_when_the_buddy_reports_is_not_confirmed(nodes: Nodes) -> None:
+    agent = nodes.connect(1)
+    agent.send(CopySlot(SlotId(1, 0, 0), 0, 1, 4, 0))
+    agent.answer(Done)
+    agent.send_bytes(b"data")
+    assert nodes.servers[1].fence(2) == ()
+    with suppress(ConnectionError):
+        agent.send(Described(checksums_of(memoryview(b"data"), b"")))
+    with pytest.raises(ConnectionError):
+        agent.answer(Done)
+    with pytest.raises(ConnectionError, match="generation 1 is over"):
+        take(nodes.writer(), 1)
+    assert nodes.steps() == [[1], []]
+
+
+def test_many_generations_leave_no_descriptor_and_no_memory_behind(nodes: Nodes) -> None:
+    def in_use() -> tuple[int, int]:
+        join_threads("snapshots")
+        mappings = Path("/proc/self/maps").read_text().count("memfd:snapshot-")
+        return len(list(Path("/proc/self/fd").iterdir())), mappings
+
+    def run(generation: int) -> None:
+        restore = SnapshotId(generation - 1, 3) if generation > 1 else None
+        for server in nodes.servers:
+            server.keep(generation, restore)
+        if restore is not None:
+            with closing(nodes.reader(1, snapshot=restore)) as reader:
+                assert whole(reader, size=64) == state(3, size=64)
+        with closing(nodes.writer(generation)) as writer:
+            for step in range(5):
+                take(writer, step, size=64)
+                writer.release(max(step - 1, 0))
+            # The generation ends with a seal that the buddy refuses.
+            nodes.servers[1].fence(generation + 1)
+            with pytest.raises(ConnectionError):
+                take(writer, 5, size=64)
+            nodes.servers[0].fence(generation + 1)
+
+    # An agent allocates few objects, so gigabytes must not wait for its garbage collector.
+    gc.collect()
+    gc.disable()
+    try:
+        descriptors, mappings = in_use()
+        for generation in range(1, 21):
+            run(generation)
+        for server in nodes.servers:
+            server.keep(21, SnapshotId(20, 3))
+        # Each node has one slot left, with a descriptor of its own and one of its mapping.
+        assert in_use() == (descriptors + 4, mappings + 2)
+    finally:
+        gc.enable()
+
+
+# Clients that are not the job's.
+
+
+def test_a_wrong_token_neither_writes_nor_reads(nodes: Nodes) -> None:
+    take(nodes.writer(), 0)
+    with pytest.raises(ConnectionError):
+        nodes.writer(token="of another job").memory(0, SIZE)
+    with pytest.raises(ConnectionError):
+        nodes.reader(1, token="of another job").index(0)
+    assert [server.refused for server in nodes.servers] == [1, 1]
+    assert nodes.steps() == [[0], [0]]
+
+
+def framed(message: Any) -> bytes:
+    return frame(msgspec.msgpack.encode(message))
+
+
+@pytest.mark.parametrize(
+    "sent",
+    [
+        HEADER.pack(1 << 31),
+        frame(b"\xc1"),
+        framed(Done()),
+        framed(OpenSlot(SlotId(1, 0, 0), 8)),
+        framed(CopySlot(SlotId(1, 0, SLOTS), 0, 1, 8, 0)),
+        framed(CopySlot(SlotId(1, 0, 0), 0, 1, 1 << 50, 0)),
+        framed(CopySlot(SlotId(1, 0, 0), 0, 1, 8, 1 << 40)),
+        framed(ReadBlocks(FIRST, 0, [(2, 2)])),
+        framed(ReadBlocks(FIRST, 0, [(-1, 1)])),
+    ],
+    ids=["long", "garbage", "answer", "remote", "slot", "size", "index", "beyond", "negative"],
+)
+def test_an_invalid_request_ends_its_connection_and_is_counted(nodes: Nodes, sent: bytes) -> None:
+    take(nodes.writer(), 0)
+    channel = nodes.connect(0)
+    channel.send_bytes(sent)
+    with pytest.raises(ConnectionError, match="closed the connection"):
+        channel.answer(Done)
+    assert nodes.servers[0].refused == 1
+    assert whole(nodes.reader(0)) == state(0)
+
+
+# The disk.
+
+
+def write(nodes: Nodes, node: int, save: Path, snapshot: SnapshotId, *writers: int) -> Any:
+    nodes.servers[node].write(WriteSnapshot(snapshot, writers, snapshot.folder_in(str(save))))
+    return nodes.notice()
+
+
+def test_a_snapshot_on_disk_is_complete_once_all_writers_are_done(
+    nodes: Nodes, tmp_path: Path
+) -> None:
+    save = str(tmp_path)
+    for rank in range(3):
+        take(nodes.writer(rank=rank, world_size=3), 0, rank)
+    assert write(nodes, 0, tmp_path, FIRST, 0, 0, 1) == SnapshotWritten(0, FIRST)
+    assert files.newest_on_disk(save) is None
+    with pytest.raises(SnapshotLost, match="does not have a file for every rank"):
+        nodes.reader(folder=FIRST.folder_in(save))
+    assert write(nodes, 1, tmp_path, FIRST, 0, 0, 1) == SnapshotWritten(1, FIRST)
+    assert files.newest_on_disk(save) == FIRST
+
+    for server in nodes.servers:
+        server.close()
+    reader = nodes.reader(folder=FIRST.folder_in(save))
+    assert reader.world_size == 3
+    for rank in range(3):
+        assert reader.index(rank) == f"index 0 {rank}".encode()
+        assert whole(reader, rank) == state(0, rank)
+
+
+@pytest.mark.parametrize(
+    ("spoil", "words"),
+    [
+        (lambda data: data[:-1] + bytes([data[-1] ^ 1]), "block at byte 2,097,152"),
+        (lambda data: data.replace(b"index 0 0", b"index 0 1"), "index does not match"),
+        (lambda data: data[:-1], "bytes instead of"),
+        (lambda data: data[:30], "header cannot be read"),
+        (lambda data: b"", "does not begin"),
+    ],
+    ids=["buffer", "index", "short", "header", "empty"],
+)
+def test_a_damaged_file_is_refused(
+    nodes: Nodes, tmp_path: Path, spoil: Callable[[bytes], bytes], words: str
+) -> None:
+    take(nodes.writer(), 0)
+    write(nodes, 0, tmp_path, FIRST, 0)
+    (file,) = tmp_path.glob("everstep/*/*")
+    file.write_bytes(spoil(file.read_bytes()))
+    reader = nodes.reader(folder=str(file.parent))
+    with pytest.raises(SnapshotLost, match=f"{words}.* Remove {file.parent}"):
+        _ = reader.index(0), whole(reader)
+
+
+def test_a_share_that_cannot_be_written_is_reported_and_leaves_no_file(
+    nodes: Nodes, tmp_path: Path
+) -> None:
+    take(nodes.writer(), 0)
+    (tmp_path / "file").touch()
+    assert "Not a directory" in write(nodes, 0, tmp_path / "file", FIRST, 0).problem
+    assert "node 0 does not hold it" in write(nodes, 0, tmp_path, SnapshotId(1, 7), 0).problem
+    nodes.damage(0)
+    assert write(nodes, 0, tmp_path, FIRST, 0) == SnapshotDamaged(0, FIRST, 0)
+    assert "does not match its checksum" in nodes.notice().problem
+    assert not list(tmp_path.glob("everstep/*/*"))
+
+
+def test_the_newest_on_disk_has_the_highest_step_and_goes_with_a_checkpoint(tmp_path: Path) -> None:
+    save = str(tmp_path)
+    assert files.newest_on_disk(save) is None
+    # Two starts of the job have each written a half of step 30.
+    starts = {SnapshotId(7, 10): "aa", SnapshotId(2, 20): "bb", SnapshotId(1, 30): "cd"}
+    for snapshot, tokens in starts.items():
+        folder = Path(snapshot.folder_in(save))
+        folder.mkdir(parents=True)
+        for rank, token in enumerate(tokens):
+            (folder / files.share_name(rank, 2, token)).touch()
+    (tmp_path / "everstep/other").mkdir()
+    files.remove_up_to(save, 9)
+    assert files.newest_on_disk(save) == SnapshotId(2, 20)
+    files.remove_up_to(save, 20)
+    left = sorted(each.name for each in (tmp_path / "everstep").iterdir())
+    assert left == ["other", SnapshotId(1, 30).folder]
+
+
+@pytest.mark.chaos
+def test_the_benchmark_times_every_round() -> None:
+    seconds = measure_copies(SIZE, rounds=2)
+    assert COPY in seconds
+    assert [len(each) for each in seconds.values()] == [2, 2, 2]

@@ -1,0 +1,231 @@
+"""What must hold in a job on Megatron's own loop, beyond what holds in any job.
+
+- A snapshot is committed only when each share is on its node and on the buddy.
+- The committed snapshot is never overwritten.
+- No committed step is lost, unless both nodes of some share are.
+- A job that ends before its last step has saved what it committed, and has a true reason.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from oracle import Oracle
+from sim_process import Process
+from sim_ranks import PAUSE_SECONDS
+from sim_snapshots import Share, SimMemory
+from sim_store import SimChange
+
+from everstep.elastic.controller.events import Finish, JournalEntry
+from everstep.elastic.controller.saves import NO_SAVES
+from everstep.elastic.protocol.messages import (
+    AgentRecord,
+    Anomaly,
+    Fence,
+    Leave,
+    NodeProgress,
+    Order,
+    StepDone,
+)
+from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.snapshots import SnapshotId
+from everstep.elastic.protocol.topology import Member
+from everstep.elastic.snapshots.held_shards import SlotId
+from everstep.health.events import FaultKind
+
+if TYPE_CHECKING:
+    from megatron_world import MegatronWorld
+
+
+class MegatronOracle(Oracle):
+    """Knows all. `is_stopped`: somebody has asked the job to stop."""
+
+    def __init__(self, world: MegatronWorld) -> None:
+        super().__init__(world.clock, world.disk, world.shape, world.location, NO_SAVES)
+        # It knows everstep's own checkpoints only.
+        self.saves.went_back = lambda plan: None
+        self.avoidance.planned = lambda *_: None
+        self.is_stopped = False
+        self._world = world
+        self._snapshot: SnapshotId | None = None
+        """The newest committed one, unless a plan has loaded something else since."""
+        self._reported_step = -1
+        self._sound_before: int | None = None
+        self._given_up: set[str] = set()
+        self._dismissed: set[str] = set()
+        self._last_state: Share | None = None
+
+    def observe(self, process: Process, change: SimChange, before: Any) -> None:
+        super().observe(process, change, before)
+        match change.value:
+            case None if isinstance(before, AgentRecord):
+                self._given_up.add(before.snapshots)
+            case Leave(node, life):
+                self._dismissed.add(f"node{node}:{life}")
+            case NodeProgress(reports=reports):
+                for note in reports:
+                    if isinstance(note, StepDone) and not self._is_void(note.generation, note.step):
+                        self._reported_step = max(self._reported_step, note.step)
+                        self._furthest = max(self._furthest, note.step)
+                        self._committed_in[note.generation] = note.step
+                    if isinstance(note, Anomaly) and note.generation == max(self.plans):
+                        self._sound_before = note.sound_before
+
+    def _is_void(self, generation: int, step: int) -> bool:
+        return any(n > generation and step >= plan.resume_step for n, plan in self.plans.items())
+
+    # Snapshots.
+
+    def _holders(self, snapshot: SnapshotId) -> list[list[SimMemory]]:
+        """The memories that are to have each rank's share."""
+        plan = self.plans[snapshot.generation]
+        servers, buddies = plan.snapshots.servers, plan.snapshots.buddies
+        by_rank = sorted(plan.whole_placement, key=lambda each: plan.megatron_rank(each.coordinate))
+        nodes = (member.device.node for _, member in by_rank)
+        return [[self._world.memories[servers[n]] for n in (m, buddies.get(m, m))] for m in nodes]
+
+    def commits(self, snapshot: SnapshotId) -> None:
+        """A rank takes a snapshot for committed."""
+        is_new = self._snapshot is None or snapshot > self._snapshot
+        if not is_new or snapshot.generation < max(self.plans):
+            return
+        self._clock.log("%s is committed", snapshot)
+        self._snapshot = snapshot
+        for rank, memories in enumerate(self._holders(snapshot)):
+            for memory in memories:
+                self._clock.check(
+                    memory.shares.find(snapshot, rank) is not None,
+                    "%s is committed, but node %d lacks the share of rank %d",
+                    *(snapshot, memory.node, rank),
+                )
+
+    def overwrites(self, memory: SimMemory, slot: SlotId) -> None:
+        """A writer is about to use a slot again."""
+        held = memory.shares._held.get(slot)
+        is_committed = held is not None and held.snapshot == self._snapshot
+        self._clock.check(not is_committed, "the committed snapshot is overwritten in %s", slot)
+
+    def _is_lost(self, snapshot: SnapshotId) -> bool:
+        """Whether both copies of some share were lost, and not by the controller's choice."""
+
+        def has_lost(memory: SimMemory, rank: int) -> bool:
+            is_gone = memory.is_gone or memory.address in self._given_up
+            is_damaged = (snapshot, rank) in memory.damaged
+            return is_damaged or (is_gone and memory.address not in self._dismissed)
+
+        holders = enumerate(self._holders(snapshot))
+        return any(all(has_lost(each, rank) for each in memories) for rank, memories in holders)
+
+    def _owed(self) -> int:
+        """The last step that the job must still have."""
+        checkpoints = self._world.save.checkpoints
+        refused = {fields[:2] for fields in self._entries("checkpoint_refused")}
+        steps = [
+            step
+            for step, generation, _ in self._entries("checkpoint")
+            if step in checkpoints
+            and not self._is_void(generation, step)
+            and (step, generation) not in refused
+            and not self._disk.has_failed
+        ]
+        if self._snapshot is not None and not self._is_lost(self._snapshot):
+            steps.append(min(self._snapshot.step, self._reported_step))
+        sound = (s for s in steps if self._sound_before is None or s < self._sound_before)
+        return max(sound, default=-1)
+
+    def _entries(self, event: str) -> list[tuple[Any, ...]]:
+        return [entry[1:] for entry in self.journaled if entry[0] == event]
+
+    # Decisions.
+
+    def _check_plan(self, plan: Plan) -> None:
+        shape, check, rules = self._shape, self._clock.check, self._shape.megatron
+        check(sum(plan.batch_split) == shape.global_batch_size, "the batch is %s", plan.batch_split)
+        whole = plan.whole_replicas
+        groups = {replica // rules.replicas_together for replica in whole}
+        check(
+            rules.fewest_replicas <= len(whole) == len(groups) * rules.replicas_together
+            and len(plan.whole_placement) == len(whole) * shape.tensor * shape.stages,
+            "the whole replicas %s cannot run",
+            whole,
+        )
+        nodes = {(place[:2], member.device.node) for place, member in plan.placement}
+        is_local = len(nodes) == len(plan.rows) * shape.stages
+        check(is_local or shape.rules.tensor_across_nodes, "a tensor-parallel group spans nodes")
+        owed = self._owed()
+        check(plan.resume_step > owed, "step %d was committed, and is lost: %s", owed, plan.reason)
+        if not plan.snapshots.holders or plan.goes_back:
+            self._snapshot = None
+        self._reported_step = min(self._reported_step, plan.resume_step - 1)
+        self._sound_before = None
+
+    def counts(self, leader: Process, committed: Mapping[Member, int]) -> None:
+        """A controller may count a step that came with a snapshot before it is reported."""
+
+    def commands(self, leader: Process, message: Order, seen: int) -> None:
+        if leader.name != self._leader or not isinstance(message, Fence):
+            return
+        member = message.member
+        if message.kind is FaultKind.PROCESS_EXIT:
+            is_true = member.device == self._world.script.broken_device
+            self._clock.check(is_true, "%s is blamed for an error of the script", member)
+            self._wrong.add(member)
+        elif not message.is_certain:
+            super().commands(leader, message, seen)
+
+    def fenced(self, worker: Any) -> None:
+        self._clock.check(
+            worker.hung
+            or worker.dead
+            or worker.was_stuck
+            or self._is_excused(worker)
+            # It was held up, and its pause began late.
+            or self._clock.now < worker.excused_until + PAUSE_SECONDS
+            or worker.member in self._wrong,
+            f"{worker.member} is fenced, but works",
+        )
+
+    def noted(self, process: Process, note: JournalEntry) -> None:
+        super().noted(process, note)
+        if note.event == "checkpoint":
+            self.saves.sealed_ones += 1
+
+    # The end.
+
+    def script_ended(self, state: Share, is_early: bool) -> None:
+        """The script has ended well on all ranks."""
+        if not is_early:
+            self._last_state = state
+
+    def ended(self, finished: Finish, seen: int) -> None:
+        world, check = self._world, self._clock.check
+        finished = self._check_journal(finished, seen)
+        outcome, reason = finished.outcome, finished.reason
+        if outcome == "completed":
+            is_done = self._last_state == Share(self._shape.steps - 1)
+            check(is_done, "completed, but the script ended with %s", self._last_state)
+            return
+        is_short = "the job needs" in reason
+        is_asked = self.is_stopped or " to leave: " in reason
+        if outcome == "halted":
+            is_lost = "there are no checkpoints" in reason and not world.checkpoints.is_on
+            is_script = "the script failed" in reason and world.script.is_hopeless
+            is_late = "were not ready" in reason
+            check(is_short or is_script or is_late or (is_lost and self._owed() < 0), reason)
+        else:
+            check(outcome in ("saved", "interrupted") and (is_asked or is_short), reason)
+        check("has not written" not in reason or self.calm_at > 0.0, reason)
+        saved, owed = world.save.newest_step(), self._owed()
+        check(outcome != "saved" or saved >= 0 or world.has_lost_files, "saved, but nothing is")
+        may_lose = not world.checkpoints.is_on or world.has_lost_files or "took too long" in reason
+        check(saved >= owed or may_lose, "%s, but step %d is not saved: %s", outcome, owed, reason)
+
+    def reads(self, run_dir: Path, finished: Finish) -> None:
+        super().reads(run_dir, finished)
+        if finished.outcome != "failed" and not self._disk.has_failed:
+            entries = map(json.loads, (run_dir / "journal.jsonl").read_text().splitlines())
+            shown = [each["step"] for each in entries if each["event"] == "script_error"]
+            self._clock.check(len(shown) == len(set(shown)), "an error is shown twice: %s", shown)

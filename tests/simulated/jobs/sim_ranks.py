@@ -1,0 +1,549 @@
+"""Simulated workers and ranks of Megatron's own loop, around the real `Restarts` and `Commits`.
+
+`SimSupervisor` does what `trainer.megatron_loop.supervisor` does, and `SimRank` what
+`trainer.megatron_loop.steps` does, in virtual time. As with NCCL, a collective has no timeout: who
+waits for a dead rank gets an error in some jobs, and waits for ever in the others.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterable
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from msgspec import structs
+from sim_candidate import LIMITS
+from sim_clocks import SimClocks
+from sim_link import SimLink
+from sim_process import Body, Mailbox, Process, Task, Wait
+from sim_snapshots import Share, SimMemory
+
+from everstep.elastic.checkpoint.manifest import CheckpointId
+from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
+from everstep.elastic.protocol.messages import (
+    Adopt,
+    AgentMessage,
+    Anomaly,
+    CheckpointRefused,
+    ConnectionLost,
+    PhaseDone,
+    Quiesce,
+    Quiesced,
+    Ready,
+    RecoveryPhase,
+    SaveRequested,
+    ScriptEnded,
+    ScriptRaised,
+    Sealed,
+    StepDone,
+    StepFigures,
+    WorkerMessage,
+)
+from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.plan_delta import PlanChange
+from everstep.elastic.protocol.plan_history import PlanHistory
+from everstep.elastic.protocol.snapshots import SnapshotId
+from everstep.elastic.protocol.topology import Member
+from everstep.elastic.snapshots.commits import Commits
+from everstep.elastic.snapshots.held_shards import Refused, SlotId
+from everstep.elastic.worker import restarts
+from everstep.health.hangs import Wait as Operation
+from everstep.health.hangs import Whereabouts
+from everstep.ntp.layout.groups import Coordinate
+
+if TYPE_CHECKING:
+    from megatron_world import MegatronWorld
+
+PAUSE_SECONDS = LIMITS.pause_timeout_seconds * 2 / 3
+POLL_SECONDS = 0.2
+FIGURES = StepFigures(0.0, 0.0, 1, "")
+SAVE, EXIT, PAUSE = "save", "exit", "pause"
+DETECTED_AFTER = 2
+"""Corrupt state shows so many steps later, or in the last step."""
+
+
+class Stopped(Exception):
+    """A rank cannot go on, and sends `report` if it has one."""
+
+    def __init__(self, report: WorkerMessage | None) -> None:
+        self.report = report
+
+
+class SimSupervisor:
+    """One worker. Its rank runs in the same simulated process, as both hang and die together."""
+
+    def __init__(
+        self,
+        world: MegatronWorld,
+        member: Member,
+        clocks: SimClocks,
+        wrote: Callable[[SimSupervisor], None],
+    ) -> None:
+        self.world, self.member, self.clocks = world, member, clocks
+        self.process = Process(world.clock, str(member))
+        self.link = SimLink(partial(wrote, self))
+        self.rank: SimRank | None = None
+        self.save_request: SaveRequested | None = None
+        self.excused_until = self.waited_until = 0.0
+        self.was_stuck = False
+        self._restarts = restarts.Restarts(member, PAUSE_SECONDS)
+        self._plans = PlanHistory()
+
+    def start(self) -> None:
+        """It is ready."""
+        self.process.call(self.link.send, Ready(self.member))
+
+    @property
+    def dead(self) -> bool:
+        """Whether the process is no more."""
+        return self.process.dead
+
+    @property
+    def hung(self) -> bool:
+        """Whether the process is stopped."""
+        return self.process.stopped
+
+    @property
+    def step(self) -> int:
+        """The step that its rank works on."""
+        return self.rank.state.step + 1 if self.rank is not None else 0
+
+    def waits_since(self) -> float | None:
+        """Since when its rank has been waiting for others, if it is."""
+        return self.rank.waits_since if self.rank is not None else None
+
+    def doing(self) -> tuple[int, int, bool, Whereabouts | None] | None:
+        """As `SimWorker.doing`. No step is cold, so that a stall is noticed soon."""
+        rank = self.rank
+        if rank is None or rank.is_idle:
+            return None
+        return self.step + 1, rank.plan.generation, False, rank.whereabouts()
+
+    @property
+    def awaits_step(self) -> bool:
+        """Whether its rank is a guest's, and waits for the next order."""
+        return self.rank is not None and self.rank.awaits_step
+
+    def receive(self, message: AgentMessage) -> None:
+        """A message of the agent."""
+        match message:
+            case Adopt() | PlanChange():
+                self._plans.add(message)
+                self._decide(Adopt(self._plans.newest()))
+            case Quiesce():
+                self._decide(message)
+            case SaveRequested():
+                self.save_request = message
+
+    def kill_rank(self) -> None:
+        """Its process is gone a moment later."""
+        rank = self.rank
+        if rank is not None and not rank.is_dead:
+            rank.die()
+            self.process.after(self.world.clock.delay(0.5), self._rank_ended)
+
+    def _rank_ended(self) -> None:
+        self.rank = None
+        self._decide(restarts.RankEnded())
+
+    def _decide(self, event: restarts.Event) -> None:
+        for effect in self._restarts.handle(event, self.clocks.now()):
+            match effect:
+                case restarts.StartRank(plan, place):
+                    self.world.clock.check(self.rank is None, "%s has two ranks", self.member)
+                    self.rank = self.world.new_rank(self, plan, place)
+                    self.rank.task.start()
+                case restarts.PauseRank():
+                    self.rank.wants_pause = True
+                    self.process.after(PAUSE_SECONDS + 0.01, self._decide, restarts.Tick())
+                case restarts.KillRank():
+                    self.kill_rank()
+                case Quiesced():
+                    self.world.clock.check(self.rank is None, "%s answers too soon", self.member)
+                    self.link.send(effect)
+
+
+class Collectives:
+    """The operations in which some `members` of one generation meet, by name. Others may wait for
+    the results too."""
+
+    def __init__(self, world: MegatronWorld, members: Iterable[Member]) -> None:
+        self._world, self._members = world, tuple(members)
+        self._words: dict[object, dict[Member, frozenset[object]]] = {}
+        self._waiting: list[tuple[object, Member, Task, int]] = []
+        self._is_broken = False
+
+    def give(self, name: object, member: Member, words: Iterable[object] = ()) -> None:
+        """A rank takes part, and does not wait yet."""
+        given = self._words.setdefault(name, {})
+        given[member] = frozenset(words)
+        if len(given) == len(self._members):
+            self._wake()
+
+    def result(self, name: object, member: Member) -> Wait:
+        """Wait for the words of all ranks."""
+
+        def wait(task: Task) -> None:
+            self._words.setdefault(name, {})
+            self._waiting.append((name, member, task, task.token))
+            self._wake()
+
+        return wait
+
+    def cut(self) -> None:
+        """A rank is gone."""
+        if self._world.notices_lost_peers and not self._is_broken:
+            self._is_broken = True
+            self._wake()
+
+    def _wake(self) -> None:
+        waiting, self._waiting = self._waiting, []
+        for each in waiting:
+            if self._is_broken or len(self._words[each[0]]) == len(self._members):
+                self._world.clock.after(self._world.clock.delay(0.1), self._deliver, *each)
+            else:
+                self._waiting.append(each)
+
+    def _deliver(self, name: object, member: Member, task: Task, token: int) -> None:
+        given, network = self._words[name], self._world.network
+        if len(given) < len(self._members):
+            task.advance(token, error=ConnectionError("a peer closed its connection"))
+        elif network.reaches(self._members, member):
+            task.advance(token, frozenset().union(*given.values()))
+        else:
+            network.when_healed(self._deliver, name, member, task, token)
+
+
+class SimRank:
+    """The process that runs the script at one place of a plan.
+
+    `is_idle`: it has said that it is done or cannot go on. `is_stuck`: its GPU hangs. `begun`
+    counts its collectives.
+    """
+
+    def __init__(self, worker: SimSupervisor, plan: Plan, place: Coordinate) -> None:
+        self.plan, self.member, self.place = plan, worker.member, place
+        self.number, self.size = plan.megatron_rank(place), len(plan.whole_placement)
+        self.state = Share(plan.resume_step - 1)
+        self.wants_pause = self.is_idle = self.is_dead = self.is_stuck = False
+        self.awaits_step = False
+        self.waits_since: float | None = None
+        self.begun = 0
+        self.task = Task(worker.process, self._life())
+        self._worker, self._world, self._clock = worker, worker.world, worker.world.clock
+        self._group = self._world.collectives(plan)
+        self._commits = Commits()
+        self._votes, self._is_voting = 0, False
+        self._unreported: list[StepDone] = []
+        self._saved = -1
+        snapshots, node = plan.snapshots, worker.member.device.node
+        self._memory = self._world.memories[snapshots.servers[node]]
+        buddy = snapshots.buddies.get(node)
+        self._buddy = None if buddy is None else self._world.memories[snapshots.servers[buddy]]
+        self._requests = Mailbox()
+        self._on_two_nodes: set[int] = set()
+        self._copy_error: ConnectionError | None = None
+
+    def die(self) -> None:
+        """It is killed. What its agent has begun to copy goes on."""
+        self.is_dead = self.is_idle = True
+        self.waits_since = None
+        self.task.cancel()
+        self.sever()
+
+    def sever(self) -> None:
+        """Its connections break."""
+        self._group.cut()
+
+    def whereabouts(self) -> Whereabouts:
+        """Where its heartbeats say that it is."""
+        is_waiting = self.waits_since and not self.is_stuck
+        wait = Operation("world", self.begun, "all_reduce") if is_waiting else None
+        return Whereabouts(self.member.device, wait=wait, begun={"world": self.begun})
+
+    def get_stuck(self) -> None:
+        """Its GPU hangs, which looks like a wait for others."""
+        self.is_stuck = self._worker.was_stuck = True
+        self.waits_since = self._clock.now
+        self.task.cancel()
+
+    def _life(self) -> Body:
+        try:
+            yield from self._start()
+            yield from self._train()
+        except ConnectionError as error:
+            self._worker.link.send(ConnectionLost(self.plan.generation, self.member, str(error)))
+        except Stopped as stopped:
+            if stopped.report is not None:
+                self._worker.link.send(stopped.report)
+        self.is_idle, self.waits_since = True, None
+
+    # The start.
+
+    def _join(self) -> Body:
+        yield self._sleep(0.3)
+        if not self._world.network.meets(self.plan.rendezvous, (self.member,)):
+            raise ConnectionError("the rendezvous does not answer")
+
+    def _start(self) -> Body:
+        plan, world = self.plan, self._world
+        Task(self._memory.process, self._serve_requests()).start()
+        yield from self._join()
+        yield from self._meet("built")
+        self._phase_done(RecoveryPhase.REBUILD)
+        if plan.snapshots.restore is not None or plan.checkpoint is not None:
+            world.injector.happened("restoring")
+            yield self._sleep(0.3)
+            shares = self._load()
+            states = {(each.step, each.corrupt_since) for each in shares}
+            is_right = len(states) == 1 and shares[0].step == plan.resume_step - 1
+            self._clock.check(is_right, "%s loads %s", self.member, states)
+            self.state = replace(shares[0], unreported=())
+            own = partial(structs.replace, member=self.member)
+            self._unreported = [own(each) for each in shares[0].unreported]
+        self._phase_done(RecoveryPhase.RESHARD)
+        if plan.snapshots.restore is not None:
+            yield from self._commit_now()
+        yield from self._training_begins()
+        self._phase_done(RecoveryPhase.RESUME)
+
+    def _training_begins(self) -> Body:
+        """What a job with guests does here is in `sim_guests`."""
+        yield from ()
+
+    def _load(self) -> list[Share]:
+        plan, save = self.plan, self._world.save
+        snapshot, holders = plan.snapshots.restore, plan.snapshots.holders
+        refused = partial(CheckpointRefused, plan.generation, self.member)
+        if snapshot is None:
+            if (saved := save.checkpoints.get(plan.checkpoint.step)) is None:
+                raise Stopped(refused(plan.checkpoint, "it is not complete"))
+            return [saved]
+        if not holders:
+            written = save.snapshot_in(plan.snapshots.folder)
+            self._clock.check(written is not None, "%s is not complete", plan.snapshots.folder)
+            return written
+        needed = (self.number,) if len(holders) == self.size else range(len(holders))
+        return [self._read(snapshot, rank) for rank in needed]
+
+    def _read(self, snapshot: SnapshotId, rank: int) -> Share:
+        snapshots, node = self.plan.snapshots, self.member.device.node
+        for holder in sorted(snapshots.holders[rank], key=lambda each: each != node):
+            memory = self._world.memories[snapshots.servers[holder]]
+            if self._reaches(memory) and (share := memory.read(snapshot, rank)) is not None:
+                return share
+        raise ConnectionError(f"no node gives the share of rank {rank}")
+
+    def _reaches(self, memory: SimMemory) -> bool:
+        return memory.is_gone or self._world.network.meets(memory.address, (self.member,))
+
+    def _phase_done(self, phase: RecoveryPhase) -> None:
+        now = self._worker.clocks.now()
+        self._worker.link.send(PhaseDone(self.plan.generation, self.member, phase, now))
+
+    # Steps.
+
+    def _train(self) -> Body:
+        world, last = self._world, self._world.shape.steps - 1
+        if self.plan.snapshots.saves_first:
+            world.script.runs(self, self.plan.resume_step, only_saves=True)
+            yield from self._save()
+        is_early, every = self.plan.snapshots.saves_first, world.checkpoints.every_steps
+        while not is_early and self.state.step < last:
+            yield from self._step(step := self.state.step + 1)
+            is_due = step == last or (every is not None and (step + 1) % every == 0)
+            if is_due and world.checkpoints.is_on:
+                yield from self._save()
+            agreed = yield from self._count_vote()
+            if agreed & {SAVE, EXIT} and self._saved < step and world.checkpoints.is_on:
+                yield from self._save()
+            if step == last or (is_early := EXIT in agreed):
+                break
+            if self._saved == step:
+                yield from self._seal()
+            if PAUSE in agreed:
+                yield from self._commit_now()
+                yield from self._leave(pauses=True)
+                self._worker.kill_rank()
+                return
+            self._cast_ballot()
+            self._take_snapshot()
+            world.reached(self._worker, "voted")
+        yield from self._count_vote()
+        yield from self._leave(pauses=False)
+        world.oracle.script_ended(self.state, is_early)
+        self._report(self.state.step, is_saved=self._saved == self.state.step)
+        if self._saved == self.state.step:
+            yield from self._seal()
+        if self._speaks_for_all:
+            ended = ScriptEnded(self.plan.generation, self.member, self.state.step, is_early)
+            self._worker.link.send(ended)
+
+    def _leave(self, *, pauses: bool) -> Body:
+        yield from self._meet("leave" if pauses else "end")
+
+    def _compute(self, step: int) -> Body:
+        self._world.reached(self._worker, "computing")
+        yield self._sleep(0.5)
+        self._world.script.runs(self, step)
+
+    def _step(self, step: int) -> Body:
+        world, clocks = self._world, self._worker.clocks
+        started_at = clocks.now()
+        yield from self._compute(step)
+        wrong = yield from self._meet(("gradients", step), world.script.corrupts(self, step))
+        world.reached(self._worker, "prepared")
+        since, now = min(wrong, default=self.state.corrupt_since), clocks.now()
+        self.state = Share(step, since)
+        if since is not None and step >= min(since + DETECTED_AFTER, world.shape.steps - 1):
+            found = AnomalyKind.NAN, Diagnosis.PERSISTENT, Remedy.ROLLBACK, (), "it was corrupt"
+            anomaly = Anomaly(self.plan.generation, self.member, step, 0, *found, now, now, since)
+            raise Stopped(anomaly if self._speaks_for_all else None)
+        done = self.plan.generation, self.member, self.place.replica, step, FIGURES, None, None
+        self._unreported.append(StepDone(*done, started_at, 0.5, now))
+
+    def raises(self, step: int, error: str) -> None:
+        """The script raises."""
+        raise Stopped(ScriptRaised(self.plan.generation, self.member, step, error, "Traceback"))
+
+    @property
+    def _speaks_for_all(self) -> bool:
+        return self.number in (0, self.size - 1)
+
+    def _report(self, committed: int, *, is_saved: bool = False) -> None:
+        link, awaited = self._worker.link, self._speaks_for_all
+        while self._unreported and self._unreported[0].step <= committed:
+            done = structs.replace(self._unreported.pop(0), awaited=awaited)
+            is_own = (done.step, done.generation) == (committed, self.plan.generation)
+            done = structs.replace(done, is_saved=is_saved and is_own)
+            (link.send if awaited else link.send_later)(done)
+
+    def _save(self) -> Body:
+        """Megatron writes into the folder of the iteration, whatever is there."""
+        step, checkpoints = self.state.step, self._world.save.checkpoints
+        yield from self._meet(("save", step))
+        if self.number == 0:
+            checkpoints.pop(step, None)
+            self._world.injector.happened("saving")
+        yield self._sleep(0.4)
+        yield from self._meet(("written", step))
+        if self.number == 0:
+            self._clock.log("the checkpoint of step %d is complete", step)
+            checkpoints[step] = self.state
+        yield from self._meet(("saved", step))
+        self._saved = step
+
+    def _seal(self) -> Body:
+        self._report(self._saved, is_saved=True)
+        if self.number == 0:
+            self._world.injector.happened("sealing")
+            yield self._sleep(0.1)
+            checkpoint = CheckpointId(self._saved, self.plan.generation)
+            self._worker.link.send(Sealed(checkpoint, self.member, 100))
+
+    # Snapshots and votes.
+
+    def _commit_now(self) -> Body:
+        yield from self._commit_what_was_taken()
+        self._take_snapshot()
+        yield from self._commit_what_was_taken()
+
+    def _commit_what_was_taken(self) -> Body:
+        yield from self._count_vote()
+        while self._incomplete():
+            yield self._worker.process.sleep(POLL_SECONDS)
+        self._cast_ballot()
+        yield from self._count_vote()
+
+    def _incomplete(self) -> list[int]:
+        if self._copy_error is not None:
+            raise self._copy_error
+        return [step for step in self._commits.under_way if step not in self._on_two_nodes]
+
+    def _cast_ballot(self) -> None:
+        words: list[object] = [*self._incomplete(), *[PAUSE] * self.wants_pause]
+        self._commits.begin_vote()
+        request = self._worker.save_request
+        if request is not None and request.generation == self.plan.generation:
+            words += [EXIT] if request.last else [SAVE] * (self._saved <= request.after)
+        self._votes, self._is_voting = self._votes + 1, True
+        self._group.give(self._votes, self.member, words)
+
+    def _count_vote(self) -> Generator[Wait, Any, frozenset[object]]:
+        if not self._is_voting:
+            return frozenset()
+        self._is_voting = False
+        words = yield from self._wait(self._votes)
+        if (step := self._commits.count(words)) is not None:
+            snapshot = SnapshotId(self.plan.generation, step)
+            self._world.oracle.commits(snapshot)
+            self._requests.put(self._release(snapshot))
+            self._report(step)
+            self._world.reached(self._worker, "committed")
+        return words
+
+    def _take_snapshot(self) -> None:
+        number = self._commits.take_slot(self.state.step)
+        if number is not None:
+            slot = SlotId(self.plan.generation, self.number, number)
+            self._memory.clear(slot)
+            share = replace(self.state, unreported=tuple(self._unreported))
+            self._requests.put(self._copy(slot, share))
+
+    # What the rank's agent does for it, one request after the other.
+
+    def _serve_requests(self) -> Body:
+        try:
+            while True:
+                request = yield self._requests.get
+                if self.is_dead or self._worker.dead:
+                    return
+                yield from request
+        except ConnectionError as error:
+            self._copy_error = error
+
+    def _copy(self, slot: SlotId, share: Share) -> Body:
+        memory, buddy, sleep = self._memory, self._buddy, self._memory.process.sleep
+        yield sleep(self._clock.delay(0.3))
+        if self.is_dead or self._worker.dead:
+            return
+        memory.shares.add(slot, share.step, self.size, share)
+        if buddy is not None:
+            yield from self._reach(buddy)
+            buddy.clear(slot)
+            yield sleep(self._clock.delay(0.3) + self._world.copy_seconds(memory.node))
+            yield from self._reach(buddy)
+            memory.shares.admit(slot.generation)
+            buddy.shares.add(slot, share.step, self.size, share)
+        self._on_two_nodes.add(share.step)
+
+    def _release(self, snapshot: SnapshotId) -> Body:
+        self._memory.shares.release(snapshot)
+        if self._buddy is not None:
+            yield from self._reach(self._buddy)
+            self._buddy.shares.release(snapshot)
+
+    def _reach(self, buddy: SimMemory) -> Body:
+        while not self._reaches(buddy):
+            yield self._memory.process.sleep(POLL_SECONDS)
+        if buddy.is_gone or self._memory.is_gone:
+            raise Refused("the buddy closed its connection")
+
+    # Waits.
+
+    def _meet(self, name: object, words: Iterable[object] = ()) -> Generator[Wait, Any, Any]:
+        self.begun += 1
+        self._group.give(name, self.member, words)
+        return (yield from self._wait(name))
+
+    def _wait(
+        self, name: object, group: Collectives | None = None
+    ) -> Generator[Wait, Any, frozenset[Any]]:
+        self.waits_since = self._clock.now
+        words = yield (group or self._group).result(name, self.member)
+        self.waits_since = None
+        return words
+
+    def _sleep(self, mean: float) -> Wait:
+        return self._worker.process.sleep(mean * (0.5 + self._clock.rng.random()))

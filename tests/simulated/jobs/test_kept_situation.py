@@ -1,0 +1,33 @@
+"""What the controller keeps of who is silent and who is idle is what the planner would find."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from everstep.elastic.controller import generations
+from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.planner import plan_generation
+from everstep.elastic.planning.situation import Situation
+from everstep.elastic.protocol.plan import NoPlan, Plan
+from tests.simulated.jobs.world import World
+
+SEEDS = 50
+
+
+def test_what_is_kept_is_what_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    idle = silent = 0
+
+    def both(shape: JobShape, situation: Situation) -> Plan | NoPlan:
+        nonlocal idle, silent
+        plan = plan_generation(shape, situation)
+        assert plan == plan_generation(shape, replace(situation, silent=None, idle=None))
+        idle += bool(situation.previous and situation.idle)
+        silent += bool(situation.silent)
+        return plan
+
+    monkeypatch.setattr(generations, "plan_generation", both)
+    for seed in range(SEEDS):
+        World(seed).run()
+    assert idle > SEEDS // 4 and silent > SEEDS // 4

@@ -1,0 +1,179 @@
+"""What an agent decides about its processes: pure, without a store and without processes."""
+
+from __future__ import annotations
+
+import pytest
+from builders import step_done
+
+from everstep.elastic.agent import events
+from everstep.elastic.agent.events import Departure, Effect, Event, InjectedFault, Notice, Timer
+from everstep.elastic.agent.machine import AgentMachine, State
+from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
+from everstep.elastic.checkpoint.node_local import Part
+from everstep.elastic.config.health import HealthConfig
+from everstep.elastic.protocol.messages import (
+    FaultFired,
+    ForkServerLost,
+    HealRequested,
+    NodeProgress,
+    Ready,
+    RemoveOld,
+    Sealed,
+    Stop,
+    Struck,
+)
+from everstep.elastic.protocol.topology import INCARNATIONS_PER_LIFE, Member
+from everstep.health.classify import ProcessExited
+from everstep.health.events import DeviceId
+
+DEVICE, OTHER = DeviceId(0, 0), DeviceId(0, 1)
+HEALTH = HealthConfig(spawn_attempts=3, drain_timeout_seconds=25.0)
+FAULTS = (InjectedFault(1, True, True, 5), InjectedFault(2, False, True, None, False, True))
+
+
+def registered(life: int = 1) -> AgentMachine:
+    machine = AgentMachine(0, life, (DEVICE, OTHER), "host:1", FAULTS, HEALTH)
+    assert machine.handle(events.Recorded(())) == []
+    return machine
+
+
+def serving() -> AgentMachine:
+    machine = registered()
+    machine.handle(Notice.FORK_SERVER_READY)
+    return machine
+
+
+def ended(member: Member) -> events.WorkerEnded:
+    return events.WorkerEnded(member, ProcessExited(member.device, member.incarnation, -9, ""), 0.0)
+
+
+def started(effects: list[Effect]) -> list[events.Spawn]:
+    return [effect for effect in effects if isinstance(effect, events.Spawn)]
+
+
+def committed(step: int) -> NodeProgress:
+    return NodeProgress(3, (step_done(1, Member(DeviceId(3, 0), 1), step, 1.0),))
+
+
+def test_each_life_numbers_its_processes_in_a_range_of_its_own() -> None:
+    everything = frozenset({1, 2})
+    assert registered(life=3).handle(Notice.FORK_SERVER_READY) == [
+        events.Spawn(Member(device, 2 * INCARNATIONS_PER_LIFE + 1), everything)
+        for device in (DEVICE, OTHER)
+    ]
+
+
+def test_a_device_is_given_up_after_as_many_failed_spawns_in_a_row_as_are_allowed() -> None:
+    machine = serving()
+    assert started(machine.handle(ended(Member(DEVICE, 1))))
+    assert started(machine.handle(ended(Member(DEVICE, 2))))
+    # One that was ready begins the count anew.
+    machine.handle(events.WorkerWrote(Member(DEVICE, 3), Ready(Member(DEVICE, 3))))
+    for incarnation in (3, 4, 5):
+        assert started(machine.handle(ended(Member(DEVICE, incarnation))))
+    assert not started(machine.handle(ended(Member(DEVICE, 6))))
+
+
+@pytest.mark.parametrize(("fault", "heals_at"), [(1, 5), (2, None)])
+def test_a_lost_device_is_used_again_from_the_step_at_which_it_heals(
+    fault: int, heals_at: int | None
+) -> None:
+    machine, member = serving(), Member(DEVICE, 1)
+    machine.handle(events.WorkerWrote(member, Ready(member)))
+    machine.handle(events.WorkerWrote(member, FaultFired(fault, member, 2, "vote", 1.0)))
+    assert not started(machine.handle(ended(member)))
+    again = [step for step in range(8) if started(machine.handle(committed(step)))]
+    assert again == ([] if heals_at is None else [heals_at])
+
+
+def test_a_fault_that_struck_may_strike_again_only_elsewhere_and_if_it_strikes_several() -> None:
+    machine = serving()
+    machine.handle(Struck(1))
+    machine.handle(Struck(2))
+    (spawn,) = started(machine.handle(ended(Member(DEVICE, 1))))
+    assert spawn.faults == {2}
+    other = Member(OTHER, 1)
+    machine.handle(events.WorkerWrote(other, FaultFired(2, other, 2, "vote", 1.0)))
+    (spawn,) = started(machine.handle(ended(Member(DEVICE, 2))))
+    assert spawn.faults == frozenset()
+
+
+def test_without_a_fork_server_processes_go_on_and_none_is_started() -> None:
+    machine = serving()
+    lost = machine.handle(events.ForkServerEnded("process killed by SIGKILL"))
+    assert lost == [events.WriteProgress()]
+    report = machine.flush_progress()
+    assert report is not None
+    assert report.reports == (ForkServerLost(0, 1, 1, "process killed by SIGKILL"),)
+    assert not started(machine.handle(ended(Member(DEVICE, 1))))
+    # It was asked for, and the fork server was gone.
+    assert not started(machine.handle(events.NotForked(Member(OTHER, 1))))
+    again = machine.handle(Notice.FORK_SERVER_READY)
+    assert [spawn.member for spawn in started(again)] == [Member(DEVICE, 2), Member(OTHER, 2)]
+    assert not started(machine.handle(events.ForkServerEnded("process killed by SIGKILL")))
+    assert not started(machine.handle(Notice.FORK_SERVER_READY)), "nothing was due"
+
+
+def test_a_process_that_does_not_exist_is_no_failure_of_its_device() -> None:
+    machine = serving()
+    for incarnation in range(1, 10):
+        effects = machine.handle(events.NotForked(Member(DEVICE, incarnation)))
+        assert effects == [events.Spawn(Member(DEVICE, incarnation + 1), frozenset({1, 2}))]
+
+
+def test_an_agent_that_drains_before_it_can_start_processes_starts_none() -> None:
+    machine = registered()
+    assert machine.handle(Notice.DRAIN_REQUESTED)[1:] == [events.StartTimer(Timer.DRAIN, 25.0)]
+    assert machine.record.draining
+    assert machine.handle(Notice.FORK_SERVER_READY) == []
+    assert machine.handle(events.TimerExpired(Timer.DRAIN)) == [events.EndLife(Departure.UNDRAINED)]
+
+
+@pytest.mark.parametrize(
+    ("event", "departure"),
+    [
+        (events.Recorded((Stop("over", "completed"),)), Departure.JOB_OVER),
+        (events.Recorded((Stop("over", "saved"),)), Departure.SAVED),
+        (Notice.RECORD_GONE, None),
+    ],
+)
+def test_nothing_happens_after_the_end_of_a_life(event: Event, departure: Departure | None) -> None:
+    machine = AgentMachine(0, 1, (DEVICE,), "host:1", (), HEALTH)
+    assert machine.handle(event) == [events.EndLife(departure)] and machine.state is State.ENDED
+    for late in (*Notice, Stop("over", "completed")):
+        assert machine.handle(late) == []
+
+
+def test_an_event_out_of_order_names_itself_and_the_state() -> None:
+    with pytest.raises(AssertionError, match=r"Recorded\(.*\) in the state serving"):
+        serving().handle(events.Recorded(()))
+
+
+def test_the_record_has_what_the_disk_has_once_a_part_is_sealed_or_removed() -> None:
+    machine = serving()
+    worker, saved = Member(DEVICE, 1), CheckpointId(4, 1)
+    part = Part(saved, "node0/it", ("share",), 2, 100)
+    sealed = events.WorkerWrote(worker, Sealed(saved, worker, 100, Tier.LOCAL))
+    assert machine.handle(sealed) == [events.LookAtDisk()]
+    assert machine.record.parts == ()
+    assert machine.handle(events.DiskListed((part,))) == [events.Write(machine.record)]
+    assert machine.record.parts == (part,)
+    assert machine.handle(events.DiskListed((part,))) == []
+    order = RemoveOld((), CheckpointId(9, 1))
+    assert machine.handle(order) == [events.LookAtDisk(order)]
+    # The common location is no business of the node.
+    shared = events.WorkerWrote(worker, Sealed(saved, worker, 100))
+    assert machine.handle(shared) == [events.WriteProgress()]
+
+
+@pytest.mark.parametrize("has_ended", [True, False])
+def test_a_user_returns_the_device_that_a_fault_took_and_no_other(has_ended: bool) -> None:
+    machine, member, defective = serving(), Member(DEVICE, 1), Member(OTHER, 1)
+    machine.handle(events.WorkerWrote(defective, Ready(defective, defect="wrong matmuls")))
+    assert not started(machine.handle(ended(defective)))
+    machine.handle(events.WorkerWrote(member, Ready(member)))
+    machine.handle(events.WorkerWrote(member, FaultFired(2, member, 2, "vote", 1.0)))
+    first, last = (ended(member), HealRequested(2))[:: 1 if has_ended else -1]
+    assert not started(machine.handle(first) + machine.handle(HealRequested(1)))
+    assert [each.member for each in started(machine.handle(last))] == [Member(DEVICE, 2)]
+    assert not started(machine.handle(HealRequested(2)))

@@ -1,0 +1,183 @@
+"""How a job fits into an allocation, and what its nodes make of each other."""
+
+import asyncio
+import os
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from everstep.elastic.allocation import node_rendezvous
+from everstep.elastic.allocation.allocation import Allocation
+from everstep.elastic.allocation.node_membership import (
+    Card,
+    End,
+    Roll,
+    reachable,
+    verdict,
+    without_unfit,
+)
+from everstep.elastic.allocation.rounds import Round, Seat, next_round
+from everstep.elastic.allocation.torchrun import of_torchrun, of_variables
+from everstep.elastic.config.cluster import ClusterConfig, ParallelConfig
+from everstep.elastic.launch import upgrade
+from everstep.elastic.launch.addresses import interface_of, own_address
+from everstep.elastic.launch.stored_job import OtherJob
+from everstep.elastic.protocol.keys import agent_key, protocol_key, settings_key
+from everstep.elastic.store.memory import MemoryStore
+from everstep.health.node_signals import NodeState
+from everstep.trainer.cli.batch_script import planned
+
+GIVEN = Allocation("job 7", 34, 0, "gpu-0123", 8, "127.0.0.1", is_slurm=True)
+
+
+def fit(cluster, parallel, **allocation):
+    sections = ClusterConfig(**cluster), ParallelConfig(tensor=8, **parallel)
+    found = replace(GIVEN, **allocation).fit(*sections)
+    return (*found["cluster"].values(), found["parallel"]["replicas"])
+
+
+def test_what_a_job_does_not_need_is_spare_and_what_it_leaves_out_is_filled():
+    assert fit({"nodes": 32}, {}) == fit({}, {"replicas": 32}) == (34, 8, 16, 32)
+    assert fit({"nodes": 32}, {"replicas": 32}, devices=None) == (34, 8, 16, 32)
+    assert fit({"spare_devices": 8}, {"pipeline": 2}) == (34, 8, 16, 16)
+    assert fit({}, {}) == (34, 8, 0, 34)
+
+
+def test_a_job_begins_with_less_only_if_that_is_allowed():
+    with pytest.raises(ValueError, match=r"needs 40 nodes of 8 devices, and job 7 has 34.*start_t"):
+        fit({"nodes": 40}, {})
+    assert fit({"nodes": 40, "start_timeout_seconds": 9}, {}) == (34, 8, 0, 34)
+    assert fit({"nodes": 40}, {"pipeline": 4}, is_elastic=True) == (34, 8, 16, 8)
+    with pytest.raises(ValueError, match=r"ask for more$"):
+        fit({}, {"pipeline": 35}, is_elastic=True)
+    with pytest.raises(ValueError, match="give --gpus-per-node 4"):
+        fit({"devices_per_node": 4}, {})
+
+
+def test_options_of_torchrun_and_variables_of_pods():
+    numbers = {"GROUP_WORLD_SIZE": "3", "LOCAL_WORLD_SIZE": "1", "GROUP_RANK": "2"}
+    environment = numbers | {"TORCHELASTIC_RUN_ID": "a", "MASTER_ADDR": "h"}
+    plain = of_torchrun(environment, {"module": "True"})
+    assert (plain.node, plain.devices, plain.is_elastic, plain.problem) == (2, None, False, "")
+    given = {"nproc_per_node": "1", "virtual_local_rank": "True"}
+    other = of_torchrun(environment | {"PET_NNODES": "2:3"}, given)
+    assert (other.devices, other.is_elastic) == (1, True) and "--virtual-local" in other.problem
+    with pytest.raises(ValueError, match="set PET_MASTER_ADDR"):
+        of_variables({}, 8)
+
+
+def cards(**last):
+    usual = {"version": "1", "host": "10.0.0.1"}
+    return [Card(n, f"n{n}", **usual | (last if n == 2 else {})) for n in range(3)]
+
+
+@pytest.mark.parametrize(
+    ("last", "words"),
+    [
+        ({"version": "2"}, "1 on n0, n1; 2 on n2"),
+        ({"ahead": -60.0}, "the clock of n0 is 60 s ahead of that of n2"),
+        ({"problem": "port 9400 is taken"}, "on n2: port 9400 is taken"),
+        ({"settings": "other"}, "differ between n0, n1 and n2"),
+        ({"host": "127.0.1.1"}, "n2: only loopback"),
+    ],
+)
+def test_a_node_that_differs_is_named(last, words):
+    end = verdict(cards(**last), [], 3, "")
+    assert (end.exit_code, end.again) == (2, False) and words in end.says
+
+
+def test_nodes_that_do_not_come():
+    silent, lost = NodeState("n3"), NodeState("n3", is_unreachable=True)
+    assert verdict(cards(), [lost], 3, "") is verdict(cards(), [silent], None, "") is None
+    assert verdict(cards(), [lost], 4, "").again
+    assert verdict(cards(), [silent], 3, "").exit_code == 2
+    assert verdict(cards(), [silent] * 3, None, "").exit_code == 2, "the others might begin too"
+
+
+def test_a_job_that_has_run_goes_on_without_a_bad_spare():
+    bad = Card(3, "n3", "1", problem="no GPU")
+    assert bad in without_unfit([*cards(), bad], 4, 3)
+    assert bad in without_unfit([*cards(saved=7), bad], 4, 4)
+    fit = without_unfit([*cards(saved=7), bad], 4, 3)
+    assert verdict(fit, [NodeState("n3")], 3, "") is None
+
+
+def test_a_batch_script_is_held_against_its_options():
+    job, large = Path("configs/job.yaml"), ["parallel.replicas=8", "parallel.tensor=2"]
+    assert planned(job, large, ["-N", "4-5", "--gres=gpu:h100:4"]).cluster.spare_devices == 4
+    with pytest.raises(ValueError, match="needs 4 nodes of 4 devices"):
+        planned(job, large, ["-N3", "--gpus-per-node", "4"])
+
+
+def test_addresses():
+    own = ("127.0.0.1/8", "192.168.0.3/24", "10.0.7.3/16")
+    assert reachable(cards(host="127.0.0.1", addresses=own))[2].host == "10.0.7.3"
+    assert {own_address(each, "127.0.0.1") for each in ("lo", "127.0.0.0/8", None)} == {"127.0.0.1"}
+    assert interface_of("127.0.0.1") == "lo"
+    with pytest.raises(ValueError, match=r"no address in ib9; choose among .*lo \(127"):
+        own_address("ib9", "")
+
+
+def test_all_nodes_get_one_roll_and_a_dead_start_is_not_joined(tmp_path, monkeypatch):
+    monkeypatch.setattr(node_rendezvous, "LOOK_SECONDS", 0.02)
+    folder = node_rendezvous.current_start(tmp_path)
+
+    def attend(node):
+        card = Card(node, "n", "1")
+        return folder.attend(GIVEN, card, 100.0, lambda cards: Roll("a", node, tuple(cards)))
+
+    with ThreadPoolExecutor(34) as threads:
+        (roll,) = set(threads.map(attend, range(34)))
+        assert [card.node for card in roll.cards] == list(range(34))
+        late = threads.submit(node_rendezvous.current_start, tmp_path)
+        while not late.done():
+            folder.show_life()
+    assert late.result() == folder
+    os.utime(folder.path / "roll.json", (0, 0))
+    assert node_rendezvous.current_start(tmp_path).path.name == "2"
+    assert [folder.decide(End(code, "")) for code in (18, 5)] == [True, False]
+    assert folder.read(End).exit_code == 18
+
+
+@settings(deadline=None)
+@given(st.lists(st.sets(st.sampled_from("abcdefg"), min_size=2), max_size=6))
+def test_a_rank_stays_with_its_node_if_the_round_has_it(comings):
+    last = Round()
+    for number, names in enumerate(comings):
+        seats = dict.fromkeys(names, Seat(str(number), "", 0))
+        found = next_round(last, seats, 2, 5)
+        ranked = list(found.seats)
+        assert len(ranked) == min(5, len(names)) and names & {*last.seats} <= {*ranked}
+        assert all(a == b or a not in names for a, b in zip(last.seats, ranked, strict=False))
+        assert next_round(found, seats, 2, 5) is None
+        last = found
+
+
+def test_newer_processes_wait_for_older_ones_and_then_take_the_job_over(monkeypatch):
+    monkeypatch.setattr(upgrade, "LOOK_SECONDS", 0.0)
+
+    async def main():
+        store, said = MemoryStore(), asyncio.Queue()
+        await store.put(settings_key("a"), b"{}")
+        await store.put(agent_key("a", 3), b"")
+
+        async def newer(node):
+            await upgrade.await_own_protocol(store, "a", 5.0, said.put_nowait)
+            await store.put(agent_key("a", node), b"")
+
+        coming = asyncio.gather(newer(0), newer(1))
+        assert "waiting while it is held by the agent of node3" in await said.get()
+        assert await store.get(agent_key("a", 0)) is None
+        await store.delete(agent_key("a", 3))
+        await coming
+        keys = {agent_key("a", 0), agent_key("a", 1), protocol_key("a")}
+        assert (await store.get_prefix("/")).values.keys() == keys
+        await store.put(protocol_key("a"), b"99")
+        with pytest.raises(OtherJob, match="runs with protocol 99"):
+            await newer(2)
+
+    asyncio.run(main())

@@ -1,0 +1,154 @@
+"""Goodput against values that are computed by hand. Medians are right within half a percent."""
+
+import json
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from everstep.elastic.run_files.job_stats import JobFigures
+from everstep.elastic.run_files.run_reader import RunReader
+from everstep.elastic.run_files.status import job_status
+from everstep.elastic.run_files.summary import SummarizedStep, summarize
+
+
+class Run:
+    """Writes the history of a job that needs 10 s to start, and `pause` seconds for a plan."""
+
+    def __init__(self, **plan):
+        self.at, self.generation, self.lines = 1000.0, 0, []
+        self.journal = [{"event": "start", "at": self.at, "job": "gpt"}]
+        self.plan(pause=10.0, **plan)
+
+    def entry(self, event, **fields):
+        self.journal.append({"event": event, "at": self.at, **fields})
+        return self
+
+    def plan(self, throughput=1.0, pause=1.0, batch=100, **more):
+        self.generation += 1
+        usual = {
+            "generation": self.generation, "action": "REDUCE_TP", "reason": "", "redone": False,
+            "redone_samples": 0, "lost_steps": 0, "degrees": [[1]], "slots": {},
+        }  # fmt: skip
+        self.at += 1e-6
+        self.entry("plan", throughput=throughput, batch_split=[batch], **usual | more)
+        self.at += pause
+        return self.entry("phase_done", phase="resume", done_at=self.at)
+
+    def fail(self):
+        self.at += 1e-6
+        name = f"node0/1#{self.generation}"
+        return self.entry(
+            "failure", id=name, member=name, device="node0/1", kind="process_exit", placed=True,
+            severity="fatal", evidence="killed", signals=[], fault_at=None, fault_phase=None,
+            phase="running", at_step=len(self.lines), generation=self.generation,
+            detected_at=self.at,
+        )  # fmt: skip
+
+    def steps(self, number, seconds, **more):
+        usual = {"generation": self.generation, "loss": 1.0, "weights_digest": None, "tokens": 1000}
+        for _ in range(number):
+            self.at += seconds
+            line = {"step": len(self.lines), "at": self.at, "seconds": seconds}
+            self.lines.append(usual | line | more)
+        return self
+
+    def write(self, run_dir: Path):
+        self.entry("finish", outcome="completed", reason="")
+        for name, entries in ("journal.jsonl", self.journal), ("steps.jsonl", self.lines):
+            (run_dir / name).write_text("".join(json.dumps(each) + "\n" for each in entries))
+        return run_dir
+
+    def summary(self):
+        return summarize("gpt", self.journal, msgspec.convert(self.lines, list[SummarizedStep]), "")
+
+
+@pytest.fixture
+def goodput(tmp_path):
+    """That of summary.json, which status must show too. Status reads steps in batches."""
+
+    def of(run):
+        figures = JobFigures()
+        for event, batch in RunReader(run.write(tmp_path)).batches():
+            figures.add_batch(event, batch, now=float("inf"))
+        summary, status = run.summary(), job_status(figures, run.at)
+        assert sum(summary["ledger"].values()) == pytest.approx(run.at - 1000.0, abs=0.01)
+        assert status.goodput == pytest.approx(summary["ledger_goodput"], abs=1e-4)
+        return pytest.approx(status.goodput, rel=0.006)
+
+    return of
+
+
+def test_a_job_that_lacks_half_of_its_gpus_for_85_of_100_steps(goodput):
+    run = Run().steps(15, 2.0).plan(0.5).steps(85, 4.0)
+    assert goodput(run) == 100 * 2 / (10 + 15 * 2 + 1 + 85 * 4)
+    summary = run.summary()
+    assert summary["ledger"]["degraded"] == pytest.approx(85 * 2, rel=0.01)
+    assert summary["goodput"] == summary["steadiness"] == 1.0, "as it was released"
+
+
+def test_what_is_measured_counts_and_not_what_the_planner_expects(goodput):
+    assert goodput(Run().steps(10, 2.0).plan(0.9).steps(90, 4.0)) == 200 / (10 + 20 + 1 + 360)
+
+
+def test_a_job_that_never_had_all_its_gpus_is_judged_by_its_plans(goodput):
+    run = Run(throughput=0.75).steps(30, 4.0).steps(1, 40.0).plan(0.5).steps(69, 6.0)
+    assert goodput(run) == 100 * 3 / (10 + 120 + 40 + 1 + 414)
+
+
+def test_warm_up_is_no_goodput_and_does_not_pass_for_full_speed(goodput):
+    run = Run().steps(1, 60.0).steps(1, 20.0).plan(0.5).steps(98, 4.0)
+    assert goodput(run) == 100 * 2 / (10 + 80 + 1 + 392)
+
+
+def test_warm_up_is_no_goodput_in_a_run_of_few_steps(goodput):
+    assert goodput(Run().steps(1, 60.0).steps(3, 2.0)) == 4 * 2 / (10 + 60 + 6)
+
+
+def test_a_scaled_job_is_judged_against_each_of_its_sizes(goodput):
+    run = Run().steps(20, 2.0).plan(full_replicas=2).steps(20, 4.0)
+    run.plan(0.5, full_replicas=2).steps(20, 8.0).plan(0.75, full_replicas=8).steps(30, 4 / 3)
+    assert goodput(run) == (40 + 80 + 80 + 30) / (10 + 40 + 80 + 160 + 40 + 3)
+
+
+@pytest.mark.parametrize("longer", [{"stage": 1}, {"samples": 400}], ids=str)
+def test_steps_with_more_work_are_not_slow(goodput, longer):
+    run = Run().steps(60, 1.0).steps(20, 4.0, **longer).plan(0.5).steps(20, 8.0, **longer)
+    assert goodput(run) == (60 + 40 * 4) / (10 + 60 + 80 + 1 + 160)
+
+
+def test_a_stage_with_shorter_steps_hides_no_missing_gpus(goodput):
+    run = Run().steps(20, 4.0, stage=0).plan(0.5).steps(10, 8.0, stage=0).steps(50, 2.0, stage=1)
+    assert goodput(run) == (30 * 4 + 50) / (10 + 80 + 1 + 80 + 100)
+
+
+@pytest.mark.parametrize("event", ["restart", "update_applied"])
+def test_new_settings_have_their_own_full_speed(goodput, event):
+    run = Run().steps(60, 1.0)
+    run.at += 0.001
+    run.entry(event, settings={}).plan(pause=10.0).steps(20, 3.0)
+    assert goodput(run) == 120 / 140
+
+
+def test_a_step_that_defers_samples_counts_for_those_that_it_took(goodput):
+    run = Run().steps(20, 2.0).plan(0.9, batch=90, first_sample=2000).steps(50, 2.0, samples=90)
+    run.plan(first_sample=6500).steps(10, 2.0, samples=100)
+    assert goodput(run) == (30 * 2 + 50 * 1.8) / (10 + 160 + 2)
+
+
+@pytest.mark.parametrize("lines_are_gone", [False, True])
+def test_steps_that_a_rollback_took_back_do_not_count(goodput, lines_are_gone):
+    run = Run().steps(50, 2.0).plan(action="RESTORE").entry("taken_back", generation=2, step=30)
+    run.journal[-1]["steps"] = 20
+    lost, run.lines = run.lines[30:], run.lines[:30]
+    run.steps(70, 2.0)
+    if not lines_are_gone:
+        run.lines[30:30] = lost
+    assert goodput(run) == 100 * 2 / (10 + 100 + 1 + 140)
+
+
+def test_the_stall_of_a_save_is_subtracted_once(goodput):
+    run = Run().steps(10, 2.0).steps(1, 12.0).steps(9, 2.0)
+    run.entry("checkpoint", step=9, stall_seconds=10.0)
+    assert goodput(run) == 40 / 60
+    assert run.summary()["ledger"]["checkpoint"] == pytest.approx(10.0)

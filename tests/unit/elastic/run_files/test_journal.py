@@ -1,0 +1,362 @@
+"""The files of a run, with the names that other programs read: a contract."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+from builders import FIGURES, committed, step_done
+from msgspec.structs import astuple, replace
+from stage import Stage, running
+
+from everstep.elastic.controller.events import Finish, JournalEntry
+from everstep.elastic.protocol.messages import AgentRecord, FaultFired, NodeProgress, StepFigures
+from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.run_files.journal import Recorder
+from everstep.elastic.run_files.run_dir import read_inputs
+from everstep.elastic.run_files.steps import OPTIONAL
+
+STEP_FIELDS = [
+    "step",
+    "generation",
+    "loss",
+    "grad_norm",
+    "tokens",
+    "sample_digest",
+    "valid_loss",
+    "loss_scale",
+    "learning_rate",
+    "weights_digest",
+    "seconds",
+    "samples_per_second",
+    "data_seconds",
+    "degrees",
+    "at",
+    "valid_seconds",
+    "slowest",
+]
+PAGE = Path(__file__).parents[4] / "docs" / "run-directory.md"
+SUMMARY_FIELDS = [
+    "job",
+    "committed_steps",
+    "lost_steps",
+    "restored_steps",
+    "restores",
+    "redone_steps",
+    "redone_samples",
+    "skipped_updates",
+    "anomalies",
+    "generations",
+    "failures",
+    "hangs",
+    "final_loss",
+    "final_weights_digest",
+    "replicas_bitwise_equal",
+    "goodput",
+    "steadiness",
+    "ledger_goodput",
+    "ledger",
+    "outcome",
+]
+FAILURE_FIELDS = [
+    "id",
+    "kind",
+    "device",
+    "at_step",
+    "phase",
+    "action",
+    "detect_seconds",
+    "recover_seconds",
+    "reason",
+]
+
+
+NO_NUMBER = msgspec.structs.replace(FIGURES, grad_norm=float("nan"))
+
+
+class Heard:
+    """A listener that remembers."""
+
+    def __init__(self) -> None:
+        self.events: list[tuple[str, dict[str, Any]]] = []
+
+    def __call__(self, event: str, fields: Mapping[str, Any]) -> None:
+        self.events.append((event, dict(fields)))
+
+
+def written(recorder: Recorder, name: str) -> list[dict[str, Any]]:
+    recorder.write()
+    return [json.loads(line) for line in (recorder.run_dir / name).read_text().splitlines()]
+
+
+@pytest.fixture
+def stage() -> Stage:
+    return running()
+
+
+@pytest.fixture
+def heard() -> Heard:
+    return Heard()
+
+
+@pytest.fixture
+def recorder(tmp_path: Path, stage: Stage, heard: Heard) -> Recorder:
+    return Recorder(tmp_path, "job", stage.controller.plans, heard)
+
+
+def commit(recorder: Recorder, stage: Stage, step: int, generation: int = 1, **fields: Any) -> None:
+    for member in stage.placed:
+        report = step_done(generation, member, step, 10.0 + step, **fields)
+        recorder.record(10.0, NodeProgress(0, (report,)))
+
+
+def test_a_line_of_steps_has_the_contract_s_fields_in_order(
+    tmp_path: Path, recorder: Recorder, stage: Stage, heard: Heard
+) -> None:
+    commit(recorder, stage, 0, sharded_digest=1, replicated_digest=2)
+    (line,) = written(recorder, "steps.jsonl")
+    assert list(line) == STEP_FIELDS
+    assert line["degrees"] == [[2], [2]] and line["weights_digest"] == f"{4:016x}"
+    assert [event for event, _ in heard.events] == ["resumed", "step"]
+
+
+class LongerFigures(StepFigures, frozen=True, array_like=True, kw_only=True):
+    """The figures with one more field."""
+
+    temperature: float
+
+
+def test_a_new_figure_is_a_field_of_the_line_by_itself(
+    tmp_path: Path, recorder: Recorder, stage: Stage
+) -> None:
+    commit(recorder, stage, 0, figures=LongerFigures(*astuple(FIGURES), temperature=31.5))
+    (line,) = written(recorder, "steps.jsonl")
+    figures = [each for each in StepFigures.__struct_fields__ if each not in (*OPTIONAL, "metrics")]
+    end = STEP_FIELDS.index(figures[-1]) + 1
+    assert STEP_FIELDS[end - len(figures) : end] == figures
+    assert list(line) == [*STEP_FIELDS[:end], "temperature", *STEP_FIELDS[end:]]
+    assert line["temperature"] == 31.5
+
+
+def test_the_documents_list_the_fields_of_a_line() -> None:
+    listed = re.search(r"a line for each committed step: `([^`]+)`", PAGE.read_text())
+    assert listed is not None
+    assert re.split(r",\s+", listed[1]) == STEP_FIELDS
+
+
+def test_the_journal_takes_notes_and_the_end_with_time_and_name(
+    tmp_path: Path, recorder: Recorder, heard: Heard
+) -> None:
+    recorder.record(3.5, JournalEntry("quiesce", {"generation": 2, "lost": ("node0/1#1",)}))
+    recorder.record(4.0, Finish("halted", "no worker is left"))
+    entries = written(recorder, "journal.jsonl")
+    assert entries == [
+        {"at": 3.5, "event": "quiesce", "generation": 2, "lost": ["node0/1#1"]},
+        {"at": 4.0, "event": "finish", "outcome": "halted", "reason": "no worker is left"},
+    ]
+    assert [fields for _, fields in heard.events] == entries
+
+
+def test_workers_are_noted_when_they_change_only(
+    tmp_path: Path, recorder: Recorder, stage: Stage
+) -> None:
+    record = AgentRecord(0, 1, stage.devices[:2], tuple(stage.placed[:1]), "node0:7")
+    recorder.record(1.0, record)
+    recorder.record(2.0, record)
+    recorder.record(3.0, AgentRecord(0, 1, stage.devices[:2], (), "node0:7"))
+    entries = written(recorder, "journal.jsonl")
+    assert [(e["at"], e["event"], e["ready"]) for e in entries] == [
+        (1.0, "workers_ready", ["node0/0#1"]),
+        (3.0, "workers_ready", []),
+    ]
+
+
+def test_replicas_that_differ_and_figures_that_are_no_numbers_are_noted(
+    tmp_path: Path, recorder: Recorder, stage: Stage
+) -> None:
+    for digest, member in enumerate(stage.placed):
+        report = step_done(
+            1,
+            member,
+            0,
+            10.0,
+            sharded_digest=digest,
+            replicated_digest=0,
+            figures=NO_NUMBER,
+        )
+        recorder.record(10.0, NodeProgress(0, (report,)))
+    _, differ, non_finite = written(recorder, "journal.jsonl")
+    assert (differ["event"], differ["step"]) == ("replicas_differ", 0)
+    assert differ["digests"] == {"0": f"{1:016x}", "1": f"{5:016x}"}
+    assert (non_finite["event"], non_finite["step"]) == ("non_finite", 0)
+    assert written(recorder, "steps.jsonl")[0]["grad_norm"] is None
+
+
+def test_the_summary_has_the_contract_s_fields_and_follows_from_the_files(
+    tmp_path: Path, recorder: Recorder, stage: Stage
+) -> None:
+    for effect in [JournalEntry("plan", plan_fields(1)), *stage.failed(stage.member(0, 1))]:
+        if isinstance(effect, JournalEntry):
+            recorder.record(2.0, effect)
+    stage.answers({m: committed(-1) for m in stage.placed if m != stage.member(0, 1)})
+    for effect in stage.effects:
+        if isinstance(effect, JournalEntry):
+            recorder.record(3.0, effect)
+    commit(recorder, stage, 0, generation=2)
+    recorder.record(20.0, Finish("completed", "done"))
+    recorder.conclude()
+    summary = json.loads((tmp_path / "summary.json").read_text())
+    assert list(summary) == SUMMARY_FIELDS
+    assert [list(entry) for entry in summary["failures"]] == [
+        [*FAILURE_FIELDS, "log", "after", "line"]
+    ]
+    assert summary["failures"][0]["action"] == "REDUCE_TP"
+    assert sorted(path.name for path in tmp_path.iterdir()) == [
+        "journal.jsonl",
+        "steps.jsonl",
+        "summary.json",
+    ]
+
+
+def test_the_end_writes_the_steps_that_were_still_awaited(
+    tmp_path: Path, recorder: Recorder, stage: Stage
+) -> None:
+    report = step_done(1, stage.placed[0], 0, 10.0)
+    recorder.record(10.0, NodeProgress(0, (report,)))
+    assert written(recorder, "steps.jsonl") == []
+    recorder.record(11.0, Finish("interrupted", "enough"))
+    recorder.conclude()
+    assert json.loads((tmp_path / "summary.json").read_text())["committed_steps"] == 1
+    assert [line["step"] for line in written(recorder, "steps.jsonl")] == [0]
+
+
+def plan_fields(generation: int) -> dict[str, Any]:
+    return {
+        "generation": generation,
+        "action": "CONTINUE",
+        "reason": "start",
+        "redone": False,
+        "redone_samples": 0,
+        "lost_steps": 0,
+    }
+
+
+def test_a_leader_lost_before_the_line_of_a_step_loses_nothing_of_it(
+    tmp_path: Path, recorder: Recorder, stage: Stage, heard: Heard
+) -> None:
+    commit(recorder, stage, 0, figures=NO_NUMBER)
+    recorder.write()
+    (tmp_path / "steps.jsonl").write_text("")
+    successor = Recorder(tmp_path, "job", stage.controller.plans, heard)
+    commit(successor, stage, 0, figures=NO_NUMBER)
+    commit(successor, stage, 1)
+    events = [entry["event"] for entry in written(successor, "journal.jsonl")]
+    assert events == ["resumed", "non_finite"]
+    assert [line["step"] for line in written(successor, "steps.jsonl")] == [0, 1]
+
+
+def test_a_fault_of_a_node_is_noted_for_each_worker_whoever_leads(
+    tmp_path: Path, recorder: Recorder, stage: Stage, heard: Heard
+) -> None:
+    first, second = (FaultFired(1, member, 4, "vote", 9.0) for member in stage.placed[:2])
+    recorder.record_missed_faults(9.0, NodeProgress(0, (first,)))
+    recorder.write()
+    successor = Recorder(tmp_path, "job", stage.controller.plans, heard, faults=(1, 2))
+    successor.record_missed_faults(9.0, NodeProgress(0, (first, second)))
+    successor.record(10.0, Finish("completed", "done"))
+    entries = [(e["event"], e.get("member")) for e in written(successor, "journal.jsonl")]
+    assert entries == [
+        ("fault_injected", str(first.member)),
+        ("fault_injected", str(second.member)),
+        ("fault_not_injected", None),
+        ("finish", None),
+    ]
+
+
+def test_a_successor_drops_what_is_torn_and_names_what_is_damaged(
+    tmp_path: Path, recorder: Recorder, stage: Stage, heard: Heard
+) -> None:
+    for step in range(3):
+        commit(recorder, stage, step)
+    recorder.write()
+    steps, journal = tmp_path / "steps.jsonl", tmp_path / "journal.jsonl"
+    first, _, third = steps.read_text().splitlines(keepends=True)
+    steps.write_text(f"{first}{'[' * 100_000}\n{third[:-20]}")
+    journal.write_text(journal.read_text() + '{"at": 3.0, "event": "pl')
+    heard.events.clear()
+    successor = Recorder(tmp_path, "job", stage.controller.plans, heard)
+    successor.record_findings(5.0)
+    commit(successor, stage, 1)
+    commit(successor, stage, 2)
+    _, damaged = written(successor, "journal.jsonl")
+    assert damaged["event"] == "damaged_file" and f"{steps}, line 2: not JSON" in damaged["problem"]
+    assert [event for event, _ in heard.events] == ["damaged_file", "step", "step"]
+    kept = [line for line in steps.read_text().splitlines() if not line.startswith("[")]
+    assert [json.loads(line)["step"] for line in kept] == [0, 1, 2]
+    third_leader = Recorder(tmp_path, "job", stage.controller.plans, heard)
+    third_leader.record_findings(6.0)
+    third_leader.record(7.0, Finish("completed", "done"))
+    third_leader.conclude()
+    events = [entry["event"] for entry in written(third_leader, "journal.jsonl")]
+    assert events == ["resumed", "damaged_file", "finish"]
+    assert json.loads((tmp_path / "summary.json").read_text())["committed_steps"] == 3
+
+
+def test_reports_are_needed_until_their_line_is_written_and_another_behind_it(
+    recorder: Recorder, stage: Stage
+) -> None:
+    def report(step: int, revision: int) -> None:
+        reports = tuple(step_done(1, member, step, 10.0) for member in stage.placed)
+        recorder.record(10.0, NodeProgress(0, reports), revision)
+
+    recorder.write()
+    assert recorder.waits_since is None
+    report(0, revision=7)
+    assert recorder.waits_since == 7
+    recorder.write()
+    assert recorder.waits_since == 7, "the last line may be found torn"
+    report(1, revision=9)
+    assert recorder.waits_since == 7
+    recorder.write()
+    assert recorder.waits_since == 9
+
+
+def test_the_inputs_of_a_run_stay_in_its_directory(tmp_path: Path, stage: Stage) -> None:
+    run_dir = tmp_path / "run"
+    inputs = {"config.yaml": b"job: x\n"}
+    recorder = Recorder(run_dir, "job", stage.controller.plans, Heard(), inputs=inputs)
+    for _ in range(2):
+        recorder.write()
+        assert read_inputs(run_dir) == inputs
+        shutil.rmtree(run_dir)
+
+
+def test_a_job_that_begins_again_takes_all_steps_back(
+    tmp_path: Path, recorder: Recorder, stage: Stage, heard: Heard
+) -> None:
+    fired = NodeProgress(0, (FaultFired(1, stage.placed[0], 2, "vote", 9.0),))
+    recorder.add_entry(1.0, "plan", {**plan_fields(1), "resume_step": 0})
+    for step in range(3):
+        commit(recorder, stage, step)
+    recorder.record_missed_faults(9.0, fired)
+    recorder.write()
+    plans: dict[int, Plan] = {}
+    again = Recorder(tmp_path, "job", plans, heard)
+    assert again.has_plan
+    again.add_entry(11.0, "restart", {})
+    assert not again.has_plan
+    plans[2] = replace(stage.plan, generation=2)
+    again.add_entry(12.0, "plan", {**plan_fields(2), "resume_step": 0})
+    commit(again, stage, 0, generation=2)
+    # Of a worker that has the same number as one of the first start.
+    again.record_missed_faults(13.0, fired)
+    lines = [(line["step"], line["generation"]) for line in written(again, "steps.jsonl")]
+    assert lines == [(0, 2)]
+    events = [entry["event"] for entry in written(again, "journal.jsonl")]
+    assert events[-5:] == ["restart", "plan", "taken_back", "resumed", "fault_injected"]

@@ -1,0 +1,203 @@
+"""The figures of a job on Megatron's loop: it begins at iteration 50,000, and its steps are
+reported late, some only after the recovery that followed them."""
+
+from __future__ import annotations
+
+import io
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+from builders import step_done
+from msgspec.structs import replace
+from rich.console import Console
+from stage import running
+
+from everstep.elastic.config.cluster import ParallelConfig
+from everstep.elastic.metrics.job_metrics import JobMetrics
+from everstep.elastic.protocol.snapshots import SnapshotPlan
+from everstep.elastic.run_files.job_stats import Condition, JobFigures
+from everstep.elastic.run_files.status import job_status
+from everstep.elastic.run_files.steps import StepAssembler
+from everstep.trainer.views.charts import Series, loss_chart
+from everstep.trainer.views.compare import compare_runs
+from everstep.trainer.views.live import describe, view
+from everstep.trainer.views.status import render
+
+Entry = dict[str, Any]
+FIRST = 50_000
+
+
+def plan(at: float, generation: int, replicas: int, copies: int = 2) -> Entry:
+    slots = {f"replica {n} slot 0": f"node{n}/0#1" if n < replicas else None for n in range(2)}
+    return {
+        "event": "plan", "at": at, "generation": generation, "action": "CONTINUE", "reason": "why",
+        "throughput": replicas / 2, "redone": generation > 1, "redone_samples": 8, "lost_steps": 0,
+        "degrees": [[1]] * replicas, "slots": slots, "snapshot_copies": copies,
+    }  # fmt: skip
+
+
+def phases(generation: int, *times: float) -> list[Entry]:
+    named = zip(("rebuild", "reshard", "resume"), times, strict=True)
+    done = [{"event": "phase_done", "phase": name, "at": at, "done_at": at} for name, at in named]
+    return [*done, {"event": "running", "at": times[-1], "generation": generation}]
+
+
+def step(number: int, at: float, generation: int = 1, **more: float) -> Entry:
+    figures = {"loss": 2.0, "grad_norm": 1.0, "tokens": 100, "seconds": 10.0, **more}
+    return {"event": "step", "step": FIRST + number, "at": at, "generation": generation, **figures}
+
+
+FAILURE = {
+    "event": "failure", "id": "node1/0#1", "kind": "process_exit", "severity": "fatal",
+    "device": "node1/0", "member": "node1/0#1", "evidence": "killed", "signals": [],
+    "fault_at": None, "fault_phase": None, "phase": "running", "at_step": FIRST + 5,
+    "placed": True, "generation": 1, "detected_at": 1089.0, "at": 1089.0,
+}  # fmt: skip
+BEGUN = [
+    {"event": "start", "at": 1000.0, "job": "gpt", "loop": "megatron", "workers": 2},
+    plan(1010.0, 1, 2),
+    *phases(1, 1020.0, 1025.0, 1030.0),
+    {"event": "workers_ready", "at": 1055.0, "node": 0, "ready": ["node0/0#1"]},
+    {"event": "resumed", "at": 1040.0, "generation": 1, "step": FIRST},
+    step(0, 1040.0),
+    step(1, 1050.0),
+    step(2, 1065.0, seconds=15.0, save_seconds=5.0),
+]
+RECOVERED = [
+    *BEGUN,
+    FAILURE,
+    {"event": "quiesce", "at": 1089.0, "reason": "node1/0 failed"},
+    plan(1090.0, 2, 1),
+    *phases(2, 1097.0, 1099.0, 1100.0),
+    step(3, 1075.0),
+    step(4, 1085.0),
+    *(step(5 + n, 1120.0 + 20 * n, 2) for n in range(2)),
+]
+
+
+def figures_of(*entries: Entry) -> JobFigures:
+    figures = JobFigures()
+    for entry in entries:
+        figures.add(entry["event"], entry)
+    return figures
+
+
+def shown(*entries: Entry) -> str:
+    console = Console(file=(text := io.StringIO()), width=250)
+    console.print(render(job_status(figures_of(*entries), entries[-1]["at"], FIRST + 100)))
+    return text.getvalue()
+
+
+def test_every_second_is_in_the_state_that_it_was_spent_on() -> None:
+    finish = {"event": "finish", "at": 1143.0, "outcome": "completed", "reason": ""}
+    figures = figures_of(*RECOVERED, finish)
+    spent = {state: each for state, each in figures.ledger.seconds().items() if each}
+    assert spent == pytest.approx({
+        "startup": 30, "productive": 70, "degraded": 20, "checkpoint": 5 + 3, "redo": 4,
+        "quiesce": 1, "rebuild": 7, "reshard": 2, "resume": 1,
+    }, abs=0.2)  # fmt: skip
+    assert figures.clock_skew == 0 and not figures.unknown
+
+
+def test_steps_that_are_not_reported_yet_do_not_count_as_slow() -> None:
+    status = job_status(figures_of(*BEGUN), 1085.0, FIRST + 100)
+    assert status.ledger["slow"] == 0
+    assert status.progress is not None
+    assert (status.progress.tokens_per_second, status.progress.seconds_left) == (10, 970)
+
+
+def test_steps_that_a_snapshot_brings_from_an_earlier_start_do_not_end_the_startup() -> None:
+    ended = {"event": "finish", "at": 1090.0, "outcome": "saved", "reason": ""}
+    again = {"event": "restart", "at": 2000.0, "loop": "megatron"}
+    later = (step(3, 1075.0), step(4, 1085.0), step(5, 2040.0, 2), step(6, 2050.0, 2))
+    resumed = (plan(2010.0, 2, 2), *phases(2, 2020.0, 2025.0, 2030.0))
+    spent = figures_of(*BEGUN, ended, again, *resumed, *later).ledger.seconds()
+    assert (spent["startup"], spent["rebuild"]) == (60, 0)
+
+
+def test_such_steps_get_their_lines_though_their_plan_is_unknown() -> None:
+    stage = running()
+    (known,) = stage.controller.plans.values()
+    loads = replace(known, generation=9, resume_step=5)
+    reports = [step_done(3, member, 4, 10.0) for member in stage.placed]
+    for snapshots, lines in ((SnapshotPlan(servers={}, buddies={}), [(4, 3, None)]), (None, [])):
+        log = StepAssembler({9: replace(loads, snapshots=snapshots)})
+        due = [each.line for report in reports for each in log.add_report(report)]
+        assert [(line.step, line.generation, line.slowest) for line in due] == lines
+
+
+def test_status_says_where_snapshots_are_and_what_is_left_out() -> None:
+    text = shown(*RECOVERED)
+    for words in ("50007", "1 replica of TP1 x PP1", "of every step, on two nodes", "left out"):
+        assert words in text
+    assert "slot" not in text
+    alone = shown(BEGUN[0], plan(1010.0, 1, 2, copies=1))
+    assert "only in the agent's memory on this host: if the host or its agent is lost" in alone
+
+
+def test_rare_snapshots_are_in_status_and_metrics_until_the_next_plan() -> None:
+    rare = {"event": "snapshot_interval", "at": 1070.0, "step": FIRST + 3, "steps": 4.0}
+    assert "only every 4 steps, as the network cannot keep up" in shown(*BEGUN, rare)
+    assert job_status(figures_of(*BEGUN), 1300.0).condition is Condition.SILENT
+    assert job_status(figures_of(*BEGUN, rare), 1300.0).condition is Condition.STEPPING
+    metrics, intervals = JobMetrics("1"), []
+    for entries in ([*BEGUN, rare], RECOVERED[len(BEGUN) :]):
+        for entry in entries:
+            metrics.add(entry["event"], entry)
+        values = {s.name: s.value for each in metrics.collect(1200.0) for s in each.samples}
+        intervals.append(values["everstep_snapshot_interval_steps"])
+    assert intervals == [4, 1]
+    assert (values["everstep_step"], values["everstep_tokens_total"]) == (FIRST + 6, 700)
+    assert values["everstep_checkpoint_stall_seconds_total"] == 5
+
+
+def test_a_job_that_waits_for_gpus_says_so_and_is_not_silent() -> None:
+    waits = {"event": "waiting_for_devices", "at": 1090.0, "reason": "1 of 2", "seconds": 3600.0}
+    status = job_status(figures_of(*RECOVERED[: len(BEGUN) + 2], waits), 4000.0)
+    assert (status.condition, status.reason) == (Condition.RECOVERING, "it waits for GPUs: 1 of 2")
+
+
+@pytest.mark.parametrize("is_terminal", [False, True])
+def test_the_view_shows_a_traceback_once_and_leaves_steps_to_megatron(is_terminal: bool) -> None:
+    error = {
+        "event": "script_error", "at": 1070.0, "step": FIRST + 3, "member": "node0/0#1",
+        "error": "KeyError: 'x'", "traceback": "Traceback:\n  File {train.py}\nKeyError: 'x'",
+    }  # fmt: skip
+    console = Console(file=(text := io.StringIO()), force_terminal=is_terminal, _environ={})
+    with view(console, "gpt", ParallelConfig(replicas=2), FIRST + 100, "megatron") as listen:
+        for entry in (*BEGUN, error):
+            listen(entry["event"], entry)
+    assert text.getvalue().count("File {train.py}") == 1
+    assert "[gpt] step" not in text.getvalue()
+    assert ("on two nodes" in text.getvalue()) == is_terminal
+    assert "in step 50003 on node0/0#1: KeyError: 'x'" in shown(*BEGUN, error)
+
+
+def test_what_is_loaded_is_named_by_megatrons_iterations() -> None:
+    refused = describe(
+        "checkpoint_refused", {"step": 9, "tier": "local", "reason": "x"}, "megatron"
+    )
+    assert refused == "the snapshot on disk of iteration 10 cannot be loaded: x"
+    restored = describe("restored", {"step": 10, "checkpoint": "iter_0000010"}, "megatron")
+    assert restored == "training resumes after iteration 10, from iter_0000010"
+
+
+def test_the_loss_chart_begins_where_the_run_did() -> None:
+    losses = Series()
+    for number in range(10):
+        losses.add(FIRST + number, 2.0)
+    chart = loss_chart(losses, [])
+    assert ">50000<" in chart and ">0<" not in chart
+
+
+@pytest.mark.parametrize("loop", ["megatron", "everstep"])
+def test_a_run_that_moved_in_is_compared_from_its_first_step(tmp_path: Path, loop: str) -> None:
+    for name, first in (("whole", 0), ("moved", 3)):
+        (tmp_path / name).mkdir()
+        lines = ({"step": n, "loss": 1.0, "sample_digest": str(n)} for n in range(first, 6))
+        (tmp_path / name / "steps.jsonl").write_text("".join(f"{json.dumps(n)}\n" for n in lines))
+        (tmp_path / name / "config.yaml").write_text(f"script: {{loop: {loop}}}")
+    found = compare_runs(tmp_path / "whole", tmp_path / "moved", 0.0)
+    assert (found.equal, found.from_step) == ((True, 3) if loop == "megatron" else (False, None))

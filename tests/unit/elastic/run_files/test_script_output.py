@@ -1,0 +1,120 @@
+"""What the ranks of Megatron's loop print, on its way to the job's output."""
+
+from __future__ import annotations
+
+import os
+import threading
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+from everstep.elastic.run_files.script_output import (
+    PART_BYTES,
+    RESTARTS,
+    SAME_SECONDS,
+    STARTS,
+    TRAINS,
+    Repeats,
+    WorkerLogs,
+    mark_of,
+    passed_on,
+    write_lines,
+)
+from everstep.trainer.views.job_output import shown_node
+
+ARGUMENTS = (
+    "------------------------ arguments ------------------------",
+    "  hidden_size ..................................... 32",
+    "  a_name_that_is_too_long_for_any_dots_to_follow_it  None",
+    "-------------------- end of arguments ---------------------",
+)
+
+
+def shown(repeats: Repeats, log: str, *lines: str, now: float = 0.0) -> list[str]:
+    return [each for line in lines if (each := repeats.shown(log, line, now)) is not None]
+
+
+def append(path: Path, text: str) -> None:
+    with path.open("a") as file:
+        file.write(text)
+
+
+def test_what_all_ranks_print_is_shown_once_and_what_one_repeats_each_time() -> None:
+    repeats = Repeats()
+    first = ("[rank0]:[W1226 15:00:01.123 init.cpp:7] Warning: slow", "---", "---")
+    assert shown(repeats, "a", *first) == list(first)
+    second = ("[rank1]:[W1226 15:00:02.456 init.cpp:7] Warning: slow", "---", "---", "---", "own")
+    assert shown(repeats, "b", *second) == ["---", "own"]
+    assert shown(repeats, "c", "---", now=SAME_SECONDS) == ["---"]
+    assert shown(repeats, "spare", mark_of(1, 2, TRAINS), "---", now=SAME_SECONDS) == ["---"]
+
+
+def test_a_restart_shows_only_what_is_new_until_it_trains() -> None:
+    repeats = Repeats()
+    start = (*ARGUMENTS, "> built in 1.5 s")
+    assert shown(repeats, "a", mark_of(0, 7, STARTS), *start, mark_of(0, 7, TRAINS)) == list(start)
+    again = (f"cut o{mark_of(0, 8, STARTS)}", *ARGUMENTS, "> built in 12.25 s", "WARNING: new")
+    assert shown(repeats, "a", *again) == ["cut o", "WARNING: new"]
+    assert shown(repeats, "a", mark_of(0, 8, TRAINS), "> built in 3.0 s") == ["> built in 3.0 s"]
+
+
+def test_the_warnings_of_a_standbys_imports_do_not_come_again() -> None:
+    repeats = Repeats()
+    warning = ("/megatron/core/optimizer.py:29: UserWarning: no Apex", "  warnings.warn(")
+    assert shown(repeats, "a", *warning, mark_of(0, 1, TRAINS)) == list(warning)
+    assert shown(repeats, "a", *warning, "  iteration 2", now=3600.0) == ["  iteration 2"]
+
+
+def test_a_spare_node_leaves_the_arguments_out_too() -> None:
+    lines = (mark_of(0, 2, RESTARTS), *ARGUMENTS, "  indented text")
+    assert shown(Repeats(), "a", *lines) == ["  indented text"]
+
+
+def test_only_new_whole_lines_of_own_nodes_are_read_until_the_end(tmp_path: Path) -> None:
+    (old := tmp_path / "node1-0.1.log").write_text("of an earlier start\n")
+    logs = WorkerLogs(tmp_path, (1,))
+    append(old, "one\ntw")
+    for name in ("node10-0.1.log", "agent1.log", "node1-0.1.error.json"):
+        (tmp_path / name).write_text("of another\n")
+    (tmp_path / "node1-1.1.log").write_bytes(b"not UTF-8: \xff\n" + b"x" * (PART_BYTES + 1) + b"\n")
+    expected = f"one\nnot UTF-8: \ufffd\n{'x' * PART_BYTES}\nx\n"
+    assert "".join(logs.read()) == expected
+    append(old, "o\nno end")
+    assert "".join(logs.read(is_last=True)) == "two\nno end\n"
+
+
+def test_a_nodes_last_line_arrives_before_the_block_ends(tmp_path: Path) -> None:
+    config: Any = SimpleNamespace(on_megatron_loop=True)
+    with (
+        (tmp_path / "output").open("wb") as output,
+        shown_node(config, tmp_path, 0, output.fileno(), print) as say,
+    ):
+        append(tmp_path / "node0-0.1.log", "the last line\n")
+        say("the agent's")
+    assert sorted((tmp_path / "output").read_text().splitlines()) == [
+        "the agent's",
+        "the last line",
+    ]
+
+
+def test_a_blocked_output_holds_up_neither_the_agent_nor_its_end(tmp_path: Path) -> None:
+    is_blocked, is_free = threading.Event(), threading.Event()
+
+    def write(_text: str) -> None:
+        is_blocked.set()
+        is_free.wait()
+
+    with passed_on(WorkerLogs(tmp_path, (0,)), write, patience=0.01) as say:
+        append(tmp_path / "node0-0.1.log", "a line\n")
+        assert is_blocked.wait(60)
+        say("the agent's")
+    is_free.set()
+
+
+def test_an_output_without_a_reader_raises_nothing() -> None:
+    reading, writing = os.pipe()
+    write_lines(writing, "read\n")
+    assert os.read(reading, 100) == b"read\n"
+    os.close(reading)
+    write_lines(writing, "dropped\n")
+    os.close(writing)

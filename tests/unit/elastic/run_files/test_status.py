@@ -1,0 +1,245 @@
+"""What `everstep status` says of a job, from its files at a moment."""
+
+from __future__ import annotations
+
+import json
+import random
+from pathlib import Path
+from typing import Any
+
+import pytest
+from typer.testing import CliRunner
+
+from everstep.elastic.run_files.job_stats import HOUR, Condition, JobFigures, NewerJournal
+from everstep.elastic.run_files.progress import RecentSteps
+from everstep.elastic.run_files.status import JobStatus, job_status
+from everstep.elastic.run_files.time_breakdown import ledger_of
+from everstep.trainer.cli.main import app
+from everstep.trainer.views.report import report
+from everstep.trainer.views.status import StatusReader, watched
+
+Entries = list[dict[str, Any]]
+START: dict[str, Any] = {"event": "start", "at": 99.0, "job": "demo"}
+
+
+def plan(at: float, generation: int, throughput: float = 1.0, **more: Any) -> dict[str, Any]:
+    return {
+        "event": "plan",
+        "at": at,
+        "generation": generation,
+        "action": "CONTINUE" if throughput == 1.0 else "REDUCE_TP",
+        "reason": "a reason",
+        "throughput": throughput,
+        "redone": False,
+        "lost_steps": 0,
+        "kept_samples": 0,
+        "redone_samples": 0,
+        "degrees": [[4], [4]] if throughput == 1.0 else [[4], [3]],
+        "slots": {"replica 1 slot 2": "node1/2#1" if throughput == 1.0 else None},
+    } | more
+
+
+def status_of(journal: Entries, lines: Entries, now: float) -> JobStatus:
+    figures = JobFigures()
+    entries = [*journal, *({"event": "step", **line} for line in lines)]
+    for entry in sorted(entries, key=lambda each: each["at"]):
+        figures.add(entry["event"], entry)
+    return job_status(figures, now)
+
+
+def running(at: float, generation: int) -> dict[str, Any]:
+    return {"event": "running", "at": at, "generation": generation}
+
+
+def steps(*times: float) -> Entries:
+    return [
+        {"step": step, "generation": 1, "seconds": 1.0, "loss": 2.0, "at": at}
+        for step, at in enumerate(times)
+    ]
+
+
+FAILURE = {
+    "event": "failure", "id": "node1/2#1", "kind": "process_exit", "severity": "fatal",
+    "device": "node1/2", "member": "node1/2#1", "evidence": "killed", "signals": [],
+    "fault_at": None, "fault_phase": None, "phase": "running", "at_step": 3, "placed": True,
+    "generation": 1, "detected_at": 107.0, "at": 107.0,
+}  # fmt: skip
+QUIESCE = {"event": "quiesce", "at": 107.1, "urgent": True, "reason": "node1/2 failed"}
+BEGUN = [START, plan(100.0, 1), running(103.0, 1)]
+LOST = [*BEGUN, FAILURE, QUIESCE]
+
+
+def finish(outcome: str) -> dict[str, Any]:
+    return {"event": "finish", "at": 108.0, "outcome": outcome, "reason": "so it ended"}
+
+
+@pytest.mark.parametrize(
+    ("journal", "after", "condition", "since"),
+    [
+        ([START], 5.0, "starting", 99.0),
+        (BEGUN, 5.0, "stepping", 103.0),
+        (BEGUN, 500.0, "silent", 106.0),
+        (LOST, 5.0, "recovering", 107.1),
+        (LOST, 5000.0, "silent", 107.1),
+        ([*LOST, plan(107.5, 2, 0.875), running(107.8, 2)], 5.0, "degraded", 107.8),
+        ([*BEGUN, finish("halted")], 5000.0, "halted", 108.0),
+        ([*BEGUN, finish("completed")], 5000.0, "completed", 108.0),
+        ([*BEGUN, finish("saved"), {"event": "restart", "at": 109.0}], 5.0, "starting", 109.0),
+    ],
+)
+def test_the_condition_follows_from_the_last_entries(
+    journal: Entries, after: float, condition: str, since: float
+) -> None:
+    lines = steps(104.0, 105.0, 106.0) if len(journal) > 1 else []
+    found = status_of(journal, lines, journal[-1]["at"] + after)
+    assert (found.condition, found.since) == (condition, since)
+
+
+def test_what_is_missing_and_what_failed_is_named() -> None:
+    quarantined = {
+        "event": "quarantined", "at": 107.2, "device": "node1/2", "release_at": 200.0,
+        "reason": "3 failures",
+    }  # fmt: skip
+    journal = [*LOST, quarantined, plan(107.5, 2, 0.875), running(107.8, 2)]
+    found = status_of(journal, steps(104.0, 105.0, 106.0), 110.0)
+    assert found.degrees == ((4,), (3,))
+    assert found.vacant == ("replica 1 slot 2",)
+    assert [each.device for each in found.quarantined] == ["node1/2"]
+    assert [(each["kind"], each["action"]) for each in found.failures] == [
+        ("process_exit", "REDUCE_TP")
+    ]
+    over = {"event": "quarantine_over", "at": 109.0, "device": "node1/2"}
+    assert status_of([*journal, over], [], 110.0).quarantined == ()
+
+
+def test_goodput_is_that_of_the_whole_run_and_of_the_last_hour() -> None:
+    times = [104.0 + second for second in range(3600)]
+    # It stood still for an hour, and has worked for another since.
+    times += [times[-1] + HOUR + second for second in range(1, 3601)]
+    journal = [*BEGUN, running(times[-1], 1)]
+    found = status_of(journal, steps(*times), times[-1])
+    assert found.goodput == pytest.approx(2 / 3, abs=0.01)
+    assert found.goodput_last_hour == pytest.approx(1.0, abs=0.01)
+
+
+def test_spare_workers_are_named() -> None:
+    ready = {"event": "workers_ready", "at": 101.0, "node": 1, "ready": ["node1/2#1", "node1/3#1"]}
+    assert status_of([*BEGUN, ready], [], 105.0).spares == ("node1/3#1",)
+
+
+def test_a_newer_journal_is_refused_and_unknown_entries_are_counted() -> None:
+    figures = JobFigures()
+    figures.add("start", {**START, "format": 1})
+    figures.add("something_new", {"at": 100.0})
+    assert figures.unknown == {"something_new": 1}
+    with pytest.raises(NewerJournal, match="has format 7, and this version reads up to 1"):
+        figures.add("start", {**START, "format": 7})
+
+
+def write(run_dir: Path, journal: Entries, lines: Entries) -> None:
+    for name, entries in ("journal.jsonl", journal), ("steps.jsonl", lines):
+        (run_dir / name).write_text("".join(json.dumps(entry) + "\n" for entry in entries))
+
+
+@pytest.mark.parametrize(
+    ("outcome", "code"),
+    [
+        ("completed", 0),
+        ("halted", 3),
+        ("resume_to_disambiguate", 3),
+        ("failed_on_result_validation", 3),
+    ],
+)
+def test_the_command_prints_and_ends_by_the_condition(
+    tmp_path: Path, outcome: str, code: int
+) -> None:
+    write(tmp_path, [*LOST, plan(107.5, 2), finish(outcome)], steps(104.0, 105.0, 106.0))
+    printed = CliRunner().invoke(app, ["status", str(tmp_path)])
+    assert printed.exit_code == code, printed.output
+    assert f"demo: {outcome}" in printed.output
+    assert "process_exit of node1/2" in printed.output
+    as_json = CliRunner().invoke(app, ["status", str(tmp_path), "--json"])
+    assert json.loads(as_json.output)["condition"] == Condition(outcome)
+
+
+def test_a_directory_without_a_run_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "notes.txt").touch()
+    found = CliRunner().invoke(app, ["status", str(tmp_path)])
+    assert found.exit_code == 2
+    assert "there is no journal.jsonl with an entry, but notes.txt" in found.output
+
+
+def test_status_and_report_have_the_same_figures(tmp_path: Path) -> None:
+    more = {"tokens": 4096, "learning_rate": 3e-4, "grad_norm": 0.75, "slowest": [1, 1.25]}
+    lines = [line | more for line in steps(*range(104, 124))]
+    for step in (0, 10):
+        lines[step] |= {"valid_loss": 2.25, "valid_seconds": 5.0, "seconds": 6.0}
+    write(tmp_path, BEGUN, lines)
+    (tmp_path / "config.yaml").write_text("train: {steps: 80}")
+    printed = CliRunner().invoke(app, ["status", str(tmp_path)], env={"COLUMNS": "80"}).output
+    # 60 steps of a second are left, and 6 validations of 5.
+    figures = ("19/79", "4,096", "90 s", "3.00e-04", "2.2500 (step 10)", "replica 1 (node1)")
+    for text in (printed, report(tmp_path)):
+        assert [each for each in figures if each not in text] == []
+
+
+def test_steps_that_are_taken_again_take_their_figures_with_them() -> None:
+    recent = RecentSteps()
+    for line in steps(1.0, 2.0, 3.0):
+        recent.add([line | {"valid_loss": None if line["step"] == 1 else 2.0}])
+    for step, seconds in (1, 600.0), (2, 2.0):
+        recent.add([{"step": step, "generation": 2, "seconds": seconds, "loss": 2.0}])
+    found = recent.progress(10)
+    assert found is not None and (found.valid_step, found.seconds_left) == (0, 14.0)
+
+
+def test_watching_prints_what_changes_and_ends_with_the_job(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr("everstep.trainer.views.status.WATCH_SECONDS", 0)
+    first = status_of(BEGUN, steps(104.0), 105.0)
+    last = status_of([*BEGUN, finish("halted")], steps(104.0, 105.0), 110.0)
+    assert list(watched(first, iter([first, last]).__next__)) == [first, first, last]
+    assert capsys.readouterr().out.splitlines() == [
+        "[demo] stepping  step 0  loss 2.0000",
+        "[demo] halted  step 1  loss 2.0000  so it ended",
+    ]
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_batches_give_the_ledger_of_single_lines(tmp_path: Path, seed: int) -> None:
+    draw, journal, lines, at, generation = random.Random(seed), [START], [], 100.0, 0
+    for step in range(500):
+        if not step or draw.random() < 0.02:
+            generation += 1
+            resumed = {
+                "event": "phase_done",
+                "at": at + 0.2,
+                "done_at": at + 0.2,
+                "phase": "resume",
+            }
+            journal += [plan(at + 0.1, generation, draw.choice([1.0, 0.875])), resumed]
+        if draw.random() < 0.02:
+            journal += [{"event": "checkpoint", "at": at + 0.3, "step": step, "stall_seconds": 0.1}]
+        at += draw.uniform(0.5, 2.0)
+        more = {"step": step, "generation": generation, "valid_seconds": 0.2 * (step % 70 == 0)}
+        if draw.random() < 0.99:
+            lines.append(steps(at)[0] | more)
+    journal.append(finish("completed") | {"at": at})
+    write(tmp_path, journal, lines)
+    expected = ledger_of(journal, lines).seconds()
+    assert StatusReader(tmp_path).read().ledger == pytest.approx(expected, abs=1e-3)
+
+
+@pytest.mark.parametrize("activity", ["waiting_for_data", "running_callback"])
+def test_slow_user_code_has_its_own_condition_and_its_own_time(activity):
+    slow = {"event": "user_code_slow", "at": 115.0, "step": 2, "activity": activity}
+    slow |= {"began_at": 105.0, "limit_seconds": 600.0, "reason": "node0/0 waits"}
+    returned = {"event": "user_code_returned", "at": 406.0, "step": 2, "ended_at": 405.0}
+    waiting = status_of([*BEGUN, slow], steps(104.0, 105.0), now=400.0)
+    assert (waiting.condition, waiting.since, waiting.reason) == (activity, 105.0, "node0/0 waits")
+    assert status_of([*BEGUN, slow], steps(104.0, 105.0), now=800.0).condition is Condition.SILENT
+    resume = {"event": "phase_done", "at": 103.0, "phase": "resume", "done_at": 103.0}
+    after = status_of([*BEGUN, resume, slow, returned], steps(104, 105, 406, 407, 408), now=408.0)
+    assert after.condition is Condition.STEPPING
+    assert (after.ledger[activity], after.ledger["slow"]) == (300.0, pytest.approx(0.0, abs=0.1))

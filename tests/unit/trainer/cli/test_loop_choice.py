@@ -1,0 +1,172 @@
+"""Which loop a command gets. What Megatron and everstep read from its script is given here."""
+
+import json
+from pathlib import Path
+
+import pytest
+import yaml
+
+from everstep.elastic.checkpoint.manifest import CheckpointId
+from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.trainer.cli.script import job_file
+from everstep.trainer.launch import loop_choice, script_command, written_job
+from everstep.trainer.launch.megatron_job import Flags
+from everstep.trainer.launch.script_command import Launch
+from everstep.trainer.launch.script_job import Read
+from everstep.trainer.launch.written_job import Use, load_for
+from everstep.trainer.script import snapshot
+
+RELEASED_RUN = Path(__file__).parents[3] / "released/3005860/megatron/runs/focal"
+TRAIN = {"steps": 100, "global_batch_size": 8, "micro_batch_size": 1, "seq_length": 8}
+
+
+class Machine:
+    """A host with 8 GPUs and a script with --save. `refusals` are those of each loop."""
+
+    def __init__(self, folder):
+        self.folder, self.save, self.script = folder, folder / "save", folder / "pretrain.py"
+        self.gpus, self.refusals, self.missing, self.load = 8, {}, "", {}
+        self.script.touch()
+
+    def sections(self, loop):
+        if loop in self.refusals:
+            raise ModelRefused(self.refusals[loop])
+        return {
+            "parallel": {"tensor": 2, "pipeline": 1, "replicas": 4},
+            "train": dict(TRAIN),
+            "checkpoint": {"location": str(self.save), "every_steps": 10},
+        }
+
+    def read_flags(self, _script):
+        own = {"script": {"world_size": 8}, "megatron": {"load": self.load}}
+        return Flags(self.sections("megatron") | own, [], (), (), self.missing)
+
+    def read_script(self, _script):
+        model = {"vocab_size": 64, "provider": "__main__:model"}
+        settings = self.sections("everstep") | {"model": model}
+        settings["train"]["weight_decay"] = 0.1
+        return Read(settings, [])
+
+    def launch(self, *overrides, **options):
+        return Launch(self.script, (), 8, overrides=overrides, **options)
+
+    def loop(self, *overrides, **options):
+        snapshot.release()
+        return self.launch(*overrides, **options).job().config.script.loop
+
+    def written(self, *overrides, **options):
+        with job_file(self.launch(*overrides, is_dry_run=True, **options)) as job:
+            (path := self.folder / "job.yaml").write_text(job.notes + job.path.read_text())
+        return path
+
+    def has_run(self, run_dir, settings):
+        run_dir.mkdir(parents=True)
+        (run_dir / "steps.jsonl").write_text('{"step": 0}\n')
+        (run_dir / "config.yaml").write_text(yaml.safe_dump(settings))
+
+
+@pytest.fixture
+def machine(tmp_path, monkeypatch):
+    machine = Machine(tmp_path)
+    monkeypatch.setattr(loop_choice, "count_accelerators", lambda: machine.gpus)
+    for module in script_command, written_job:
+        monkeypatch.setattr(module, "read_flags", machine.read_flags)
+        monkeypatch.setattr(module, "read_script", machine.read_script)
+    yield machine
+    snapshot.release()
+
+
+def test_the_default_is_megatrons_loop_on_gpus_and_in_a_dry_run(machine):
+    assert machine.loop() == machine.loop("health.lease_seconds=9", "job=mine") == "megatron"
+    assert machine.loop(loop="everstep") == "everstep"
+    machine.gpus = 0
+    assert (machine.loop(), machine.loop(is_dry_run=True)) == ("everstep", "megatron")
+
+
+@pytest.mark.parametrize(
+    "setting",
+    [
+        "model.check=false",
+        "train.steps=7",
+        "train.weight_decay=0",  # The default of the setting, but not the value of the flag.
+        "train.dtype=float64",
+        "checkpoint.location=/elsewhere",
+        "cluster.share_gpus=gloo",
+    ],
+)
+def test_a_setting_that_only_eversteps_loop_has_chooses_it(machine, setting):
+    assert machine.loop(setting) == machine.loop(setting, is_dry_run=True) == "everstep"
+
+
+@pytest.mark.parametrize(
+    ("kind", "slot", "loop"),
+    [("skip_collective", 0, "everstep"), ("sigkill", 0, "megatron"), ("sigkill", 9, "megatron")],
+)
+def test_so_does_a_fault_that_only_eversteps_loop_has(machine, kind, slot, loop):
+    fault = {"at_step": 1, "phase": "forward", "kind": kind, "target": {"replica": 0, "slot": slot}}
+    (faults := machine.folder / "faults.yaml").write_text(json.dumps([fault]))
+    assert machine.loop(faults=faults) == loop
+
+
+def test_a_run_that_has_begun_stays_on_its_loop(machine):
+    assert machine.loop(run_dir=RELEASED_RUN) == "everstep"
+    machine.has_run(machine.save / "run", {"script": {"loop": "megatron"}})
+    machine.gpus = 0
+    assert machine.loop() == "megatron"
+
+
+def test_a_released_run_in_save_stays_on_eversteps_loop(machine):
+    machine.has_run(machine.save / "run", {"script": {"path": "pretrain.py"}})
+    assert machine.loop() == machine.loop(is_dry_run=True) == "everstep"
+
+
+def test_eversteps_checkpoints_in_save_choose_its_loop(machine):
+    (machine.save / CheckpointId(9, 1).folder).mkdir(parents=True)
+    assert machine.loop(run_dir=machine.folder / "new") == "everstep"
+
+
+@pytest.mark.parametrize("flag", ["folder", "pretrained"])
+def test_and_so_do_those_that_give_the_first_weights(machine, flag):
+    machine.load = {flag: str(machine.folder / "nothing")}
+    assert machine.loop() == "megatron"
+    machine.load = {flag: str(RELEASED_RUN / "checkpoints")}
+    assert machine.loop() == "everstep"
+
+
+def test_a_missing_package_chooses_eversteps_loop_only_if_that_accepts_the_job(machine):
+    machine.missing = "Megatron needs Apex"
+    assert (machine.loop(), machine.loop(is_dry_run=True)) == ("everstep", "megatron")
+    machine.refusals["everstep"] = "no dropout"
+    assert machine.loop() == "megatron"
+
+
+def test_a_script_that_megatrons_loop_refuses_gets_eversteps_or_both_refusals(machine):
+    machine.refusals["megatron"] = "megatron-core is too old"
+    assert machine.loop() == "everstep"
+    machine.refusals["everstep"] = "no dropout"
+    with pytest.raises(ModelRefused, match=r"too old\non everstep's loop: no dropout"):
+        machine.loop()
+
+
+def test_an_io_error_does_not_decide_the_loop(machine):
+    machine.refusals["megatron"] = "OSError: [Errno 116] Stale file handle"
+    with pytest.raises(ModelRefused, match=r"Stale file handle\n.* --loop everstep"):
+        machine.loop()
+
+
+def test_the_file_of_a_dry_run_falls_back_to_the_job_that_eversteps_loop_would_have(machine):
+    own = "job=mine", "health.lease_seconds=9"
+    path, trains = machine.written(*own), Use(trains=True)
+    assert "# the job runs on Megatron's loop, as that is the default" in path.read_text()
+    on_gpus = load_for(trains, path, [])
+    assert on_gpus.on_megatron_loop and not on_gpus.script.fallback
+    assert load_for(Use(), path, ["train.steps=7"]).train.weight_decay == 0.1
+    assert not load_for(Use(option="--svg"), path, []).on_megatron_loop
+    machine.gpus = 0
+    assert load_for(Use(), path, []).on_megatron_loop
+    assert load_for(trains, path, []) == machine.launch(*own).job().config
+
+
+def test_the_file_of_a_dry_run_with_the_option_keeps_its_loop(machine):
+    path, machine.gpus = machine.written(loop="megatron"), 0
+    assert load_for(Use(trains=True), path, []).on_megatron_loop

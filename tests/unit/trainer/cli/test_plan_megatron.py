@@ -1,0 +1,94 @@
+"""What `everstep plan` and a dry run say that a loss leads to on Megatron's own loop."""
+
+import pytest
+import yaml
+from builders import devices_of
+from megatron_stage import shape_of
+from typer.testing import CliRunner
+
+from everstep.trainer.cli.main import app
+from everstep.trainer.config.script import Script
+from everstep.trainer.launch.megatron_job import Flags, job_settings
+from everstep.trainer.views.plan_formatting import after_a_loss
+
+
+@pytest.fixture
+def plan(tmp_path):
+    """`everstep plan` for four replicas at TP2 on two nodes; returns exit code and text."""
+
+    def run(*options, **megatron):
+        (script := tmp_path / "pretrain.py").touch()
+        settings = {
+            "script": {"world_size": 8},
+            "parallel": {"tensor": 2, "pipeline": 1, "replicas": 4},
+            "megatron": megatron,
+            "train": {"steps": 9, "global_batch_size": 12, "micro_batch_size": 1, "seq_length": 8},
+            "checkpoint": {"location": str(tmp_path / "save"), "every_steps": 3},
+        }
+        tree = job_settings(Script(str(script), (), 8), Flags(settings, [], (), ()), {})
+        (job := tmp_path / "job.yaml").write_text(yaml.safe_dump(tree | {"cluster": {"nodes": 2}}))
+        result = CliRunner().invoke(app, ["plan", str(job), *options], env={"COLUMNS": "300"})
+        return result.exit_code, " ".join(result.output.split())
+
+    return run
+
+
+def test_the_loss_of_a_gpu_and_of_a_node_are_shown_with_their_throughput(plan):
+    code, text = plan()
+    assert code == 0, text
+    same = "replicas and the same global batch"
+    assert f"if a GPU is lost the job continues with 3 of 4 {same}, at 75% of its" in text
+    assert f"if a node is lost the job continues with 2 of 4 {same}, at 50% of its" in text
+    assert "if a node and its buddy are lost it resumes from Megatron's newest checkpoint" in text
+
+
+def test_a_guest_is_shown_beside_the_dropped_replica_with_its_memory(plan):
+    model = {"hidden": 1000, "ffn": 1000, "heads": 2, "query_groups": 2, "optimizer_instances": 1}
+    code, text = plan(
+        "--set", "megatron.network_gbps=1e12", "--set", "train.global_batch_size=28",
+        guests={"degrees": [1, 2], "model": model},
+    )  # fmt: skip
+    assert code == 0, text
+    assert (
+        "with 3 of 4 replicas whole, 1 guest at TP1 and the same global batch, at 87% of its "
+        "throughput (70% without guests) a GPU of a whole replica then holds 14.7 MB instead of "
+        "11.0 MB, and one of a guest 284 MB"
+    ) in text
+
+
+@pytest.mark.parametrize(
+    ("megatron", "why"),
+    [
+        ({}, "the job file has no megatron.guests.degrees"),
+        ({"guests": {"why_not": "--qk-clip is set"}}, "--qk-clip is set"),
+        ({"guests": {"degrees": [1]}, "damaged_replicas": "drop"}, "megatron.damaged_replicas is"),
+    ],
+)
+def test_a_job_without_guests_says_why(plan, megatron, why):
+    assert f"at 75% of its throughput; there is no guest: {why}" in plan(**megatron)[1]
+
+
+def test_a_job_that_cannot_shrink_says_why_and_how_long_it_waits(plan):
+    code, text = plan("--fail", "node1/0", why_not_fewer="its data loader is external")
+    assert code == 3, text
+    assert "the job saves and waits: the job needs 8 GPUs and has 7" in text
+    assert "its data loader is external if no GPU comes back it ends as saved after 10 min" in text
+
+
+def test_random_losses_are_counted_by_their_result(plan):
+    assert "without 3 random GPUs the job continues with 2 of 4" in plan("--lose", "3")[1]
+
+
+def test_there_is_nothing_to_draw(plan):
+    code, text = plan("--svg", "plan.svg")
+    assert code == 2
+    assert "--svg draws how shards move" in text
+
+
+@pytest.mark.parametrize(
+    ("spares", "saves", "words"),
+    [(1, True, "spares take"), (0, True, "saves and waits"), (0, False, "without --save")],
+)
+def test_the_sentence_for_a_dry_run(spares, saves, words):
+    shape = shape_of(fewest_replicas=3)
+    assert words in after_a_loss(shape, devices_of(shape, spares=spares), saves)

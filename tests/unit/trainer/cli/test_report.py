@@ -1,0 +1,218 @@
+"""A run as one HTML page."""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from html import unescape
+from html.parser import HTMLParser
+from pathlib import Path
+from typing import Any
+
+import pytest
+from typer.testing import CliRunner
+
+from everstep.trainer.cli.main import app
+from everstep.trainer.views.charts import MOST_POINTS, Point, Series, loss_chart
+from everstep.trainer.views.report import MOST_ROWS, report
+from tests.unit.elastic.run_files.test_goodput import Run
+
+Entries = list[dict[str, Any]]
+NASTY = '<script>"\n'
+
+
+def plan(at: float, generation: int, slots: dict[str, str | None], **more: Any) -> dict[str, Any]:
+    return {
+        "event": "plan", "at": at, "generation": generation, "action": "REDUCE_TP",
+        "reason": f"because of {NASTY}", "throughput": 1.0, "redone": False, "kept_samples": 0,
+        "redone_samples": 0, "lost_steps": 0, "degrees": [[4]], "slots": slots,
+    } | more  # fmt: skip
+
+
+def failure(at: float, number: int, generation: int) -> dict[str, Any]:
+    return {
+        "event": "failure", "id": f"node0/1#{number}", "kind": "process_exit", "severity": "fatal",
+        "device": "node0/1", "member": f"node0/1#{number}", "evidence": NASTY, "signals": [],
+        "fault_at": None, "fault_phase": None, "phase": "running", "at_step": number,
+        "placed": True, "generation": generation, "detected_at": at, "at": at,
+    }  # fmt: skip
+
+
+def write(run_dir: Path, journal: Entries, steps: Entries) -> None:
+    run_dir.mkdir(exist_ok=True)
+    for name, entries in ("journal.jsonl", journal), ("steps.jsonl", steps):
+        (run_dir / name).write_text("".join(json.dumps(entry) + "\n" for entry in entries))
+
+
+def steps(number: int) -> Entries:
+    usual = {"generation": 1, "seconds": 1.0}
+    return [
+        usual | {"step": step, "at": 104.0 + step, "loss": 3.0 / (step + 1)}
+        for step in range(number)
+    ]
+
+
+def losses(*points: Point) -> Series:
+    found = Series()
+    for point in points:
+        found.add(*point)
+    return found
+
+
+class _Tags(HTMLParser):
+    """Checks that all elements are closed in their order."""
+
+    VOID = ("meta", "rect", "line", "polyline", "circle")
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.open: list[str] = []
+        self.seen: set[str] = set()
+
+    def handle_starttag(self, tag: str, attrs: object) -> None:
+        self.seen.add(tag)
+        if tag not in self.VOID or tag in ("line", "circle"):
+            self.open.append(tag)
+
+    def handle_startendtag(self, tag: str, attrs: object) -> None:
+        self.seen.add(tag)
+
+    def handle_endtag(self, tag: str) -> None:
+        assert self.open.pop() == tag
+
+
+def test_a_page_is_whole_and_asks_for_nothing(tmp_path: Path) -> None:
+    slots = {f"replica 0 slot {slot}": f"node0/{slot}#1" for slot in range(4)}
+    journal = [
+        {"event": "start", "at": 99.0, "job": NASTY},
+        plan(100.0, 1, slots),
+        failure(107.0, 3, 1),
+        plan(107.5, 2, {"replica 0 slot 1": None}),
+        {"event": "finish", "at": 120.0, "outcome": "halted", "reason": NASTY},
+    ]
+    lines = steps(10)
+    lines[4]["loss"] = None
+    write(tmp_path / "run", journal, lines)
+    (tmp_path / "run" / "config.yaml").write_text(f"job: {NASTY}")
+    page = report(tmp_path / "run", tmp_path / "run")
+    tags = _Tags()
+    tags.feed(page)
+    assert tags.open == []
+    assert "script" not in tags.seen
+    assert not re.search(r'(?:src|href|url)\s*[=(]\s*"?http', page)
+    assert "node0/1" in page and "step 4: nan" in page and "3 more, unchanged" in page
+
+
+def test_the_page_of_a_long_run_is_bounded(tmp_path: Path) -> None:
+    number = 3000
+    journal: Entries = [{"event": "start", "at": 99.0, "job": "demo"}]
+    for each in range(number):
+        slots = {f"replica {each % 1000} slot 0": None if each % 2 else "node0/1#1"}
+        journal += [failure(104.0 + each, each, each), plan(104.5 + each, each + 1, slots)]
+    write(tmp_path, journal, steps(20_000))
+    page = report(tmp_path)
+    assert len(page) < 2_000_000
+    assert page.count("process_exit") == MOST_ROWS + 1, "and one in the table of kinds"
+
+
+@pytest.mark.parametrize("number", [10, MOST_POINTS, 100_000])
+def test_thinning_keeps_extremes_and_what_is_near_a_failure(number: int) -> None:
+    points = [Point(step, math.sin(step)) for step in range(number)]
+    points[number // 2] = Point(number // 2, 50.0)
+    kept = frozenset((7, 8, 9))
+    found = losses(*points).thinned(kept)
+    assert len(found) <= MOST_POINTS + len(kept) + 2
+    assert {points[0], points[-1], points[number // 2]} <= set(found)
+    assert {point.step for point in found} >= kept
+
+
+def test_a_run_without_a_loss_has_no_chart() -> None:
+    assert loss_chart(losses(), []) == ""
+    assert loss_chart(losses(Point(0, math.nan)), []) == ""
+    assert "polyline" in loss_chart(losses(Point(0, 1.0), Point(1, 1.0)), [])
+
+
+def test_steps_that_are_taken_again_are_drawn_once() -> None:
+    again = losses(Point(0, 3.0), Point(1, 2.0), Point(2, 1.0), Point(1, 4.0))
+    assert again.thinned(frozenset()) == [Point(0, 3.0), Point(1, 4.0)]
+
+
+def test_the_throughput_curve_falls_at_the_failure(tmp_path: Path) -> None:
+    gpus = {"gpus": 4, "flops": 8e14, "peak_flops": 2e14}
+    run = Run().steps(10, 2.0, **gpus).fail().plan(0.5).steps(10, 4.0, **gpus)
+    page = report(run.write(tmp_path))
+    (chart,) = re.findall("tokens per second by step</title>(.*?)</svg>", page, re.S)
+    (points,) = re.findall('<polyline class="own" points="(.*?)"', chart)
+    xs, ys = zip(*(map(float, each.split(",")) for each in points.split()), strict=True)
+    (mark,) = re.findall('class="failed" x1="(.*?)" .* y2="(.*?)"', chart)
+    failed_at, zero = map(float, mark)
+    assert failed_at == xs[10]
+    assert zero - ys[10] == pytest.approx((zero - ys[9]) / 2, abs=0.1)
+    # 20,000 tokens and 16,000 TFLOP in 60 s, on 4 GPUs of 200 TFLOP/s.
+    assert "333 tokens/s, 83.3 tokens/s/GPU, 66.7 TFLOP/s/GPU, 33.3% MFU" in page
+
+
+def comparison(run: Run, run_dir: Path) -> str:
+    section = report(run.write(run_dir)).partition("with checkpoint and restart</h2>")[2]
+    return " ".join(unescape(re.sub("<.*?>", " ", section.partition("<h2>")[0])).split())
+
+
+def test_a_restart_costs_the_start_and_half_of_the_runs_own_interval(tmp_path: Path) -> None:
+    run = Run()
+    for _ in range(3):
+        run.steps(20, 2.0).entry("checkpoint", step=len(run.lines) - 1, tier="shared")
+        run.entry("checkpoint", step=len(run.lines) - 1, tier="local")
+    # The second failure comes 14 s after the first, so 4 s after that restart would have ended.
+    text = comparison(
+        run.fail().plan(pause=2.0).steps(6, 2.0).fail().plan().steps(9, 2.0), tmp_path
+    )
+    assert "recoveries, or restarts 3 s 20 s lost work 0 s 24 s" in text
+    assert "about 41 s longer" in text and "2 restarts. A restart takes 10 s" in text
+    assert "every 40 s, as this run did" in text
+    found = re.search(r"goodput (\S+)% (\S+)%", text)
+    expected = [100 * 150 / (10 + 150 + 3), 100 * 150 / (10 + 150 + 44)]
+    assert found and [*map(float, found.groups())] == pytest.approx(expected, rel=0.006)
+
+
+def test_a_recovery_between_two_saves_does_not_lengthen_the_interval(tmp_path: Path) -> None:
+    run = Run().steps(20, 2.0).entry("checkpoint", step=19, tier="shared")
+    run.steps(5, 2.0).fail().plan(0.5, pause=30.0).steps(15, 4.0)
+    text = comparison(run.entry("checkpoint", step=39, tier="shared"), tmp_path)
+    assert "every 40 s, as this run did" in text
+
+
+def test_without_an_interval_of_its_own_the_other_job_saves_at_the_best(tmp_path: Path) -> None:
+    run = Run().steps(49, 2.0).steps(1, 6.0, save_seconds=4.0).fail().plan().steps(50, 2.0)
+    text = comparison(run, tmp_path)
+    # The square root of 2 x 4 s x 200 s is 40 s: five more saves, and 20 s of lost work.
+    assert "every 40 s, which is Young's" in text
+    assert "lost work 0 s 20 s" in text and "saves 4 s 24 s" in text
+
+
+def test_the_page_says_so_if_restarting_would_have_been_faster(tmp_path: Path) -> None:
+    text = comparison(Run().steps(15, 2.0).fail().plan(0.5).steps(20, 4.0), tmp_path)
+    assert "about 30 s less than this run" in text and "has measured no save" in text
+
+
+def test_a_run_without_failures_is_not_compared(tmp_path: Path) -> None:
+    assert comparison(Run().steps(15, 2.0).plan(full_replicas=4).steps(5, 1.0), tmp_path) == ""
+
+
+def test_a_page_says_what_is_left_out(tmp_path: Path) -> None:
+    journal = [{"event": "start", "at": 99.0, "job": "demo"}, {"event": "new", "at": 99.5}]
+    write(tmp_path, journal, steps(3))
+    with (tmp_path / "steps.jsonl").open("a") as file:
+        file.write('{"step": 3')
+    page = report(tmp_path)
+    assert "The last line of steps.jsonl is not whole" in page
+    assert "knows nothing are left out: new (1)" in page
+
+
+def test_the_command_refuses_what_it_cannot_read_or_write(tmp_path: Path) -> None:
+    output = ["--output", str(tmp_path / "none" / "page.html")]
+    assert CliRunner().invoke(app, ["report", str(tmp_path), *output]).exit_code == 2
+    write(tmp_path / "run", [{"event": "start", "at": 99.0, "job": "demo"}], [])
+    assert CliRunner().invoke(app, ["report", str(tmp_path / "run"), *output]).exit_code == 2
+    output = ["--output", str(tmp_path / "page.html")]
+    assert CliRunner().invoke(app, ["report", str(tmp_path / "run"), *output]).exit_code == 0

@@ -1,0 +1,445 @@
+"""A configuration that exists is consistent; one that cannot be used says what to change."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+from builders import DEMO, shape_of
+from hypothesis import given
+from hypothesis import strategies as st
+from pydantic import BaseModel, ValidationError
+
+from benchmarks.lib.shapes import ModelShape
+from everstep.elastic.config.cluster import ClusterConfig, ParallelConfig, check_cluster
+from everstep.elastic.config.health import PAIRS, HealthConfig
+from everstep.elastic.planning.job_shape import SplitBatchBy
+from everstep.trainer.config.file import ConfigError, load
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.config.schema import all_settings, schema_at
+from everstep.trainer.model.fit import fitting
+from everstep.trainer.model.job_shape import job_shape
+
+LEAST: dict[str, Any] = {
+    "model": {"num_layers": 1, "hidden_size": 16, "num_attention_heads": 4},
+    "train": {"steps": 10, "global_batch_size": 8, "micro_batch_size": 1, "seq_length": 16},
+}
+"""What cannot be left out."""
+
+
+def problems(*overrides: str) -> list[str]:
+    """What is wrong with the demo after these overrides, without the line that names the file."""
+    with pytest.raises(ConfigError) as caught:
+        load(DEMO, overrides)
+    return str(caught.value).splitlines()[1:]
+
+
+def sections(model: type[BaseModel]) -> list[type[BaseModel]]:
+    inner = [field.annotation for field in model.model_fields.values()]
+    found = [each for each in inner if isinstance(each, type) and issubclass(each, BaseModel)]
+    return [model, *found]
+
+
+def test_the_demo_loads() -> None:
+    config = load(DEMO)
+    assert config.parallel == ParallelConfig(tensor=4, replicas=2)
+    assert config.cluster.devices == config.parallel.devices == 8
+    assert config.train.dtype == "float64"
+    assert config.health == HealthConfig()
+    assert shape_of(config) == ModelShape(
+        layers=4,
+        hidden=128,
+        heads=16,
+        kv_groups=8,
+        kv_channels=8,
+        ffn=344,
+        vocab=256,
+        gated=True,
+        bias=False,
+        tied=False,
+        norm_bias=False,
+        qk_norm=False,
+    )
+
+
+def test_model_defaults_are_resolved_as_in_megatron() -> None:
+    shape = shape_of(
+        load(
+            DEMO,
+            (
+                "model.num_query_groups=null",
+                "model.ffn_hidden_size=null",
+                "model.normalization=LayerNorm",
+                "model.untie_embeddings_and_output_weights=false",
+                "model.add_bias_linear=true",
+                "model.qk_layernorm=true",
+                "model.gated_linear_unit=false",
+            ),
+        )
+    )
+    assert (shape.kv_groups, shape.kv_channels, shape.ffn) == (16, 8, 512)
+    assert (shape.norm_bias, shape.tied, shape.bias, shape.qk_norm) == (True, True, True, True)
+    assert not shape.gated
+
+
+def test_every_setting_is_documented_and_every_section_closed() -> None:
+    for section in sections(RunConfig):
+        assert section.model_config["frozen"] is True
+        assert section.model_config["extra"] == "forbid"
+        for name, field in section.model_fields.items():
+            assert field.description, f"{section.__name__}.{name} has no description"
+
+
+def test_a_configuration_is_a_value() -> None:
+    config = load(DEMO)
+    assert RunConfig.model_validate_json(config.model_dump_json()) == config
+    with pytest.raises(ValidationError, match="frozen"):
+        config.job = "other"  # type: ignore[misc]
+
+
+def test_overrides_apply_in_order_and_make_missing_sections() -> None:
+    config = load(
+        DEMO,
+        (
+            "train.steps=7",
+            "train.steps=9",
+            "train.learning_rate=1e-2",
+            "health.max_recoveries=3",
+            "data.kind=text",
+            "data.path=a=b.txt",
+        ),
+    )
+    assert config.train.steps == 9
+    assert config.train.learning_rate == 0.01  # YAML itself reads 1e-2 as a string.
+    assert config.health.max_recoveries == 3
+    assert config.data.path == "a=b.txt"
+
+
+def test_the_batch_need_not_divide_into_replicas_and_microbatches() -> None:
+    config = load(DEMO, ("train.global_batch_size=7", "train.split_batch_by=speed"))
+    assert job_shape(config).global_batch_size == 7
+    assert job_shape(config).split_batch_by is SplitBatchBy.SPEED
+
+
+@pytest.mark.parametrize(
+    ("override", "message"),
+    [
+        ("train.steps", "write it as section.name=value"),
+        (".steps=1", "write it as section.name=value"),
+        ("train.steps=[", "not YAML: line 1"),
+        ("job.name=x", "job is 'demo', not a section"),
+    ],
+)
+def test_malformed_overrides_are_refused(override: str, message: str) -> None:
+    with pytest.raises(ConfigError, match=message) as caught:
+        load(DEMO, (override,))
+    assert f"--set {override}: " in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("override", "expected"),
+    [
+        ("train.global_batchsize=8", "train.global_batchsize: {} train.global_batch_size?"),
+        ("train.stepz=8", "train.stepz: {} train.steps?"),
+        ("steps=8", "steps: {} train.steps?"),
+        ("paralel.tensor=8", "paralel: {} parallel?"),
+        ("model.seq_length=8", "model.seq_length: {} train.seq_length?"),
+    ],
+)
+def test_unknown_settings_name_the_nearest_valid_one(override: str, expected: str) -> None:
+    line = problems(override)[0]
+    name, _, nearest = line.partition("no such setting; did you mean ")
+    assert name + "{} " + nearest == expected
+
+
+@pytest.mark.parametrize("override", ["foo=1", "train.foo=1", "train.x.y=1"])
+def test_nothing_far_fetched_is_suggested(override: str) -> None:
+    (line,) = problems(override)
+    assert line.endswith(": no such setting; everstep config lists them all")
+
+
+@pytest.mark.parametrize(
+    ("overrides", "expected"),
+    [
+        (
+            ("train.global_batch_size=1",),
+            "train.global_batch_size: 1 samples cannot give each of parallel.replicas (2) at least"
+            " one; set it to 2 or more, or parallel.replicas to 1 or less",
+        ),
+        (
+            ("model.num_attention_heads=2", "model.num_query_groups=2"),
+            "model.num_attention_heads: 2 is less than parallel.tensor (4), and heads cannot be"
+            " cut; set parallel.tensor to 2 or less",
+        ),
+        (
+            ("model.ffn_hidden_size=3",),
+            "model.ffn_hidden_size: 3 is less than parallel.tensor (4)",
+        ),
+        (
+            ("model.num_query_groups=5",),
+            "model.num_query_groups: 16 attention heads do not divide into 5 KV groups",
+        ),
+        (
+            ("model.hidden_size=100",),
+            "model.kv_channels: model.hidden_size (100) does not divide by"
+            " model.num_attention_heads (16)",
+        ),
+        (("model.kv_channels=7",), "model.kv_channels: RoPE rotates pairs, but 7 channels"),
+        (("model.rotary_percent=0.1",), "model.kv_channels: RoPE rotates pairs, but 8 channels"),
+        (("model.vocab_size=255",), "model.vocab_size: 255 token ids cannot name the 256 values"),
+        (
+            ("train.min_learning_rate=1",),
+            "train.min_learning_rate: 1 is above train.learning_rate (0.001); set it",
+        ),
+        (("data.kind=text",), "data.path: required when data.kind is text"),
+        (("data.path=x",), "data.path: 'x' would be ignored, as data.kind is builtin_text"),
+        (
+            ("parallel.virtual_pipeline=2",),
+            "parallel.virtual_pipeline: 2 chunks need more than one stage; set it to 1, or",
+        ),
+        (
+            ("parallel.pipeline=2", "parallel.replicas=1", "model.num_layers=1"),
+            "model.num_layers: 1 layers cannot fill parallel.pipeline (2) x",
+        ),
+        (
+            ("train.seq_length=0",),
+            "train.seq_length: 0 given; must be a whole number from 1 to 100,",
+        ),
+        (("train.steps=null",), "train.steps: null given; must be a whole number from 1 to"),
+        (("train.steps=true",), "train.steps: true given; must be a whole number from 1 to"),
+        (("train.steps=100000000000000000000",), "train.steps: a number of 21 digits given; must"),
+        (("train.global_batch_size=100000000000",), "train.global_batch_size: 100000000000 given"),
+        (("model.num_layers=1000000000",), "model.num_layers: 1000000000 given; must be a whole"),
+        (("model.activation=relu",), "model.activation: 'relu' given; must be one of silu, gelu"),
+        (("store.controllers=1000000",), "store.controllers: 1000000 given; must be a whole"),
+        (
+            ("health.lease_seconds=1e-9",),
+            "health.lease_seconds: 1e-09 given; must be a number from 0.1 to 10,000,000 s",
+        ),
+        (("train.clip_grad=.nan",), "train.clip_grad: nan given; must be a number from 0 to"),
+        (("train.adam_beta1=1",), "train.adam_beta1: 1 given; must be a number from 0, below 1"),
+        (("job=My Job",), "job: 'My Job' given; must be up to 63 lower-case letters, digits and"),
+        (("job=" + "a" * 300,), "job: 'aaaaaaaa"),
+        (("job=a/b",), "job: 'a/b' given"),
+        (("job=a-",), "job: 'a-' given"),
+        (('data.path="a\\0b"',), r"data.path: 'a\x00b' given; must be text without control"),
+        (
+            ("checkpoint.location=ftp://me:abc@host/x",),
+            "checkpoint.location: a URL with a password would be shown in files and logs; leave it",
+        ),
+        (("train=null",), "train: null given; must be a section with settings"),
+        (("health.spawn_timeout_seconds=.inf",), "health.spawn_timeout_seconds: inf given; must"),
+        (
+            ("cluster.nodes=1000000", "cluster.devices_per_node=1000"),
+            "cluster.devices_per_node: 1,000 on each of cluster.nodes (1,000,000) are 1,000,000",
+        ),
+        (
+            ("health.quiesce_timeout_seconds=10", "health.rebuild_timeout_seconds=10"),
+            "health.quiesce_timeout_seconds: 10 must be above health.rebuild_timeout_seconds (10)",
+        ),
+        (
+            ("checkpoint.local.directory=/disk", "checkpoint.every_seconds=null"),
+            "checkpoint.local.directory: what is on the nodes' disks is lost with any of them",
+        ),
+        (
+            ("checkpoint.local.directory=/disk", "checkpoint.local.every_seconds=null"),
+            "checkpoint.local.directory: nothing would be saved there; set checkpoint.local.every",
+        ),
+        (
+            ("checkpoint.local.directory=s3://disk",),
+            "checkpoint.local.directory: s3://disk is no path on the nodes' disks; set checkpoint",
+        ),
+        (
+            ("checkpoint.local.every_steps=3",),
+            "checkpoint.local.every_steps: 3 would be ignored; set checkpoint.local.directory",
+        ),
+        (
+            (
+                "rerun.on_correct_result=rollback",
+                "checkpoint.every_seconds=null",
+                "checkpoint.every_steps=null",
+            ),
+            "rerun.on_correct_result: rollback needs a checkpoint to go back to; set checkpoint",
+        ),
+        (
+            (
+                "rerun.on_correct_result=rollback",
+                "rerun.rollback_steps=50",
+                "checkpoint.every_steps=10",
+                "checkpoint.keep=3",
+            ),
+            "rerun.rollback_steps: 50 steps back there may be no checkpoint any more, as"
+            " checkpoint.keep (3) of one every checkpoint.every_steps (10) reach 20 back; set it",
+        ),
+        (
+            ("cluster.nodes=1", "parallel.replicas=1", "sdc.every_steps=5"),
+            "sdc.every_steps: 5 steps, but with parallel.replicas 1 there is nothing to compare",
+        ),
+        (
+            ("cluster.nodes=1", "parallel.replicas=1", "sdc.check_reduced=true"),
+            "sdc.check_reduced: true, but with parallel.replicas 1 there are no other sums to",
+        ),
+        (
+            ("sdc.on_tie=restore", "checkpoint.every_seconds=null"),
+            "sdc.on_tie: restore needs a checkpoint to go back to; set checkpoint.every_steps, or",
+        ),
+        (("spike.window=7",), "spike.window: 7 given; must be a whole number from 8 to"),
+        (("spike.threshold=0",), "spike.threshold: 0 given; must be a number above 0"),
+        (("rerun.tolerance=-1",), "rerun.tolerance: -1 given; must be a number from 0"),
+    ],
+)
+def test_a_problem_names_the_setting_the_numbers_and_the_remedy(
+    overrides: tuple[str, ...], expected: str
+) -> None:
+    lines = problems(*overrides)
+    assert len(lines) == 1
+    assert lines[0].startswith(expected)
+
+
+@pytest.mark.parametrize(
+    "override",
+    [
+        "train.learning_rate=1e-5",
+        "data.path=x",
+        "store.endpoints=[10.0.0.1:2379]",
+        "cluster.devices_per_node=8",
+        "parallel.replicas=3",
+        "parallel.tensor=4",
+        "cluster.spare_devices=1",
+        *(
+            f"health.{name}={value}"
+            for pair in PAIRS
+            for name in pair[::2]
+            for value in (0.01, 1e5)
+        ),
+    ],
+)
+def test_a_default_refuses_no_sensible_value_of_another_setting(
+    tmp_path: Path, override: str
+) -> None:
+    path = tmp_path / "least.yaml"
+    path.write_text(yaml.safe_dump(LEAST))
+    config = load(path, (override,))
+    # Whoever gets it written out in full gets the same.
+    path.write_text(yaml.safe_dump(config.model_dump(mode="json")))
+    assert load(path) == config
+
+
+def test_defaults_follow_what_is_given() -> None:
+    config = RunConfig.model_validate(
+        LEAST | {"cluster": {"nodes": 2, "spare_devices": 2}, "parallel": {"tensor": 4}}
+    )
+    assert (config.cluster.devices_per_node, config.parallel.replicas) == (3, 1)
+    assert config.sdc.every_steps is None
+    config = RunConfig.model_validate(
+        LEAST | {"cluster": {"devices_per_node": 8}, "parallel": {"tensor": 4}}
+    )
+    assert (config.cluster.devices_per_node, config.parallel.replicas) == (8, 2)
+    assert config.sdc.every_steps == 10
+    assert config.train.last_learning_rate == 1e-4
+    health = HealthConfig(heartbeat_seconds=10)
+    assert health.heartbeat_timeout_seconds == 40
+    assert HealthConfig(heartbeat_timeout_seconds=2).heartbeat_seconds == 0.5
+
+
+def test_runs_share_a_disk_but_no_checkpoints(tmp_path: Path) -> None:
+    config = load(DEMO, ["checkpoint.local.directory=/disk"]).checkpoint
+    first, second = (config.under(Path("/runs") / name).local.directory for name in "ab")
+    assert first != second and config.under(Path("/runs/b/../a")).local.directory == first
+    assert first is not None and Path(first).parent == Path("/disk")
+    (tmp_path / "link").symlink_to("/runs")
+    assert config.under(tmp_path / "link" / "a").local.directory == first
+
+
+def test_every_number_has_a_largest_value_that_can_be_meant() -> None:
+    unbounded = []
+    for setting in all_settings():
+        schema = schema_at(setting.name.split("."))
+        assert schema is not None
+        for each in schema.get("anyOf", [schema]):
+            if each.get("type") in ("integer", "number"):
+                assert {"minimum", "exclusiveMinimum"} & each.keys(), setting.name
+                if not {"maximum", "exclusiveMaximum"} & each.keys():
+                    unbounded.append(setting.name)
+    # It depends on the model which rate is too high.
+    assert unbounded == ["train.learning_rate", "train.min_learning_rate"]
+
+
+def test_a_password_is_not_shown(tmp_path: Path) -> None:
+    path = tmp_path / "run.yaml"
+    path.write_text(yaml.safe_dump(LEAST | {"store": {"password": [12345]}}))
+    with pytest.raises(ConfigError, match="password: a value that is not shown given") as caught:
+        load(path)
+    assert "12345" not in str(caught.value)
+    for override in ("store.password=12345", "store.password.x=1", "store={password: 12345}"):
+        with pytest.raises(ConfigError, match=r"arguments .* set store\.password_env") as caught:
+            load(DEMO, (override,))
+        assert "12345" not in str(caught.value)
+
+
+def test_all_problems_are_reported_at_once() -> None:
+    lines = problems("train.global_batch_size=2", "model.vocab_size=3", "parallel.replicas=3")
+    names = [line.partition(":")[0] for line in lines]
+    assert names == ["cluster", "model.vocab_size", "train.global_batch_size", "model.vocab_size"]
+    assert [line.partition(":")[0] for line in problems("train.steps=x", "model.x=1")] == [
+        "model.x",
+        "train.steps",
+    ]
+
+
+def test_unreadable_files_are_named(tmp_path: Path) -> None:
+    path = tmp_path / "run.yaml"
+    with pytest.raises(ConfigError, match=r"run\.yaml cannot be read"):
+        load(path)
+    path.write_text("train:\n  steps: 1\n bad: 2\n")
+    with pytest.raises(ConfigError, match=r"run\.yaml is not YAML: line 3, column 2"):
+        load(path)
+    path.write_text("- 1\n")
+    with pytest.raises(ConfigError, match="holds a list"):
+        load(path)
+    path.write_text("")
+    with pytest.raises(ConfigError) as caught:
+        load(path)
+    assert str(caught.value).splitlines()[1:] == [
+        "model: required; set it in the file, or with --set model=VALUE",
+        "train: required; set it in the file, or with --set train=VALUE",
+    ]
+
+
+@given(
+    nodes=st.integers(1, 6),
+    per_node=st.integers(1, 8),
+    spares=st.integers(0, 8),
+    tensor=st.integers(1, 8),
+    replicas=st.integers(1, 6),
+)
+def test_the_cluster_fits_or_the_remedies_make_it_fit(
+    nodes: int, per_node: int, spares: int, tensor: int, replicas: int
+) -> None:
+    cluster = ClusterConfig(nodes=nodes, devices_per_node=per_node, spare_devices=spares)
+    parallel = ParallelConfig(tensor=tensor, replicas=replicas)
+    if nodes * per_node == tensor * replicas + spares:
+        check_cluster(cluster, parallel)
+        return
+    with pytest.raises(ValueError, match="devices, but") as caught:
+        check_cluster(cluster, parallel)
+    message = str(caught.value)
+    for number in (nodes * per_node, tensor * replicas + spares):
+        assert f"= {number} devices" in message
+    _, _, remedies = message.partition("; set ")
+    for remedy in remedies.split(", or ") if remedies else ():
+        name, value = remedy.split(" to ")
+        section, _, field = name.partition(".")
+        change = {field: int(value)}
+        check_cluster(
+            cluster.model_copy(update=change) if section == "cluster" else cluster,
+            parallel.model_copy(update=change) if section == "parallel" else parallel,
+        )
+
+
+def test_patterns_of_parameters_have_a_match() -> None:
+    with pytest.raises(ValueError, match=r"decay: '\*embeding\*' is the name of no parameter"):
+        fitting(load(DEMO, ["train.no_weight_decay=['*norm*', '*embeding*']"]))
+    fitting(load(DEMO, ["train.no_weight_decay=['*norm*', '*embedding*']"]))

@@ -1,0 +1,100 @@
+"""Any number of ranks can read what any other number wrote."""
+
+from itertools import chain
+
+import msgspec
+import pytest
+import torch
+import torch.distributed as dist
+from hypothesis import given
+from hypothesis import strategies as st
+
+from everstep.trainer.megatron_loop import restore, snapshot_layout
+from everstep.trainer.megatron_loop.errors import is_lost_peer
+from everstep.trainer.megatron_loop.snapshot_layout import (
+    Form,
+    Index,
+    Region,
+    divide,
+    lay_out,
+    view_of,
+)
+from everstep.trainer.megatron_loop.state_entries import as_tensors, from_tensors
+
+FORM = Form("torch.float32", False)
+
+
+class Written:
+    """A snapshot of `tensors`, which so many ranks had alike."""
+
+    def __init__(self, tensors, world_size):
+        self.world_size, self.shares = world_size, []
+        for rank in range(world_size):
+            entries, size = lay_out(own := share_of(tensors, rank, world_size))
+            memory = torch.zeros(size, dtype=torch.uint8)
+            views = snapshot_layout.in_pieces(view_of(entry, memory) for entry in entries)
+            pieces = snapshot_layout.in_pieces(each.values for each in own)
+            for view, piece in zip(chain(*views), chain(*pieces), strict=True):
+                view.copy_(piece)
+            self.shares.append((entries, memory.numpy().tobytes()))
+
+    def index(self, rank):
+        entries = msgspec.Raw(msgspec.msgpack.encode(self.shares[rank][0]))
+        return msgspec.msgpack.encode(Index("", entries, b"", (), False))
+
+    def read(self, rank, ranges):
+        for offset, into in ranges:
+            into[:] = self.shares[rank][1][offset : offset + len(into)]
+
+
+def share_of(tensors, rank, world_size):
+    owned = divide([len(each) for each in tensors], rank, world_size)
+    return [
+        Region(str(number), "weight", FORM, own.start, tensor[own.start : own.stop])
+        for number, (tensor, own) in enumerate(zip(tensors, owned, strict=True))
+        if own
+    ]
+
+
+@given(st.lists(st.integers(1, 40), min_size=1, max_size=6), st.integers(1, 7), st.integers(1, 7))
+def test_each_element_is_saved_once_and_read_by_its_new_owner(sizes, writers, readers):
+    saved = torch.arange(float(sum(sizes))).split(sizes)
+    loaded = torch.full((sum(sizes),), -1.0)
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(snapshot_layout, "PIECE_BYTES", 24)
+        patched.setattr(restore, "BATCH_BYTES", 36)
+        written = Written(saved, writers)
+        for rank in range(readers):
+            own = share_of(loaded.split(sizes), rank, readers)
+            restore.Restore(written, rank, readers).read(own)
+    assert sum(entry.count for entries, _ in written.shares for entry in entries) == sum(sizes)
+    assert torch.equal(loaded, torch.cat(saved))
+
+
+def test_a_larger_model_is_refused():
+    reading = restore.Restore(Written([torch.ones(4)], 2), 0, 1)
+    with pytest.raises(restore.SnapshotMisfit, match="lacks weight of 0, elements"):
+        reading.read(share_of([torch.ones(5)], 0, 1))
+
+
+def test_numbers_and_lists_in_an_optimizers_state_come_back():
+    state = {"step": 2**40 + 1, "rate": 0.1, "factors": [torch.ones(n) for n in range(12)]}
+    restored = {k: v for key, value in state.items() for k, v in as_tensors(key, value).items()}
+    from_tensors(restored)
+    assert repr(sorted(restored.items())) == repr(sorted(state.items()))
+    with pytest.raises(TypeError, match="'history' is a dict"):
+        as_tensors("history", {})
+
+
+@pytest.mark.parametrize(
+    ("error", "is_lost"),
+    [
+        (dist.DistBackendError("NCCL error: ncclRemoteError"), True),
+        (RuntimeError("[../gloo/transport/tcp/pair.cc:534] Connection closed by peer"), True),
+        (dist.DistBackendError("NCCL error: ncclInvalidUsage"), False),
+        (RuntimeError("DataLoader timed out after 5 seconds"), False),
+        (ConnectionResetError("by the script's own server"), False),
+    ],
+)
+def test_only_a_lost_peer_is_no_error_of_the_script(error, is_lost):
+    assert is_lost_peer(error) is is_lost

@@ -1,0 +1,67 @@
+"""Runs a user's code in copies of this process, which so stays as it is. What it prints is
+dropped."""
+
+from __future__ import annotations
+
+import os
+import pickle
+import signal
+from collections.abc import Callable
+from multiprocessing.connection import Pipe
+from select import select
+from typing import Any, TypeVar
+
+from everstep.elastic.linux.system_calls import end_with
+from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.trainer.script.tracebacks import users_traceback
+
+Result = TypeVar("Result")
+
+
+def in_copies(count: int, function: Callable[[int], Result]) -> list[Result]:
+    """``function(rank)`` in so many copies of this process. Raises ModelRefused for the first that
+    fails, and ends the others."""
+    parent, copies = os.getpid(), {}
+    try:
+        for rank in range(count):
+            ours, theirs = Pipe()
+            if (pid := os.fork()) == 0:
+                try:
+                    end_with(parent)
+                    os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
+                    # `send` would pass tensors as shared memory, which ends with this process.
+                    theirs.send_bytes(pickle.dumps(_outcome(function, rank)))
+                    # The others may still read from its sockets.
+                    theirs.poll(None)
+                finally:
+                    os._exit(1)
+            theirs.close()
+            copies[ours] = pid
+        results: dict[Any, Result] = {}
+        while waiting := [each for each in copies if each not in results]:
+            ready: Any = select(waiting, [], [])[0][0]
+            results[ready] = ready.recv()
+            if isinstance(error := results[ready], ModelRefused):
+                raise error
+        return [results[each] for each in copies]
+    except EOFError:
+        code = os.waitstatus_to_exitcode(os.waitpid(copies.pop(ready), 0)[1])
+        how = f"code {code}" if code >= 0 else signal.Signals(-code).name
+        raise ModelRefused(f"a process that tried the model ended with {how}") from None
+    finally:
+        for connection, pid in copies.items():
+            os.kill(pid, signal.SIGKILL)
+            os.waitpid(pid, 0)
+            connection.close()
+
+
+def _outcome(function: Callable[[int], Result], rank: int) -> Result | ModelRefused:
+    try:
+        return function(rank)
+    except Exception as error:
+        # megatron-core raises what a module raises again, for each module around it.
+        while isinstance(error.__context__, type(error)) and "when instantiating" in str(error):
+            error = error.__context__
+        if isinstance(error, ModelRefused):
+            return error
+        return ModelRefused(f"the model, its data or its loss raised:\n{users_traceback(error)}")

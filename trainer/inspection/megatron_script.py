@@ -1,0 +1,156 @@
+"""Reads a script for Megatron's loop, in a process of its own (`trainer.launch.megatron_job`)."""
+
+from __future__ import annotations
+
+import sys
+from argparse import Namespace
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from everstep.trainer.config.run import MOST_STEPS
+from everstep.trainer.config.script import Script
+from everstep.trainer.inspection.megatron_modules import add_grids, of_language_model
+from everstep.trainer.inspection.megatron_sizes import expert_layers, model_sizes
+from everstep.trainer.launch.megatron_job import Flags
+from everstep.trainer.megatron_loop.adapter import guest_limits, installation, names, reading
+from everstep.trainer.megatron_loop.adapter.fewer_replicas_limits import why_not
+from everstep.trainer.megatron_loop.adapter.mimo_reading import Grids
+from everstep.trainer.megatron_loop.adapter.snapshot_limits import why_no_snapshots
+
+
+def read(question: bytes) -> Flags:
+    """The settings that the flags of a Script amount to."""
+    script = msgspec.json.decode(question, type=Script)
+    before, notes = set(sys.modules), list[str]()
+    names.check()
+    grids = Grids()
+    args = of_language_model(reading.flags_of(script, notes), grids)
+    train = _train(args, notes)
+    tensor, pipeline = args.tensor_model_parallel_size, args.pipeline_model_parallel_size
+    settings = {
+        "script": {"world_size": args.world_size},
+        "parallel": {
+            "tensor": tensor,
+            "pipeline": pipeline,
+            "replicas": args.world_size // (tensor * pipeline),
+        },
+        "megatron": _megatron(args),
+        "train": train,
+        "checkpoint": _checkpoint(args, train["steps"], notes),
+    }
+    add_grids(settings, args, grids)
+    # Asking a lazy module for an attribute may import it.
+    modules = (
+        getattr(each, "__dict__", {}) for name, each in [*sys.modules.items()] if name not in before
+    )
+    files = tuple(path for each in modules if isinstance(path := each.get("__file__"), str))
+    return Flags(settings, notes, files, tuple(map(str, sys.path)), installation.missing_here(args))
+
+
+def _train(args: Namespace, notes: list[str]) -> dict[str, Any]:
+    *ramp, (size, last_steps) = reading.batch_sizes(args)
+    steps = last_steps + sum(steps for _, steps in ramp)
+    if getattr(args, "train_full_dataset", False):
+        notes.append("--train-full-dataset: the number of steps is not known in advance")
+        steps = MOST_STEPS
+    if phases := getattr(args, "phase_transition_iterations", None):
+        notes.append(
+            f"--phase-transition-iterations: the job ends as saved after iteration "
+            f"{', '.join(map(str, phases))}; start it again with the next blend, as a requeue "
+            "with the same one would read that from its first sample"
+        )
+    train = {
+        # With --skip-train there may be none.
+        "steps": min(max(steps, 1), MOST_STEPS),
+        "global_batch_size": size,
+        "micro_batch_size": args.micro_batch_size,
+        "seq_length": args.seq_length,
+        "dtype": "bfloat16" if args.bf16 else "float16" if args.fp16 else "float32",
+    }
+    if ramp:
+        train["batch_ramp"] = [{"samples": size, "steps": steps} for size, steps in ramp]
+    return train
+
+
+def _checkpoint(args: Namespace, steps: int, notes: list[str]) -> dict[str, Any]:
+    if not args.save:
+        notes.append("there is no --save: if snapshots are lost, or the job ends, so is the run")
+        return {"every_seconds": None}
+    # Without an interval, Megatron saves after the last step.
+    return {
+        "location": _absolute(args.save),
+        "every_steps": min(args.save_interval or steps, MOST_STEPS),
+    }
+
+
+def _megatron(args: Namespace) -> dict[str, Any]:
+    context, stages = args.context_parallel_size, args.pipeline_model_parallel_size
+    chunks = args.virtual_pipeline_model_parallel_size if stages > 1 else None
+    group = getattr(args, "microbatch_group_size_per_vp_stage", None) or stages
+    found = {
+        "bridge": getattr(args, "bridge", None),
+        "context": context,
+        "replicas_together": reading.ranks_together(args) // args.tensor_model_parallel_size,
+        "adjacent_replicas": context if args.use_tp_pp_dp_mapping else None,
+        "virtual_stages": chunks,
+        "microbatch_group": group if chunks else None,
+        "why_not_fewer": why_not(args) or None,
+        "why_no_snapshots": why_no_snapshots(args) or None,
+        "state_bytes": _state_bytes(args) or None,
+        "guests": _guests(args),
+        "load": _load(args) or None,
+    }
+    return {name: value for name, value in found.items() if value is not None}
+
+
+def _guests(args: Namespace) -> dict[str, Any]:
+    found: dict[str, Any] = {"why_not": guest_limits.why_no_guests(args)}
+    if not found["why_not"]:
+        found["degrees"], found["why_no_other_degrees"] = guest_limits.degrees_of(args)
+    found["model"] = model_sizes(args)
+    return {name: value for name, value in found.items() if value}
+
+
+def _state_bytes(args: Namespace) -> int:
+    """A low estimate of the size of weights and optimizer state, from the largest matrices."""
+    flags = vars(args)
+    if args.skip_train or flags.get("freeze_all_layers") or flags.get("peft"):
+        return 0
+    hidden, layers = args.hidden_size, args.num_layers
+    parameters = hidden * (flags.get("padded_vocab_size") or args.vocab_size or 0)
+    if not (args.hybrid_layer_pattern or args.heterogeneous_layers_config_path):
+        sparse = expert_layers(args)
+        matrices, width = 3 if args.swiglu else 2, flags.get("moe_latent_size") or hidden
+        experts = (args.num_experts or 0) * (args.moe_ffn_hidden_size or 0)
+        dense = (layers - sparse) * hidden * args.ffn_hidden_size
+        parameters += matrices * (dense + sparse * width * experts)
+        if not (args.multi_latent_attention or args.experimental_attention_variant):
+            # The projections of the queries and of the output.
+            parameters += layers * 2 * hidden * args.kv_channels * args.num_attention_heads
+    is_plain_adam = args.optimizer == "adam" and not args.use_precision_aware_optimizer
+    return int(parameters * (12 if is_plain_adam else 4))
+
+
+def _load(args: Namespace) -> dict[str, Any]:
+    non_persistent = None
+    if args.non_persistent_ckpt_type == "global":
+        inside = args.load and f"{args.load}/non_persistent"
+        non_persistent = args.non_persistent_global_ckpt_dir or inside
+    iteration = 1 if args.moe_use_upcycling else getattr(args, "override_ckpt_iteration", None)
+    found = {
+        "folder": _absolute(args.load),
+        "non_persistent": _absolute(non_persistent),
+        "step": args.ckpt_step or None,
+        "finetune": args.finetune or None,
+        "iteration": iteration,
+        "pretrained": _absolute(args.pretrained_checkpoint),
+    }
+    return {name: value for name, value in found.items() if value is not None}
+
+
+def _absolute(folder: str | None) -> str | None:
+    if not folder:
+        return None
+    return folder if "://" in str(folder) else str(Path(folder).absolute())

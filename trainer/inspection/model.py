@@ -1,0 +1,80 @@
+"""The other side of `trainer.model.in_subprocess`, and what it is asked most: to measure a
+model."""
+
+from __future__ import annotations
+
+import os
+import sys
+from dataclasses import replace
+from pkgutil import resolve_name
+
+import msgspec
+from msgspec import structs
+
+from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.ntp.model.measure import measure
+from everstep.trainer.inspection.check import check
+from everstep.trainer.inspection.copies import in_copies
+from everstep.trainer.model.megatron_import import import_megatron
+from everstep.trainer.model.metadata import Answer, file_digest
+from everstep.trainer.model.provider import definition_of, settings_of
+from everstep.trainer.model.request import Request
+from everstep.trainer.script import snapshot
+
+
+def main(function: str) -> None:
+    """Answer the question on standard input, in the last line of the output."""
+    print(f"\n{reply(function, sys.stdin.buffer.read()).decode()}", flush=True)
+    # Python takes seconds for its own way out once torch is imported.
+    os._exit(0)
+
+
+def reply(function: str, question: bytes, _doing: str = "") -> bytes:
+    """A refusal and a result, one of which is null."""
+    snapshot.install()
+    import_megatron()
+    try:
+        return msgspec.json.encode(
+            [None, *in_copies(1, lambda _: resolve_name(function)(question))]
+        )
+    except ModelRefused as error:
+        return msgspec.json.encode([str(error), None])
+
+
+def measured(question: bytes) -> Answer:
+    """Measure the model of a Request."""
+    return _measured(msgspec.json.decode(question, type=Request))
+
+
+def checked(question: bytes) -> Answer:
+    """Measure it, and check it."""
+    request, found = msgspec.json.decode(question, type=Request), Answer()
+    if request.script:
+        # Once for all copies.
+        resolve_name("everstep.trainer.step.script_preload")
+    try:
+        (found,) = in_copies(1, lambda _: _measured(request))
+        return structs.replace(found, checked=check(request))
+    except ModelRefused as error:
+        return structs.replace(found, refusal=str(error))
+
+
+def _measured(request: Request) -> Answer:
+    before = set(sys.modules)
+    model = definition_of(request)
+    description = measure(model)
+    if request.provider is None:
+        return Answer(description)
+    package = request.provider.partition(":")[0].partition(".")[0]
+    files = {
+        path: file_digest(path)
+        for name, module in list(sys.modules.items())
+        if snapshot.exists(path := getattr(module, "__dict__", {}).get("__file__") or "")
+        and (
+            name.partition(".")[0] == package
+            or (name not in before and not path.startswith((sys.prefix, sys.base_prefix)))
+        )
+    }
+    if request.script:
+        files[request.script.path] = file_digest(request.script.path)
+    return Answer(replace(description, settings=settings_of(model)), files=files)

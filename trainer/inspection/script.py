@@ -1,0 +1,131 @@
+"""What runs a script for the launcher, in a process of its own (`trainer.launch.script_job`)."""
+
+from __future__ import annotations
+
+import random
+import sys
+from fnmatch import fnmatchcase
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock, patch
+
+import msgspec
+import numpy as np
+import torch
+from torch import Tensor
+
+from everstep.ntp.comm.communicator import CPU
+from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.ntp.layout.stages import Chunk
+from everstep.ntp.model.binding import tensors_of
+from everstep.ntp.model.layers import build_chunk
+from everstep.ntp.model.measure import EXACT, Pretended, whole_slot
+from everstep.ntp.model.pipeline import MicroBatch
+from everstep.ntp.model.slot import Slot
+from everstep.trainer.config.run import USUALLY_UNDECAYED, RunConfig
+from everstep.trainer.config.script import SCRIPT_MODEL, Script
+from everstep.trainer.launch.script_job import Read, Tried
+from everstep.trainer.model.provider import definition_of, settings_of
+from everstep.trainer.model.request import Request, request_of
+from everstep.trainer.model.revisions import refusals
+from everstep.trainer.script.passes import ScriptPasses
+from everstep.trainer.script.running import recipe_of
+from everstep.trainer.script.samples import open_script_data
+
+
+def read(question: bytes) -> Read:
+    """The settings that a Script amounts to. Its data are not opened."""
+    script = msgspec.json.decode(question, type=Script)
+    recipe, notes = recipe_of(script)
+    settings = {"model": {}, "train": {}} | msgspec.to_builtins(recipe.config, enc_hook=str)
+    if recipe.model is None:
+        return Read(settings, notes)
+    if name := settings["model"].get("hf"):
+        raise ModelRefused(
+            f"{script.path} gives everstep.train both model= and model.hf ({name}); leave out "
+            "model= to train the Hugging Face model"
+        )
+    settings["model"]["provider"] = SCRIPT_MODEL
+    provided = recipe.model()
+    config = provided[0] if isinstance(provided, tuple) else provided
+    size = settings["model"].setdefault("vocab_size", getattr(config, "vocab_size", None) or 256)
+    model = definition_of(Request({"vocab_size": size}, SCRIPT_MODEL, script=script))
+    layers, by_samples = settings["model"].get("transformer_impl"), "schedule_by_samples"
+    refused = refusals(settings_of(model), layers, bool(settings["train"].get(by_samples)))
+    notes += [f"a new run is refused: {each}" for each in refused]
+    with torch.device("meta"):
+        built = build_chunk(model, EXACT, whole_slot(model))
+    # Megatron decays no vector.
+    vectors = {
+        ".".join(["*", *name.split(".")[-2:]])
+        for name, each in tensors_of(built).items()
+        if each.ndim == 1
+        and each.requires_grad
+        and not any(fnmatchcase(name, pattern) for pattern in USUALLY_UNDECAYED)
+    }
+    if vectors:
+        settings["train"].setdefault("no_weight_decay", [*USUALLY_UNDECAYED, *sorted(vectors)])
+    return Read(settings, notes)
+
+
+def trial(question: bytes) -> Tried:
+    """Open the data of a job's script, and compute its loss of one sample."""
+    config = RunConfig.model_validate_json(question)
+    assert config.script.called is not None
+    before = set(sys.modules)
+    recipe, _ = recipe_of(config.script.called)
+    model = definition_of(request_of(config))
+    samples, valid = open_script_data(recipe, config.train)
+    sample = samples.read(0, [0])[0]
+    chunk, length = _Blank(config.softmax_rows), config.train.seq_length
+    passes = ScriptPasses(recipe.loss, model.config, length, (), [chunk], Pretended(), None, CPU)
+    batches = [MicroBatch([sample], None)]
+    random_state = _random_state()
+    # torch.manual_seed goes through this name, also where fork_rng restores the state afterwards.
+    with patch("torch.random.default_generator", Mock(wraps=torch.default_generator)) as generator:
+        losses = {repr(float(passes.run(batches.__iter__, [1], length))) for _ in range(2)}
+    loss_draws = bool(generator.method_calls) or _random_state() != random_state
+    if failure := passes.take_failure() or passes.wrong_id():
+        raise failure.error or ModelRefused(f"{failure.what}; set that to what the tokenizer has")
+    if len(losses) > 1:
+        raise ModelRefused(
+            "the loss function gives another result each time for the same batch, so the ranks of "
+            "a replica would differ; draw random numbers in the data set, where they are seeded"
+        )
+    (mask,) = passes.model.calls
+    if mask is not None and (mask.bool() != torch.ones_like(mask).bool().triu(1)).any():
+        raise ModelRefused("the model is called with a mask that is not causal; give it None")
+    # Asking a lazy module for an attribute may import it.
+    new = (
+        getattr(each, "__dict__", {}) for name, each in [*sys.modules.items()] if name not in before
+    )
+    return Tried(
+        samples.fingerprint,
+        valid.fingerprint if valid else None,
+        passes.reported,
+        settings_of(model) if config.model.provider else {},
+        tuple(path for each in new if isinstance(path := each.get("__file__"), str)),
+        tuple(map(str, sys.path)),
+        loss_draws,
+    )
+
+
+def _random_state() -> list[Any]:
+    numpy = [np.asarray(part).tolist() for part in np.random.get_state()]
+    return [random.getstate(), numpy, torch.get_rng_state().tolist()]
+
+
+class _Blank:
+    """Stands for the model, which may need GPUs: its results only have the right shapes."""
+
+    def __init__(self, vocabulary: int) -> None:
+        self.local_rows, self.training = torch.arange(vocabulary), True
+        self.slot, self.chunk = Slot({}, Pretended()), Chunk(0, 1, True, True)
+        self.config = SimpleNamespace(sequence_parallel=False)
+
+    def begin_run(self) -> None:
+        """It has no layers to prepare."""
+
+    def __call__(self, tokens: Tensor, *_: Any, labels: Tensor | None, **__: Any) -> Tensor:
+        values = tokens.float().cos().requires_grad_()
+        return values + 2 if labels is not None else values.unsqueeze(-1) * self.local_rows.cos()

@@ -1,0 +1,42 @@
+"""Calls a function that needs torch in a process of its own, which sees no GPU."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from typing import TypeVar
+
+import msgspec
+
+from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.trainer.script import snapshot
+
+Result = TypeVar("Result")
+
+
+def apart(function: str, question: bytes, kind: type[Result], doing: str) -> Result:
+    """What ``module:function`` returns for `question`. Raises ModelRefused for all that it
+    raises."""
+    refusal, result = msgspec.json.decode(_ask(function, question, doing))
+    if refusal:
+        raise ModelRefused(refusal)
+    return msgspec.convert(result, kind)
+
+
+def _ask(function: str, question: bytes, doing: str) -> bytes:
+    print(f"{doing}, which takes some seconds", file=sys.stderr, flush=True)
+    command = (
+        f"import sys; sys.path[:] = {sys.path!r}; "
+        f"from everstep.elastic.linux.system_calls import end_with; end_with({os.getpid()}); "
+        f"from everstep.trainer.inspection.model import main; main({function!r})"
+    )
+    alone = {"CUDA_VISIBLE_DEVICES": "", "OMP_NUM_THREADS": "1", "TORCHDYNAMO_DISABLE": "1"}
+    environment = os.environ | alone | snapshot.environment()
+    ended = subprocess.run(
+        [sys.executable, "-c", command], input=question, capture_output=True, env=environment
+    )
+    if ended.returncode:
+        said = ended.stderr.decode(errors="replace")[-2000:]
+        raise ModelRefused(f"{doing} ended with code {ended.returncode}:\n{said}")
+    return ended.stdout.splitlines()[-1]

@@ -1,0 +1,208 @@
+"""Charts of a run for its report: loss and throughput by step, and who was in which slot when.
+
+They are bounded, whatever the length of the run. A series keeps its extremes and what is next to a
+failure; of the slots those are drawn that changed.
+"""
+
+from __future__ import annotations
+
+import math
+from array import array
+from bisect import bisect_left
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import pairwise
+from typing import Any, NamedTuple
+
+from everstep.trainer.views.svg import rect, text
+
+WIDTH = 960.0
+LEFT, RIGHT = 64.0, 16.0
+MOST_POINTS = 2000
+MOST_SLOTS = 200
+ROW = 14.0
+
+
+class Point(NamedTuple):
+    """The value of a step; not finite: it has no place on the axis, and gets a mark."""
+
+    step: int
+    value: float
+
+
+@dataclass(slots=True)
+class Series:
+    """A value for each step, of which there may be millions; nan where it was not finite."""
+
+    steps: array[int] = field(default_factory=lambda: array("q"))
+    values: array[float] = field(default_factory=lambda: array("d"))
+
+    def add(self, step: int, value: float | None) -> None:
+        """Add a step; those from it on are taken again."""
+        while self.steps and self.steps[-1] >= step:
+            self.steps.pop()
+            self.values.pop()
+        self.steps.append(step)
+        self.values.append(math.nan if value is None else value)
+
+    def thinned(self, kept: frozenset[int], most: int = MOST_POINTS) -> list[Point]:
+        """At most about `most` points: the least and the largest of each stretch, the first, the
+        last, those that are not finite, as many at most, and those whose steps are `kept`."""
+        number = len(self.steps)
+        if number <= most:
+            return [Point(*each) for each in zip(self.steps, self.values, strict=True)]
+        length = math.ceil(2 * number / most)
+        chosen = {0, number - 1}
+        wrong: list[int] = []
+        for start in range(0, number, length):
+            places = range(start, min(start + length, number))
+            finite = [place for place in places if math.isfinite(self.values[place])]
+            if finite:
+                chosen |= {
+                    min(finite, key=self.values.__getitem__),
+                    max(finite, key=self.values.__getitem__),
+                }
+            if len(finite) < len(places):
+                wrong += [place for place in places if not math.isfinite(self.values[place])]
+        chosen.update(wrong[:: math.ceil(len(wrong) / most) or 1])
+        for step in kept:
+            place = bisect_left(self.steps, step)
+            if place < number and self.steps[place] == step:
+                chosen.add(place)
+        return [Point(self.steps[place], self.values[place]) for place in sorted(chosen)]
+
+
+def loss_chart(losses: Series, failures: Sequence[int], other: Series | None = None) -> str:
+    """The loss by step. `failures` are the steps in which something failed, `other` is another run
+    of the job, drawn beneath."""
+    return _step_chart("the loss by step", losses, failures, other)
+
+
+def throughput_chart(rates: Series, failures: Sequence[int], other: Series | None = None) -> str:
+    """The same for tokens per second. The axis begins at 0, so that dips are to scale."""
+    return _step_chart("tokens per second by step", rates, failures, other, from_zero=True)
+
+
+def _step_chart(
+    name: str,
+    values: Series,
+    failures: Sequence[int],
+    other: Series | None,
+    *,
+    from_zero: bool = False,
+) -> str:
+    height, top, bottom = 300.0, 16.0, 36.0
+    near = frozenset(step + near for step in failures[-MOST_POINTS:] for near in (-1, 0, 1))
+    own = values.thinned(near)
+    beneath = other.thinned(near) if other is not None else []
+    finite = [each.value for each in (*own, *beneath) if math.isfinite(each.value)]
+    if not finite:
+        return ""
+    low, high = 0.0 if from_zero else min(finite), max(finite)
+    margin = 0.05 * (high - low) or 0.5
+    low, high = low if from_zero else low - margin, high + margin
+    # A run may begin from a checkpoint of a late iteration.
+    first = min(each.step for each in (*own[:1], *beneath[:1]))
+    last = max(first + 1, *(each.step for each in (*own[-1:], *beneath[-1:])))
+
+    def x(step: float) -> float:
+        return LEFT + (WIDTH - LEFT - RIGHT) * max(0, step - first) / (last - first)
+
+    def y(value: float) -> float:
+        return top + (height - top - bottom) * (high - value) / (high - low)
+
+    def line(series: Sequence[Point], kind: str) -> Iterator[str]:
+        places = " ".join(
+            f"{x(each.step):.1f},{y(each.value):.1f}"
+            for each in series
+            if math.isfinite(each.value)
+        )
+        if places:
+            yield f'<polyline class="{kind}" points="{places}"/>'
+
+    body: list[str] = []
+    for value in _ticks(low, high):
+        across = f'x1="{LEFT}" x2="{WIDTH - RIGHT}" y1="{y(value):.1f}" y2="{y(value):.1f}"'
+        body.append(f'<line class="grid" {across}/>')
+        body.append(text(LEFT - 8, y(value) + 4, _short(value), "dim small end"))
+    for step in _ticks(first, last):
+        body.append(text(x(step), height - 14, f"{step:.12g}", "dim small middle"))
+    for step in sorted(set(failures[-MOST_POINTS:])):
+        title = f"<title>a failure in step {step}</title>"
+        down = f'x1="{x(step):.1f}" x2="{x(step):.1f}" y1="{top}" y2="{height - bottom}"'
+        body.append(f'<line class="failed" {down}>{title}</line>')
+    body += [*line(beneath, "other"), *line(own, "own")]
+    for point in own:
+        if not math.isfinite(point.value):
+            title = f"<title>step {point.step}: {point.value}</title>"
+            place = f'cx="{x(point.step):.1f}" cy="{top}" r="4"'
+            body.append(f'<circle class="wrong" {place}>{title}</circle>')
+    return _svg(name, height, body)
+
+
+def slot_chart(plans: Sequence[Mapping[str, Any]], ended_at: float) -> str:
+    """Who was in which slot, from plan to plan: slots that changed, and a band for all others."""
+    if not plans:
+        return ""
+    rows: dict[str, list[tuple[float, str | None]]] = {}
+    for plan in plans:
+        for slot, member in plan["slots"].items():
+            rows.setdefault(slot, []).append((plan["at"], member))
+    changed = [slot for slot, spans in rows.items() if len(spans) > 1]
+    shown = sorted(changed, key=_by_number)[:MOST_SLOTS]
+    steady = len(rows) - len(shown)
+    began: float = plans[0]["at"]
+    top = 8.0
+    length = max(ended_at - began, 1e-3)
+
+    def x(at: float) -> float:
+        return 150 + (WIDTH - 150 - RIGHT) * (at - began) / length
+
+    body: list[str] = []
+    for number, slot in enumerate(shown):
+        y = top + number * ROW
+        body.append(text(142, y + 10, slot, "dim small end"))
+        for (at, member), (until, _) in pairwise([*rows[slot], (ended_at, None)]):
+            kind = "active" if member is not None else "empty"
+            who = member or "vacant"
+            attributes = f'class="{kind}" rx="1.5"'
+            bar = rect(x(at), y, max(0.8, x(until) - x(at) - 0.8), ROW - 3, attributes)
+            body.append(f"<g><title>{slot}: {who}</title>{bar}</g>")
+    y = top + len(shown) * ROW
+    if steady:
+        words = f"{steady} {'more' if shown else 'slots'}, unchanged"
+        body.append(text(142, y + 10, words, "dim small end"))
+        body.append(rect(x(began), y, WIDTH - RIGHT - x(began), ROW - 3, 'class="steady" rx="1.5"'))
+        y += ROW
+    for seconds in _ticks(0, length):
+        body.append(text(x(began + seconds), y + 16, f"{seconds:g} s", "dim small middle"))
+    return _svg("slots and their workers over time", y + 26, body)
+
+
+def _svg(title: str, height: float, body: Sequence[str]) -> str:
+    return "\n".join(
+        [
+            f'<svg viewBox="0 0 {WIDTH:g} {height:g}" role="img"><title>{title}</title>',
+            *body,
+            "</svg>",
+        ]
+    )
+
+
+def _short(value: float) -> str:
+    """A number that fits beside an axis: 2.5, 800, 40k, 1.5M."""
+    size, unit = (1e6, "M") if value >= 1e6 else (1e3, "k") if value >= 1e3 else (1.0, "")
+    return f"{value / size:g}{unit}"
+
+
+def _ticks(low: float, high: float) -> list[float]:
+    """Round numbers from `low` to `high`, about five."""
+    size = 10.0 ** math.floor(math.log10((high - low) / 4))
+    step = next(size * each for each in (1, 2, 5, 10) if (high - low) / (size * each) <= 6)
+    first = math.ceil(low / step)
+    return [round(step * each, 10) for each in range(first, math.floor(high / step) + 1)]
+
+
+def _by_number(slot: str) -> tuple[int, ...]:
+    """Slot 10 comes after slot 9."""
+    return tuple(int(word) for word in slot.split() if word.isdecimal())

@@ -1,0 +1,52 @@
+"""What ``everstep checkpoint ls`` and ``verify`` print of Megatron's checkpoints."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import UTC, datetime
+from pathlib import Path
+
+from everstep.trainer.views.plan_formatting import amount
+from everstep.trainer.weights.megatron_checkpoints import (
+    Stored,
+    is_checkpoint,
+    save_directory,
+    stored_at,
+    stored_in,
+    verify,
+)
+
+HEADINGS = ("checkpoint", "iteration", "written", "size", "format", "state")
+
+
+def found_in(where: str) -> list[Stored] | None:
+    """What a run, a --save directory or the folder of an iteration has; None if it is none of
+    Megatron's. Raises OSError."""
+    if is_checkpoint(Path(where)):
+        return [stored_at(Path(where))]
+    save = save_directory(where)
+    return None if save is None else stored_in(save)
+
+
+def row(stored: Stored) -> tuple[str, ...]:
+    """What `HEADINGS` name."""
+    size, at = stored.size_and_time()
+    written = f"{datetime.fromtimestamp(at, UTC).astimezone():%Y-%m-%d %H:%M}" if at else ""
+    state = "complete" if stored.is_complete else "incomplete" if at else "missing"
+    state += ", latest" * stored.is_newest
+    return stored.name, str(stored.iteration), written, amount(size), stored.format, state
+
+
+def verify_all(found: list[Stored], say: Callable[[str], None]) -> bool:
+    """Say what is wrong with each; returns whether any is damaged."""
+    is_damaged = False
+    for stored in found:
+        if not stored.is_complete and not stored.is_newest:
+            say(f"{stored.name}: incomplete; its save is under way, or was interrupted")
+            continue
+        damages, checked = verify(stored)
+        say(f"{stored.name}: damaged" if damages else f"{stored.name}: sound (checked: {checked})")
+        for damage in damages:
+            say(f"  {damage}")
+        is_damaged |= bool(damages)
+    return is_damaged

@@ -1,0 +1,41 @@
+"""``everstep model check``: what a model consists of, and whether it can be cut unevenly."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterator
+from math import prod
+
+from everstep.ntp.layout.atoms import Update
+from everstep.ntp.layout.model_metadata import Description
+from everstep.trainer.model.metadata import Checked
+from everstep.trainer.views.plan_formatting import axis_name
+
+
+def tensors_by_axis(model: Description) -> Iterator[str]:
+    """Lines with the tensors of each axis, those of like layers once."""
+    counts = model.counts
+    most = min(map(counts.of, counts.axes))
+    yield f"{model.parameters:,} parameters in {model.layers} layers; it can be cut up to TP{most}"
+    for axis in (*counts.axes, None):
+        specs = [spec for spec in model.tensors if spec.axis == axis]
+        title = "not split, whole on every slot"
+        if axis is not None:
+            title = f"{counts.of(axis):,} {axis_name(axis)} ({', '.join(model.fields[axis])})"
+        yield f"\n{title}: {sum(prod(spec.shape) for spec in specs):,} elements"
+        alike = Counter(
+            re.sub(r"layers\.\d+", "layers.N", f"{spec.name} {list(spec.shape)}")
+            + ", gradient summed" * spec.partial_gradient
+            + ", no gradient" * (spec.update is not Update.GRADIENT)
+            for spec in specs
+        )
+        yield from (f"{count:>4} x {line}" for line, count in alike.items())
+
+
+def verdict(checked: Checked) -> str:
+    """What a check that passed has seen."""
+    return (
+        f"TP{checked.degree} equals TP1 in {checked.steps} steps of a narrow copy: losses within "
+        f"{checked.loss:.0e}, gradients within {checked.gradient:.0e}"
+    )

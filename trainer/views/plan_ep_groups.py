@@ -1,0 +1,71 @@
+"""What a forecast says of teams: who has which experts and positions, and what placement costs."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+
+from everstep.elastic.planning.explain import few
+from everstep.elastic.planning.forecast import Forecast, plans_after
+from everstep.elastic.planning.job_shape import JobShape, home_devices
+from everstep.elastic.planning.memory import adoption_problem
+from everstep.elastic.planning.mirror_ring import on_one_node, with_mirrors_apart
+from everstep.elastic.protocol.plan import NoPlan, Plan
+from everstep.health.events import DeviceId
+from everstep.health.formatting import counted
+from everstep.trainer.views.plan_formatting import axis_name, numbers
+
+
+def team_figures(
+    forecast: Forecast, devices: Sequence[DeviceId], length: int
+) -> Iterator[tuple[str, str]]:
+    """Figures by name, for sequences of that `length`; none without teams."""
+    shape, plan = forecast.shape, forecast.after
+    if shape.teams is None:
+        return
+    alike: defaultdict[str, list[int]] = defaultdict(list)
+    for team in forecast.before.by_team:
+        alike[_team(plan, team, length) if team in plan.by_team else "left out"].append(team)
+    for words, teams in alike.items():
+        yield f"team{'s' * (len(teams) > 1)} {numbers(teams)}", words
+    if problem := adoption_problem(shape):
+        yield "WARNING", problem
+    for name, packs in (("spread", False), ("packed", True)):
+        placed = replace(shape, rules=replace(shape.rules, packs_teams=packs))
+        yield f"cluster.placement={name}" + " (set)" * (placed == shape), _placed(placed, devices)
+
+
+def _team(plan: Plan, team: int, length: int) -> str:
+    teams, experts = plan.teams, plan.experts
+    assert teams is not None
+    words = [counted(sum(each.degree for each in plan.by_team[team]), "slot")]
+    if experts is not None:
+        owners = experts.layout.replica(team)
+        atoms = [owners.shards.local_atoms(teams.axis, slot) for slot in owners.active]
+        owned = " to ".join(map(str, sorted({min(atoms), max(atoms)})))
+        words.append(f"each with {owned} of {teams.atoms} {axis_name(teams.axis)}")
+        words += [f"and {counted(teams.mirrors, 'mirror')}"] if teams.mirrors else []
+    if teams.context > 1:
+        cuts = (teams.positions(group, length) for group in plan.context_groups(team))
+        sizes = dict.fromkeys(" + ".join(str(sum(map(len, each))) for each in cut) for cut in cuts)
+        words.append(f"positions {' or '.join(few(sizes))}")
+    return ", ".join(words)
+
+
+def _placed(shape: JobShape, devices: Sequence[DeviceId]) -> str:
+    """Over how many nodes a team exchanges tokens, and what follows when the first node is lost."""
+    shape = with_mirrors_apart(shape, devices)
+    assert shape.teams is not None
+    homes, size = home_devices(shape, devices), shape.teams.size
+    nodes: defaultdict[tuple[int, int], set[int]] = defaultdict(set)
+    for place, device in homes.items():
+        nodes[place.replica // size, place.stage].add(device.node)
+    spans = f"a stage of a team is on {counted(max(map(len, nodes.values())), 'node')}"
+    if shape.teams.mirrors and (near := on_one_node(shape.teams, homes)[0]):
+        spans += f", {counted(near, 'mirror')} on the owner's node"
+    left = [device for device in devices if device.node or device in homes.values()]
+    plans = plans_after(shape, left, [place for place, device in homes.items() if not device.node])
+    if isinstance(plans, NoPlan):
+        return f"{spans}; without node0 the job needs a checkpoint, or ends"
+    return f"{spans}; without node0 {plans.after.throughput:.1%}"

@@ -1,0 +1,113 @@
+"""What random losses cost a job, and what other settings would keep of it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from random import Random
+from statistics import mean
+
+from rich.console import Console, Group
+from rich.progress import track
+from rich.text import Text
+
+from everstep.elastic.planning.forecast import Plans, absorbing_batch, plans_after, slot_bytes
+from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.memory import plan_warning
+from everstep.elastic.protocol.plan import NoPlan
+from everstep.health.formatting import counted
+from everstep.ntp.layout.groups import Coordinate
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.model.job_shape import cluster_devices, element_bytes, job_shape
+from everstep.trainer.model.metadata import sharded
+from everstep.trainer.views.plan_formatting import amount
+from everstep.trainer.views.plan_text import MODEL, figure_table
+
+Figure = tuple[str, str]
+TOLERANCE = 0.01
+
+
+def random_places(shape: JobShape, lost: int, seed: int) -> list[Coordinate]:
+    """So many of a job's places."""
+    slots = (divmod(n, shape.tensor) for n in Random(seed).sample(range(shape.workers), lost))
+    return sorted(Coordinate(*divmod(group, shape.stages), slot) for group, slot in slots)
+
+
+def random_losses(config: RunConfig, lost: int, seeds: int) -> Group:
+    """The forecast for so many devices, lost at once, in each of `seeds` draws."""
+    shape, devices, element = job_shape(config), cluster_devices(config), element_bytes(config)
+    shapes = {"": shape, **_other_shapes(config, shape)}
+    found: dict[str, list[Plans]] = {name: [] for name in shapes}
+    progress = Console(stderr=True)
+    for seed in track(range(seeds), "planning", console=progress, transient=True):
+        for name, each in shapes.items():
+            plans = plans_after(each, devices, random_places(shape, lost, seed))
+            found[name] += [] if isinstance(plans, NoPlan) else [plans]
+    own = found.pop("")
+    figures = [("ideal", f"{1 - lost / shape.workers:.1%} of full strength")]
+    if own:
+        held = [max(slot_bytes(shape, plans.after, element).values()) for plans in own]
+        whole = amount(max(slot_bytes(shape, own[0].before, element).values()))
+        figures += [
+            ("throughput at once", _spread([plans.after.throughput for plans in own])),
+            ("  once the damage is gathered", _spread([p.gathered.throughput for p in own])),
+            *_settings(shape, own, found),
+            (
+                "memory of the fullest slot",
+                f"{whole} at full strength, {amount(max(held))} at most",
+            ),
+        ]
+    if over := [why for plans in own if (why := plan_warning(shape, plans.after))]:
+        figures.append(("WARNING", f"in {counted(len(over), 'draw')}, such as: {over[0]}"))
+    if len(own) < seeds:
+        figures.append(
+            ("state is lost", f"in {counted(seeds - len(own), 'draw')}, not counted above")
+        )
+    title = f"{lost} of {counted(shape.workers, 'device')} lost at random, {counted(seeds, 'draw')}"
+    return Group(
+        Text(f"{config.job}: {title}", style="bold"),
+        figure_table(figures),
+        Text(),
+        Text(MODEL, style="dim"),
+    )
+
+
+def what_would_help(config: RunConfig, failed: Sequence[Coordinate], own: Plans) -> list[Figure]:
+    """What other settings would keep after these places are lost."""
+    shape, devices = job_shape(config), cluster_devices(config)
+    if own.gathered.throughput >= 1:
+        return []
+    found = {n: plans_after(s, devices, failed) for n, s in _other_shapes(config, shape).items()}
+    others = {name: [plans] for name, plans in found.items() if not isinstance(plans, NoPlan)}
+    return list(_settings(shape, [own], others))
+
+
+def _other_shapes(config: RunConfig, shape: JobShape) -> dict[str, JobShape]:
+    """The job with settings that it does not have, by their names."""
+    others = {}
+    if not shape.batch_tolerance:
+        others[f"train.batch_tolerance={TOLERANCE}"] = replace(shape, batch_tolerance=TOLERANCE)
+    if sharded(config).pieces > 1:
+        parallel = config.parallel.model_copy(update={"split_kv_groups": True})
+        split = job_shape(config.model_copy(update={"parallel": parallel}))
+        others["parallel.split_kv_groups"] = split
+        if not shape.batch_tolerance:
+            others["both"] = replace(split, batch_tolerance=TOLERANCE)
+    return others
+
+
+def _settings(
+    shape: JobShape, own: Sequence[Plans], others: Mapping[str, Sequence[Plans]]
+) -> Iterator[Figure]:
+    for name, found in others.items():
+        if found:
+            yield f"  with {name}", _spread([plans.gathered.throughput for plans in found])
+    batch = min(absorbing_batch(shape, plans.gathered) for plans in own)
+    if shape.replicas <= batch < shape.global_batch_size and not shape.batch_tolerance:
+        kept = f"{batch / shape.global_batch_size:.1%}"
+        yield f"  with a batch of {batch:,}", f"{kept}: no step is longer than it is now"
+
+
+def _spread(throughputs: Sequence[float]) -> str:
+    least, most = f"{min(throughputs):.1%}", f"{max(throughputs):.1%}"
+    return least if least == most else f"{mean(throughputs):.1%} ({least} to {most})"

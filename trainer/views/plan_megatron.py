@@ -1,0 +1,120 @@
+"""`everstep plan` for a job on Megatron's own loop: what a lost GPU or node leads to."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterator, Sequence
+
+from rich.console import Group
+from rich.text import Text
+
+from everstep.elastic.planning.full_replicas import rules_of
+from everstep.elastic.planning.guest_costs import guest_bytes, whole_bytes
+from everstep.elastic.planning.job_shape import JobShape, home_devices
+from everstep.elastic.planning.megatron_forecast import Outcome, outcome_of_loss, single_losses
+from everstep.elastic.planning.module_grids import ModuleGrid
+from everstep.elastic.protocol.plan import NoPlan
+from everstep.health.events import DeviceId
+from everstep.health.formatting import counted, duration
+from everstep.ntp.layout.groups import Coordinate
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.model.job_shape import cluster_devices, job_shape
+from everstep.trainer.views.plan_failure_costs import random_places
+from everstep.trainer.views.plan_formatting import amount, loss_outcome
+from everstep.trainer.views.plan_text import figure_table
+
+Figure = tuple[str, str]
+
+MODEL = (
+    "After any failure all ranks restart from the last snapshot in host memory. Throughput follows"
+    " from the number of microbatches a replica runs. A guest's pace is estimated from its matrix"
+    " multiplications and from its transfers at megatron.network_gbps; other communication is left"
+    " out. Memory is an estimate for the fullest GPU, without activations."
+)
+OF_MODULES = (
+    "After any failure all ranks restart from the last snapshot in host memory. The throughput is a"
+    " lower bound: it takes the encoders to be as busy as the language model."
+)
+
+
+def forecast_losses(
+    config: RunConfig, failed: Sequence[Coordinate], lose: int | None, seeds: int
+) -> tuple[Group, bool]:
+    """The forecast, and whether the job trains on without the GPUs of the `failed` places.
+
+    If there are none, it is that for `lose` random GPUs in each of `seeds` draws, or else for any
+    one GPU and any one node.
+    """
+    shape, devices, saves = job_shape(config), cluster_devices(config), config.checkpoint.is_on
+    homes = home_devices(shape, devices)
+    if failed:
+        lost = [homes[place] for place in failed]
+        losses = {f"without {counted(len(lost), 'GPU')}": [lost]}
+    elif lose is not None:
+        draws = [[homes[p] for p in random_places(shape, lose, seed)] for seed in range(seeds)]
+        losses = {f"without {counted(lose, 'random GPU')}": draws}
+    else:
+        losses = {f"if {gpu} is lost": [[it]] for gpu, it in single_losses(shape, devices).items()}
+        if config.cluster.nodes > 1:
+            losses["if a node is lost"] = [[each for each in devices if each.node == 0]]
+    figures, waits = list[Figure](), False
+    for name, draws in losses.items():
+        results = _results(shape, devices, draws)
+        waits |= any(isinstance(each, NoPlan) for each in results)
+        for result, times in results.most_common():
+            often = f" (in {times} of {len(draws)} draws)" if len(results) > 1 else ""
+            figures.append((name, loss_outcome(shape, result, saves) + often))
+            if len(results) == 1 and isinstance(result, Outcome):
+                figures += _memory(shape, result)
+    grid = f"TP{shape.tensor} x PP{shape.stages} x {counted(shape.replicas, 'replica')}"
+    grid = ", ".join(map(_grid_of, rules_of(shape).modules)) or grid
+    spares = counted(len(devices) - shape.workers, "spare GPU")
+    forecast = Group(
+        Text(f"{config.job}: Megatron's loop, {grid}, {spares}", style="bold"),
+        figure_table((*figures, *_state(config, shape, waits))),
+        Text(),
+        Text(OF_MODULES if rules_of(shape).modules else MODEL, style="dim"),
+    )
+    return forecast, not (failed and waits)
+
+
+def _grid_of(module: ModuleGrid) -> str:
+    replicas = counted(module.replicas, "replica")
+    return f"{module.name} TP{module.tensor} x PP{module.stages} x {replicas}"
+
+
+def _results(
+    shape: JobShape, devices: Sequence[DeviceId], draws: Sequence[Collection[DeviceId]]
+) -> Counter[Outcome | NoPlan]:
+    return Counter(outcome_of_loss(shape, devices, lost) for lost in draws)
+
+
+def _memory(shape: JobShape, outcome: Outcome) -> Iterator[Figure]:
+    """The weights, gradients and optimizer state of a GPU after a loss, if sizes are known."""
+    before = whole_bytes(shape, shape.replicas)
+    if before and outcome.whole < shape.replicas:
+        after = whole_bytes(shape, outcome.whole, len(outcome.guests))
+        text = f"a GPU of a whole replica then holds {amount(after)} instead of {amount(before)}"
+        if outcome.guests:
+            largest = max(guest_bytes(shape, size) for size in outcome.guests)
+            text += f", and one of a guest {amount(largest)}"
+        yield "", text
+
+
+def _state(config: RunConfig, shape: JobShape, waits: bool) -> Iterator[Figure]:
+    """For how long the job waits, and which loss its snapshots do not survive."""
+    saves = config.checkpoint.is_on
+    if waits:
+        seconds = duration(shape.return_seconds or config.health.spawn_timeout_seconds)
+        ends = "ends as saved" if saves else "halts"
+        yield "if no GPU comes back", f"it {ends} after {seconds} (cluster.return_timeout_seconds)"
+    has_buddies = shape.workers > config.cluster.devices_per_node
+    back = "it resumes from Megatron's newest checkpoint"
+    back = back if saves else "all steps are lost, as the script has no --save"
+    if why := config.megatron.without_snapshots:
+        yield "after any failure", f"{back}; it takes no snapshots, as {why}"
+    else:
+        yield (
+            "if a node and its buddy are lost" if has_buddies else "if the ranks' node is lost",
+            back,
+        )

@@ -1,0 +1,470 @@
+"""`everstep report`: a run on one HTML page, which needs no script and no network.
+
+All figures come from `elastic.run_files.status` and the ledger, like those of `everstep status`.
+"""
+
+from __future__ import annotations
+
+import re
+from base64 import b64encode
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from html import escape
+from pathlib import Path
+from typing import Any
+
+from everstep.elastic.planning.explain import few
+from everstep.elastic.planning.forecast import Forecast, failed_places, forecast
+from everstep.elastic.run_files.job_stats import TOLD, JobFigures
+from everstep.elastic.run_files.restart_cost import RestartCost, restart_cost
+from everstep.elastic.run_files.speed import speed_of, training_seconds
+from everstep.elastic.run_files.status import JobStatus
+from everstep.elastic.run_files.summary import summarize_failures
+from everstep.elastic.run_files.time_breakdown import RECOVERING, Entry, Recovery, State
+from everstep.health.formatting import counted, duration
+from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.trainer.config.file import ConfigError, load
+from everstep.trainer.model.job_shape import cluster_devices, element_bytes, job_shape
+from everstep.trainer.views.charts import Series, loss_chart, slot_chart, throughput_chart
+from everstep.trainer.views.plan_svg import draw
+from everstep.trainer.views.progress_text import (
+    delays_of,
+    figures_of,
+    guest_of,
+    no_guests,
+    rates_of,
+    replicas_of,
+    snapshots_of,
+)
+from everstep.trainer.views.status import open_run, status_now
+
+NO_WORK = (
+    '<p class="dim">Time in which no work was done, by what it was spent on. The time to '
+    "recover also has the work on the next step.</p>"
+)
+MOST_ROWS = 500
+"""Failures and recoveries in the tables: the last ones."""
+MOST_DRAWINGS = 20
+"""Different sets of vacant slots of which the plan is drawn: the last ones."""
+STYLE = """
+:root { color-scheme: light dark; --ink: #1f2328; --dim: #59636e; --ground: #ffffff;
+  --card: #f6f8fa; --line: #d1d9e0; --good: #2f7d4f; --fair: #9a6700; --bad: #b3261e;
+  --blue: #3b6ea8; }
+@media (prefers-color-scheme: dark) { :root { --ink: #e6edf3; --dim: #9198a1; --ground: #0d1117;
+  --card: #161b22; --line: #3d444d; --good: #57ab7a; --fair: #d29922; --bad: #ff8a80;
+  --blue: #79a8dc; } }
+body { font: 15px/1.5 system-ui, -apple-system, "Segoe UI", Roboto, sans-serif; color: var(--ink);
+  background: var(--ground); margin: 0 auto; max-width: 1020px; padding: 24px 20px 48px; }
+h1 { font-size: 24px; margin: 0; } h2 { font-size: 17px; margin: 36px 0 10px; }
+p, ul { margin: 4px 0; } .dim, .dim td { color: var(--dim); }
+.figures { display: flex; flex-wrap: wrap; gap: 10px; margin: 20px 0 0; padding: 0; }
+.figures div { background: var(--card); border: 1px solid var(--line); border-radius: 8px;
+  padding: 8px 14px; min-width: 110px; }
+.figures dt { color: var(--dim); font-size: 13px; }
+.figures dd { font-size: 20px; font-weight: 600; margin: 0; }
+.wide { overflow-x: auto; margin-bottom: 16px; }
+.wide svg, .wide img { min-width: 640px; width: 100%; display: block; }
+table { border-collapse: collapse; width: 100%; font-variant-numeric: tabular-nums; }
+th, td { text-align: left; padding: 4px 12px 4px 0; vertical-align: top; }
+th { color: var(--dim); font-weight: 500; font-size: 13px; }
+td.number, th.number { text-align: right; white-space: nowrap; }
+tr + tr td { border-top: 1px solid var(--line); }
+.track { background: var(--card); border-radius: 3px; min-width: 140px; }
+.bar { height: 12px; border-radius: 3px; margin: 5px 0; background: var(--bad); min-width: 1px; }
+.bar.productive { background: var(--good); } .bar.degraded { background: var(--fair); }
+.bar.startup, .bar.validation, .bar.checkpoint, .bar.slow { background: var(--blue); }
+summary { cursor: pointer; font-weight: 600; } pre { overflow-x: auto; font-size: 13px; }
+svg text { font: 12px system-ui, -apple-system, "Segoe UI", Roboto, sans-serif;
+  fill: var(--dim); } svg .middle { text-anchor: middle; } svg .end { text-anchor: end; }
+svg .grid { stroke: var(--line); } svg .failed { stroke: var(--bad); stroke-dasharray: 3 3; }
+svg polyline { fill: none; stroke-width: 1.6; } svg .own { stroke: var(--blue); }
+svg .other { stroke: var(--dim); opacity: 0.6; stroke-width: 3.5; } svg .wrong { fill: var(--bad); }
+svg .active { fill: var(--good); } svg .steady { fill: var(--good); opacity: 0.45; }
+svg .empty { fill: var(--bad); }
+"""
+STATES = {
+    State.PRODUCTIVE: "goodput: the committed steps at full speed",
+    State.DEGRADED: "steps took longer because GPUs were missing",
+    State.SLOW: "steps took longer with all GPUs: warm-up, stragglers, data",
+    State.REDO: "work that was lost",
+    State.DETECT: "until a failure was noticed",
+    State.QUIESCE: "until the others had stopped",
+    State.PLAN: "until there was a plan",
+    State.REBUILD: "communicators",
+    State.RESHARD: "moving shards",
+    State.RESUME: "until the next step began",
+    State.CHECKPOINT: "training stood still for a save",
+    State.STARTUP: "from the launch until the first step began",
+    State.VALIDATION: "measuring the loss on validation data",
+    State.DATA: "long waits for the data set",
+    State.CALLBACK: "slow callbacks of the script",
+    State.HALTED: "between an end and the next start",
+}
+OF_MEGATRON_LOOP = {
+    State.QUIESCE: "until all ranks were stopped",
+    State.PLAN: "until there was a plan, with any wait for GPUs",
+    State.REBUILD: "starting the script, process groups and model",
+    State.RESHARD: "loading the snapshot",
+    State.RESUME: "data loaders, and a first snapshot",
+}
+"""The states that mean something else there."""
+CAUSES = (
+    "detecting failures",
+    "recoveries, or restarts",
+    "lost work",
+    "training without some GPUs",
+    "saves",
+)
+"""The fields of `Cost`, in words."""
+KEPT = (*TOLD, "start", "checkpoint")
+
+
+@dataclass(slots=True)
+class _Run:
+    """What the page needs of a run. `told` are all entries of `KEPT`, `torn` the files whose last
+    line is not whole. `rates` are tokens per second, and `stalls` the seconds for which saves
+    stopped training. `sums` adds up the steps on equal GPUs, as a run may have millions."""
+
+    figures: JobFigures = field(default_factory=JobFigures)
+    losses: Series = field(default_factory=Series)
+    rates: Series = field(default_factory=Series)
+    sums: dict[tuple[Any, ...], dict[str, Any]] = field(default_factory=dict)
+    stalls: list[float] = field(default_factory=list)
+    told: list[Entry] = field(default_factory=list)
+    script_errors: list[Entry] = field(default_factory=list)
+    torn: tuple[str, ...] = ()
+
+    def add_step(self, line: Entry) -> None:
+        """Take a line of steps.jsonl into account."""
+        self.losses.add(line["step"], line["loss"])
+        if line["save_seconds"]:
+            self.stalls.append(line["save_seconds"])
+        if (seconds := training_seconds(line)) <= 0 or not line["tokens"]:
+            return
+        self.rates.add(line["step"], line["tokens"] / seconds)
+        # Steps of an earlier version lack the GPUs and the FLOPs, so they have a sum of their own.
+        gpus, peak = key = line["gpus"], line["peak_flops"]
+        if key not in self.sums:
+            self.sums[key] = defaultdict(float, gpus=gpus, peak_flops=peak)
+        total = self.sums[key]
+        total["seconds"] += seconds
+        total["tokens"] += line["tokens"]
+        total["flops"] += line["flops"] or 0.0
+
+
+def report(run_dir: Path, other: Path | None = None) -> str:
+    """The page for the run in `run_dir`; `other` is drawn beneath its curves. Raises ValueError
+    where there is no run."""
+    run = _read(run_dir)
+    beneath = _read(other) if other is not None else None
+    figures = run.figures
+    status = status_now(figures, run_dir)
+    plans = [entry for entry in run.told if entry["event"] == "plan"]
+    failures = summarize_failures(run.told)
+    failed_in = [each["at_step"] for each in failures]
+    compared = (
+        "" if other is None else f'<p class="dim">The grey curve is {escape(str(other))}.</p>'
+    )
+    hangs = [(e["step"], e["cause"], e["reason"]) for e in run.told if e["event"] == "hang"]
+    slowest = [
+        (device, each, figures.slow.get(device, {}).get("reason", ""))
+        for device, each in status.slowest_devices.items()
+    ]
+    is_megatrons = status.loop == "megatron"
+    errors = [(each["step"], each["member"], each["error"]) for each in run.script_errors]
+    drawings = "" if is_megatrons else _drawings(run_dir, plans)
+    losses = loss_chart(run.losses, failed_in, beneath.losses if beneath else None)
+    rates = throughput_chart(run.rates, failed_in, beneath.rates if beneath else None)
+    spent = {State(state): seconds for state, seconds in status.ledger.items()}
+    cost = restart_cost(spent, figures.ledger, run.told, run.stalls)
+    parts = [
+        _head(status, plans, failures),
+        _notes(run),
+        _section("Loss", _wide(losses), compared),
+        _section("Throughput", _wide(rates), _mean_speed(run, bool(failures)) + compared),
+        _section("Where the time went", _time(status)),
+        _section("Compared with checkpoint and restart", _restarting(cost) if cost else ""),
+        _section("Ranks" if is_megatrons else "Slots", _wide(slot_chart(plans, figures.last_at))),
+        _section("Failures", _kinds(failures, status) + _failures(failures)),
+        _section("Errors of the script", _table(("step", "worker", "error"), (0,), errors)),
+        _section("Hangs", _table(("step", "cause", "who, and where"), (0,), hangs)),
+        _section("Slowest devices", _table(("device", "times as long", ""), (1,), slowest)),
+        _section("Recoveries", _recoveries(figures.ledger.recoveries), NO_WORK),
+        _section("Plans", _plans(plans, is_megatrons) + drawings),
+        _configuration(run_dir),
+    ]
+    title = escape(f"{status.job}: {status.condition}")
+    return "\n".join(
+        [
+            '<!doctype html><html lang="en"><head><meta charset="utf-8">',
+            '<meta name="viewport" content="width=device-width, initial-scale=1">',
+            f"<title>{title}</title><style>{STYLE}</style></head><body>",
+            *filter(None, parts),
+            "</body></html>\n",
+        ]
+    )
+
+
+def _read(run_dir: Path) -> _Run:
+    run, reader = _Run(), open_run(run_dir)
+    for event, batch in reader.batches():
+        # The page has nothing of the last hour.
+        run.figures.add_batch(event, batch, now=float("inf"))
+        if event == "step":
+            for line in batch:
+                run.add_step(line)
+        elif event in KEPT:
+            run.told += batch
+            run.stalls += [each["stall_seconds"] for each in batch if each.get("stall_seconds")]
+        elif event == "script_error":
+            run.script_errors += batch
+    run.torn = reader.torn
+    return run
+
+
+def _notes(run: _Run) -> str:
+    """What the reader of the page should know of the files."""
+    notes = [f"The last line of {name} is not whole, and is left out." for name in run.torn]
+    if unknown := run.figures.unknown:
+        names = ", ".join(f"{name} ({number})" for name, number in unknown.most_common(10))
+        notes.append(f"Entries of which this version knows nothing are left out: {names}.")
+    if run.figures.clock_skew > 1.0:
+        skew = duration(run.figures.clock_skew)
+        notes.append(f"A clock was set by {skew}; times are those of the job's own clock.")
+    return "".join(f'<p class="dim">{escape(note)}</p>' for note in notes)
+
+
+def _head(status: JobStatus, plans: Sequence[Entry], failures: Sequence[dict[str, Any]]) -> str:
+    figures = {
+        **figures_of(status.progress, status.loop),
+        "steps lost": f"{sum(plan['lost_steps'] for plan in plans):,}",
+        "steps redone": f"{sum(bool(plan['redone']) for plan in plans):,}",
+        "goodput": "?" if status.goodput is None else f"{status.goodput:.1%}",
+        "failures": f"{len(failures):,}",
+        "mean time to recover": _time_to_recover(failures) or "none",
+        **delays_of(status.progress, status.slowest_nodes),
+    }
+    shown = "".join(
+        f"<div><dt>{name}</dt><dd>{escape(value)}</dd></div>" for name, value in figures.items()
+    )
+    snapshots = snapshots_of(
+        status.snapshot_copies, status.snapshot_interval, status.why_no_snapshots
+    )
+    loop = f'<p class="dim">Megatron\'s own loop. Snapshots: {snapshots}.</p>' if snapshots else ""
+    if status.why_no_guests:
+        loop += f'<p class="dim">No guests: {escape(no_guests(status.why_no_guests))}.</p>'
+    return (
+        f"<h1>{escape(status.job)}: {status.condition}</h1>"
+        f'<p class="dim">{escape(status.reason)}</p>{loop}<dl class="figures">{shown}</dl>'
+    )
+
+
+def _section(title: str, content: str, note: str = "") -> str:
+    return f"<h2>{title}</h2>{note}{content}" if content else ""
+
+
+def _wide(drawing: str) -> str:
+    """A drawing or table that a narrow window scrolls."""
+    return f'<div class="wide">{drawing}</div>' if drawing else ""
+
+
+def _time(status: JobStatus) -> str:
+    """A waterfall: each state's bar begins where the one above it ends."""
+    total = sum(status.ledger.values())
+    rows: list[str] = []
+    before = 0.0
+    meanings = STATES | OF_MEGATRON_LOOP if status.loop == "megatron" else STATES
+    for state, meaning in meanings.items():
+        share = status.ledger.get(state, 0.0) / total if total else 0.0
+        if share > 0:
+            place = f"margin-left:{before:.2%};width:{share:.2%}"
+            cells = _cells((state, meaning, duration(share * total), f"{share:.1%}"), (2, 3))
+            rows.append(
+                f'<tr>{cells}<td class="track"><div class="bar {state}" style="{place}"></div>'
+                "</td></tr>"
+            )
+            before += share
+    return _wide(f"<table>{''.join(rows)}</table>") if rows else ""
+
+
+def _mean_speed(run: _Run, has_failures: bool) -> str:
+    speed = speed_of(list(run.sums.values()))
+    known = (f"{value} {name}" for name, value in rates_of(speed).items() if value)
+    marks = " Dashed lines mark failures." if has_failures else ""
+    return (
+        f'<p class="dim">The curve shows tokens per second by step.{marks} The mean of all steps, '
+        f"with their recoveries, is {', '.join(known)}.</p>"
+    )
+
+
+def _restarting(cost: RestartCost) -> str:
+    """What the failures cost, what they would have cost, and what that estimate assumes."""
+    rows = [
+        (cause, duration(own), duration(other))
+        for cause, own, other in zip(CAUSES, cost.own, cost.restarting, strict=True)
+    ]
+    rows += [
+        ("all of these", duration(sum(cost.own)), duration(sum(cost.restarting))),
+        ("goodput", f"{cost.own_goodput:.1%}", f"{cost.restarting_goodput:.1%}"),
+    ]
+    saved = sum(cost.restarting) - sum(cost.own)
+    verdict = (
+        "A job that restarts from a checkpoint after the same failures, and has a spare for every "
+        "lost GPU, would have taken about "
+        f"{duration(abs(saved))} {'longer' if saved >= 0 else 'less'} than this run."
+    )
+    interval = duration(cost.interval)
+    if cost.is_own_interval:
+        saves = f"It saves every {interval}, as this run did, and its saves stall it as long."
+    elif cost.stall is not None:
+        saves = (
+            f"A save stalls it for {duration(cost.stall)}, as in this run. This run has too few "
+            f"checkpoints to give an interval, so it saves every {interval}, which is Young's "
+            "optimum for these failures, but at least one step."
+        )
+    else:
+        saves = "This run has measured no save, so that job saves after every step, at no cost."
+    assumptions = (
+        f"That job needs {counted(cost.restarts, 'restart')}. A restart takes "
+        f"{duration(cost.startup)}, as long as this run took until its first step began.",
+        saves,
+        "A failure loses half a checkpoint interval, and at most the work since the last restart.",
+        "It detects failures as quickly as this run did, and never waits for a spare or in a "
+        "scheduler's queue.",
+        "Its steps take as long as this run's steps with all GPUs.",
+        "This run's column also has any pauses and rollbacks that no failure caused.",
+    )
+    head = ("time lost to", "this run", "checkpoint and restart (estimate)")
+    listed = "".join(f"<li>{escape(each)}</li>" for each in assumptions)
+    return (
+        f"<p>{verdict}</p>{_table(head, (1, 2), rows)}"
+        f'<p class="dim">The estimate assumes this:</p><ul class="dim">{listed}</ul>'
+    )
+
+
+def _kinds(failures: Sequence[dict[str, Any]], status: JobStatus) -> str:
+    """How often each kind of failure comes, and how long it takes."""
+    by_kind: dict[str, list[Entry]] = defaultdict(list)
+    for failure in failures:
+        by_kind[failure["kind"]].append(failure)
+    wall_clock = sum(status.ledger.values())
+    rows = [
+        (kind, f"{len(found):,}", _time_to_recover(found), duration(wall_clock / len(found)))
+        for kind, found in sorted(by_kind.items(), key=lambda each: -len(each[1]))
+    ]
+    head = ("kind", "failures", "mean time to recover", "mean time between")
+    return _table(head, (1, 2, 3), rows)
+
+
+def _failures(failures: Sequence[dict[str, Any]]) -> str:
+    rows = [(each["line"], " > ".join(each["log"])) for each in failures]
+    return _table(("what, why, and what followed", "its log"), (), rows)
+
+
+def _time_to_recover(failures: Sequence[Entry]) -> str:
+    """The mean one; nothing if none is known."""
+    took = [each["recover_seconds"] for each in failures if each["recover_seconds"] is not None]
+    return duration(sum(took) / len(took)) if took else ""
+
+
+def _recoveries(recoveries: Sequence[Recovery]) -> str:
+    rows = [
+        (
+            ", ".join(str(failure["device"]) for failure in each.failures) or "a device came back",
+            *(duration(each.seconds[state]) for state in RECOVERING),
+            duration(each.total),
+        )
+        for each in recoveries
+    ]
+    head = ("what", *RECOVERING, "all")
+    return _table(head, range(1, len(head)), rows)
+
+
+def _plans(plans: Sequence[Entry], is_megatrons: bool) -> str:
+    rows = [
+        (
+            plan["generation"],
+            plan["action"],
+            _replicas(plan) if is_megatrons else _active_slots(plan),
+            f"{plan.get('throughput', 1.0):.1%}",
+            plan["reason"],
+        )
+        for plan in plans
+    ]
+    layout = "layout" if is_megatrons else "active slots"
+    table = _table(("generation", "action", layout, "throughput", "reason"), (0, 3), rows)
+    return f"<details><summary>{len(plans)} generations</summary>{table}</details>" if plans else ""
+
+
+def _replicas(plan: Entry) -> str:
+    guests = plan.get("guests", ())
+    layout = replicas_of(plan["degrees"], guests)
+    return f"{layout}: {'; '.join(few(map(guest_of, guests)))}" if guests else layout
+
+
+def _active_slots(plan: Entry) -> str:
+    teams = f"; by team {'+'.join(map(str, plan['teams']))}"[:60] if "teams" in plan else ""
+    return "+".join("/".join(map(str, stages)) for stages in plan["degrees"])[:60] + teams
+
+
+def _drawings(run_dir: Path, plans: Sequence[Entry]) -> str:
+    """The plans with vacant slots, as `everstep plan` draws them: it plans anew, from the same
+    configuration, so those that come out otherwise are left out."""
+    try:
+        config = load(run_dir / "config.yaml", ())
+        shape, devices, element = job_shape(config), cluster_devices(config), element_bytes(config)
+    except (ConfigError, ModelRefused):
+        # The run's script or model provider may be gone, or on another machine.
+        return ""
+    vacant: set[str] = set()
+    generations: dict[frozenset[str], list[int]] = defaultdict(list)
+    for plan in plans:
+        vacant |= {place for place, who in plan["slots"].items() if who is None}
+        vacant -= {place for place, who in plan["slots"].items() if who is not None}
+        if vacant and plan.get("full_replicas", shape.replicas) == shape.replicas:
+            generations[frozenset(vacant)].append(plan["generation"])
+    degrees = {plan["generation"]: plan["degrees"] for plan in plans}
+    drawn = []
+    for places, of in list(generations.items())[-MOST_DRAWINGS:]:
+        names = sorted({".".join(re.findall(r"(?:replica|slot) (\d+)", each)) for each in places})
+        try:
+            ahead = forecast(shape, devices, failed_places(names, shape, devices))
+        except ValueError:
+            continue  # The job had another shape then.
+        if isinstance(ahead, Forecast) and [*map(list, ahead.after.degrees())] == degrees[of[0]]:
+            title = (
+                f"generation {', '.join(map(str, of[:5]))}: {', '.join(sorted(places)[:5])} vacant"
+            )
+            # As an image, since the styles of an SVG in the page would be those of all of it.
+            data = b64encode(draw(config.job, ahead, element).encode()).decode()
+            image = f'<img alt="{escape(title)}" src="data:image/svg+xml;base64,{data}">'
+            drawn.append(f"<details><summary>{escape(title)}</summary>{_wide(image)}</details>")
+    return "".join(drawn)
+
+
+def _configuration(run_dir: Path) -> str:
+    try:
+        content = (run_dir / "config.yaml").read_text(errors="replace")
+    except OSError:
+        return ""
+    text = f"<details><summary>config.yaml</summary><pre>{escape(content)}</pre></details>"
+    return f"<h2>Configuration</h2>{text}"
+
+
+def _table(head: Sequence[str], numbers: Sequence[int], rows: Sequence[Sequence[object]]) -> str:
+    """A table of the last rows; columns with `numbers` stand to the right."""
+    if not rows:
+        return ""
+    left_out = len(rows) - MOST_ROWS
+    note = f'<p class="dim">The first {left_out:,} are left out.</p>' if left_out > 0 else ""
+    body = "".join(f"<tr>{_cells(row, numbers)}</tr>" for row in rows[-MOST_ROWS:])
+    return note + _wide(f"<table><tr>{_cells(head, numbers, 'th')}</tr>{body}</table>")
+
+
+def _cells(row: Sequence[object], numbers: Sequence[int], tag: str = "td") -> str:
+    return "".join(
+        (f'<{tag} class="number">' if place in numbers else f"<{tag}>")
+        + f"{escape(str(each))}</{tag}>"
+        for place, each in enumerate(row)
+    )
