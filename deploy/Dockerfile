@@ -1,6 +1,6 @@
 # everstep for hosts without accelerators; Dockerfile.cuda is for those with NVIDIA GPUs.
 #
-#   docker build -f deploy/Dockerfile -t everstep:0.1.0 .
+#   docker build -f deploy/Dockerfile -t everstep:0.4.0 .
 #
 # docs/images.md tells more. `make image` builds it without a registry and without a daemon.
 
@@ -66,7 +66,7 @@ USER 10001:10001
 ENTRYPOINT ["everstep"]
 CMD ["--help"]
 
-ARG VERSION=0.1.0
+ARG VERSION=0.4.0
 ARG REVISION=unknown
 LABEL org.opencontainers.image.title="everstep" \
     org.opencontainers.image.description="A fault-tolerant, elastic runtime for large-model pretraining on Megatron-core" \

@@ -7,4 +7,4 @@ Public are the command `everstep`, which ``python -m everstep`` runs too, `train
 from everstep.trainer.script.recipe import train
 
 __all__ = ["train"]
-__version__ = "0.1.0"
+__version__ = "0.4.0"

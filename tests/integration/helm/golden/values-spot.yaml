@@ -17,8 +17,8 @@ kind: Job
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.1.0
-    app.kubernetes.io/version: "0.1.0"
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -46,8 +46,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.1.0
-        app.kubernetes.io/version: "0.1.0"
+        helm.sh/chart: everstep-0.4.0
+        app.kubernetes.io/version: "0.4.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -92,7 +92,7 @@ spec:
                   app.kubernetes.io/component: agent
       containers:
         - name: agent
-          image: everstep:0.1.0
+          image: everstep:0.4.0
           imagePullPolicy: IfNotPresent
           command: [everstep, agent, /etc/everstep/job.yaml]
           args:
@@ -164,8 +164,8 @@ kind: Deployment
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.1.0
-    app.kubernetes.io/version: "0.1.0"
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -182,8 +182,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.1.0
-        app.kubernetes.io/version: "0.1.0"
+        helm.sh/chart: everstep-0.4.0
+        app.kubernetes.io/version: "0.4.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -214,7 +214,7 @@ spec:
               app.kubernetes.io/component: controller
       containers:
         - name: controller
-          image: everstep:0.1.0
+          image: everstep:0.4.0
           imagePullPolicy: IfNotPresent
           command: [everstep, controller, /etc/everstep/job.yaml]
           args: [--run-dir, /var/lib/everstep/run, --name, $(POD_NAME), --linger]
@@ -273,8 +273,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.1.0
-    app.kubernetes.io/version: "0.1.0"
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -294,8 +294,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.1.0
-    app.kubernetes.io/version: "0.1.0"
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -315,8 +315,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.1.0
-    app.kubernetes.io/version: "0.1.0"
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -335,8 +335,8 @@ kind: Service
 metadata:
   name: run1-etcd-ready
   labels:
-    helm.sh/chart: everstep-0.1.0
-    app.kubernetes.io/version: "0.1.0"
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -356,8 +356,8 @@ kind: Service
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.1.0
-    app.kubernetes.io/version: "0.1.0"
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -375,8 +375,8 @@ kind: Service
 metadata:
   name: run1-etcd-peers
   labels:
-    helm.sh/chart: everstep-0.1.0
-    app.kubernetes.io/version: "0.1.0"
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -397,8 +397,8 @@ kind: StatefulSet
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.1.0
-    app.kubernetes.io/version: "0.1.0"
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -417,8 +417,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.1.0
-        app.kubernetes.io/version: "0.1.0"
+        helm.sh/chart: everstep-0.4.0
+        app.kubernetes.io/version: "0.4.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -502,8 +502,8 @@ kind: ConfigMap
 metadata:
   name: run1-job
   labels:
-    helm.sh/chart: everstep-0.1.0
-    app.kubernetes.io/version: "0.1.0"
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -559,8 +559,8 @@ kind: NetworkPolicy
 metadata:
   name: run1
   labels:
-    helm.sh/chart: everstep-0.1.0
-    app.kubernetes.io/version: "0.1.0"
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -587,8 +587,8 @@ metadata:
   # Roles of clusters have no namespace.
   name: prod-run1-controller
   labels:
-    helm.sh/chart: everstep-0.1.0
-    app.kubernetes.io/version: "0.1.0"
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -601,8 +601,8 @@ kind: ClusterRoleBinding
 metadata:
   name: prod-run1-controller
   labels:
-    helm.sh/chart: everstep-0.1.0
-    app.kubernetes.io/version: "0.1.0"
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -616,8 +616,8 @@ kind: Role
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.1.0
-    app.kubernetes.io/version: "0.1.0"
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -630,8 +630,8 @@ kind: RoleBinding
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.1.0
-    app.kubernetes.io/version: "0.1.0"
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -645,8 +645,8 @@ kind: PersistentVolumeClaim
 metadata:
   name: run1-run
   labels:
-    helm.sh/chart: everstep-0.1.0
-    app.kubernetes.io/version: "0.1.0"
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -666,8 +666,8 @@ kind: ServiceAccount
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.1.0
-    app.kubernetes.io/version: "0.1.0"
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -679,8 +679,8 @@ kind: ServiceAccount
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.1.0
-    app.kubernetes.io/version: "0.1.0"
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -692,8 +692,8 @@ kind: Pod
 metadata:
   name: run1-status
   labels:
-    helm.sh/chart: everstep-0.1.0
-    app.kubernetes.io/version: "0.1.0"
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -716,7 +716,7 @@ spec:
   
   containers:
     - name: status
-      image: everstep:0.1.0
+      image: everstep:0.4.0
       command: [everstep, status, /etc/everstep/job.yaml]
       env:
         - {name: HOME, value: /tmp}
