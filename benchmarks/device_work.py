@@ -25,7 +25,7 @@ from everstep.ntp.layout import micro_batches
 from everstep.ntp.layout.geometry import full_layout
 from everstep.ntp.model import windows
 from everstep.ntp.model.attention import CausalAttention
-from everstep.trainer.checkpoint.chunk_digest import region_digest, region_keys
+from everstep.trainer.checkpoint.chunk_digest import chunk_digest, chunk_keys
 from everstep.trainer.model.provider import definition_of
 from everstep.trainer.step.initial_weights import initialize
 from everstep.trainer.step.shard_state import ShardState
@@ -80,7 +80,7 @@ def digest_weights(state: ShardState) -> None:
     """Compute the digest of each tensor, without reading it on the host."""
     for each in state.shards.placements:
         values = state.shards.tensor(state.master, each)
-        region_digest(values, region_keys(each.spec, state.shards.atoms(each.spec), values))
+        chunk_digest(values, chunk_keys(each.spec, state.shards.atoms(each.spec), values))
 
 
 def _attend() -> None:

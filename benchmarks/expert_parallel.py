@@ -39,7 +39,7 @@ def row(job: str) -> str:
     seconds = []
     for _ in range(RUNS):
         situation = stopped(ahead.before, workers, homes)
-        ep_group_pace._team_costs.cache_clear()
+        ep_group_pace._ep_group_costs.cache_clear()
         began = time.perf_counter()
         plan = plan_generation(shape, situation)
         assert isinstance(plan, Plan) and plan.digest

@@ -32,11 +32,11 @@ from rich.table import Table
 from benchmarks.lib.common import BenchmarkError, progress, run_main, scratch_folder
 from benchmarks.lib.pairs import SHAPE, WITH, WITHOUT, cost_table
 from benchmarks.lib.samples import verdict
-from everstep.elastic.agent.agent import AgentFigures
+from everstep.elastic.agent.agent import AgentStats
 from everstep.elastic.agent.machine import DeviceState, State
 from everstep.elastic.metrics.agent_metrics import agent_families
 from everstep.elastic.metrics.job_metrics import JobMetrics
-from everstep.elastic.run_files.job_stats import JobFigures
+from everstep.elastic.run_files.job_stats import JobStats
 from everstep.health.events import DeviceId
 
 LEAST_SPEED = 0.995
@@ -118,7 +118,7 @@ def _pages() -> Table:
     ratio = large[2] / small[2]
     table.add_row("large over small", "", "", f"{ratio:.2f}", "1.2", verdict(ratio, 1.2))
     devices = {DeviceId(0, index): DeviceState.READY for index in range(8)}
-    agent = AgentFigures(0, State.SERVING, devices, {}, 5.0)
+    agent = AgentStats(0, State.SERVING, devices, {}, 5.0)
     series, size, seconds = _timed(lambda: agent_families([agent]))
     met = series <= 250 and size <= 40_000
     figures = (f"{series}", f"{size / 1e3:.1f}", f"{seconds * 1e3:.2f}")
@@ -261,7 +261,7 @@ def _run(arguments: list[str], log: Path) -> tuple[float, float]:
 
 def _live(entries: list[Entry]) -> float:
     """Seconds that figures need to take an entry in."""
-    figures = JobFigures()
+    figures = JobStats()
     figures.add("plan", _first_plan(4, 2, 1))
     began = time.perf_counter()
     for entry in entries:

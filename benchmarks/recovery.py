@@ -46,7 +46,7 @@ from benchmarks.lib.common import (
 )
 from benchmarks.lib.everstep_recovery import PARTS, REPLICAS, PhasedRecovery, shape
 from benchmarks.lib.everstep_recovery import measure as measure_everstep
-from benchmarks.lib.faults import Cell, Missing, Recovery, Strike, cell_text, median_seconds
+from benchmarks.lib.faults import Cell, Fault, Missing, Recovery, cell_text, median_seconds
 from benchmarks.lib.megatron_jobs.recovery import compare as compare_on_megatron_loop
 from benchmarks.lib.peers.driver import measure
 from benchmarks.lib.peers.systems import PEERS, Peer
@@ -61,14 +61,14 @@ PLAIN_WIDTH = 200
 HOPELESS_RUNS = 2
 
 TARGETS = {
-    (Strike.SIGKILL, 4): 0.3,
-    (Strike.SIGKILL, 8): 0.5,
-    (Strike.SIGSTOP, 4): 2.0,
-    (Strike.SIGSTOP, 8): 2.0,
+    (Fault.SIGKILL, 4): 0.3,
+    (Fault.SIGKILL, 8): 0.5,
+    (Fault.SIGSTOP, 4): 2.0,
+    (Fault.SIGSTOP, 8): 2.0,
 }
 """Median seconds that everstep is to stay within, by strike and workers."""
 
-Row = dict[Strike, Cell]
+Row = dict[Fault, Cell]
 
 
 def main() -> None:
@@ -86,7 +86,7 @@ def main() -> None:
     peers = [peer for peer in PEERS if _chosen(peer.name, options.systems)]
     for workers in options.workers:
         rows: dict[str, Row] = {}
-        phases: dict[Strike, Sequence[PhasedRecovery]] = {}
+        phases: dict[Fault, Sequence[PhasedRecovery]] = {}
         with scratch_folder() as scratch:
             if _chosen(EVERSTEP, options.systems):
                 phases, rows[EVERSTEP] = _everstep(options, workers, scratch)
@@ -107,7 +107,7 @@ def _options() -> argparse.Namespace:
         "--workers", type=int, nargs="+", default=[4, 8], help="even numbers (default 4 8)"
     )
     parser.add_argument(
-        "--strikes", type=Strike, nargs="+", default=list(Strike), choices=list(Strike)
+        "--strikes", type=Fault, nargs="+", default=list(Fault), choices=list(Fault)
     )
     names = ", ".join((EVERSTEP, *(peer.name for peer in PEERS)))
     parser.add_argument(
@@ -149,8 +149,8 @@ def _chosen(name: str, beginnings: Sequence[str]) -> bool:
 
 def _everstep(
     options: argparse.Namespace, workers: int, scratch: Path
-) -> tuple[dict[Strike, Sequence[PhasedRecovery]], Row]:
-    phases: dict[Strike, Sequence[PhasedRecovery]] = {}
+) -> tuple[dict[Fault, Sequence[PhasedRecovery]], Row]:
+    phases: dict[Fault, Sequence[PhasedRecovery]] = {}
     row: Row = {}
     for strike in options.strikes:
         try:
@@ -175,7 +175,7 @@ def _row(peer: Peer, options: argparse.Namespace, config: RunConfig, scratch: Pa
 
 
 def _cell(
-    peer: Peer, strike: Strike, options: argparse.Namespace, config: RunConfig, scratch: Path
+    peer: Peer, strike: Fault, options: argparse.Namespace, config: RunConfig, scratch: Path
 ) -> Cell:
     found: list[Recovery] = []
     for number in range(options.runs):
@@ -213,7 +213,7 @@ def _table(rows: Mapping[str, Row], options: argparse.Namespace, workers: int) -
     return table
 
 
-def _phase_table(phases: Mapping[Strike, Sequence[PhasedRecovery]], workers: int) -> Table:
+def _phase_table(phases: Mapping[Fault, Sequence[PhasedRecovery]], workers: int) -> Table:
     table = Table(title=f"{EVERSTEP}'s seconds by phase, {workers} workers: medians")
     table.add_column("")
     for name in PARTS:
@@ -224,7 +224,7 @@ def _phase_table(phases: Mapping[Strike, Sequence[PhasedRecovery]], workers: int
     return table
 
 
-def _verdicts(rows: Mapping[str, Row], strikes: Sequence[Strike], workers: int) -> list[str]:
+def _verdicts(rows: Mapping[str, Row], strikes: Sequence[Fault], workers: int) -> list[str]:
     """How everstep stands against its targets and against the fastest peer."""
     lines = []
     for strike in strikes:

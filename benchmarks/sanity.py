@@ -38,7 +38,7 @@ from benchmarks.lib.pairs import SHAPE
 from everstep.elastic.run_files.lines import read_summary
 from everstep.ntp.layout.geometry import full_layout
 from everstep.trainer.config.file import load
-from everstep.trainer.model.metadata import described
+from everstep.trainer.model.metadata import model_metadata
 from everstep.trainer.rerun.state_digest import Compared, state_digest
 from everstep.trainer.step.shard_state import ShardState
 
@@ -82,7 +82,9 @@ def main() -> None:
 def _digests() -> Table:
     """A digest of parameters and moments beside a copy of them, on one core."""
     torch.set_num_threads(1)
-    shape = described(load(DEMO_CONFIG, ("model.hidden_size=512", "model.ffn_hidden_size=1376")))
+    shape = model_metadata(
+        load(DEMO_CONFIG, ("model.hidden_size=512", "model.ffn_hidden_size=1376"))
+    )
     layout = full_layout(shape.counts, 1, 1).replicas[0]
     specs = shape.tensors
     state = ShardState(specs, layout, 0, torch.float32, torch.device("cpu"))

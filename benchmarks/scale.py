@@ -49,12 +49,12 @@ from everstep.elastic.protocol.messages import (
     Quiesced,
     RecoveryPhase,
     StepDone,
-    StepFigures,
+    StepMetrics,
     StoreMessage,
 )
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.plan_delta import PlanChange
-from everstep.elastic.protocol.session import Session, standing
+from everstep.elastic.protocol.session import Session, step_progress
 from everstep.elastic.protocol.topology import Assignment, Member
 from everstep.elastic.run_files.steps import StepAssembler
 from everstep.health.classify import ProcessExited, classify
@@ -247,7 +247,7 @@ def _step(job: Job, place: Assignment) -> StepDone:
         member=place.member,
         replica=place.coordinate.replica,
         step=job.step,
-        figures=StepFigures(2.5, 1.25, 4096 * job.shape.global_batch_size, "0123456789abcdef"),
+        figures=StepMetrics(2.5, 1.25, 4096 * job.shape.global_batch_size, "0123456789abcdef"),
         sharded_digest=None,
         replicated_digest=None,
         started_at=time.monotonic(),
@@ -293,7 +293,7 @@ def _fail(job: Job, lost: frozenset[Member]) -> Failure:
                 Quiesced(
                     generation,
                     member,
-                    standing(place.slot_ref, session, before, 0),
+                    step_progress(place.slot_ref, session, before, 0),
                     True,
                     time.monotonic(),
                 )

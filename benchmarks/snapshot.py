@@ -2,10 +2,10 @@
 
     python -m benchmarks.snapshot [--mebibytes 256] [--rounds 15] [--only copy|host-time]
 
-The copy to the buddy is `SnapshotWriter.seal` between two agents' servers, each in a process of its
-own, with the checksums on both sides. It is compared with bare TCP transfers of the same bytes to
-another process, by `sendall` and by `sendfile`. All use the loopback interface and memory that was
-touched before. They take turns, so that a change of the machine's speed affects all alike.
+The copy to the buddy is `SnapshotWriter.finalize` between two agents' servers, each in a process of
+its own, with the checksums on both sides. It is compared with bare TCP transfers of the same bytes
+to another process, by `sendall` and by `sendfile`. All use the loopback interface and memory that
+was touched before. They take turns, so that a change of the machine's speed affects all alike.
 
 The host time in the training thread is measured in a real job, as
 `benchmarks.lib.megatron_jobs.host_time` explains.
@@ -90,7 +90,7 @@ def measure_copies(size: int, rounds: int) -> dict[str, list[float]]:
 
         def copy(step: int) -> None:
             writer.memory(step % SLOTS, size)
-            writer.seal(step % SLOTS, step, b"")
+            writer.finalize(step % SLOTS, step, b"")
             writer.release(step)
 
         def sendall(step: int) -> None:

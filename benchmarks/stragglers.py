@@ -26,7 +26,7 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks.lib.common import DEMO_CONFIG, command, run_everstep, run_main, scratch_folder
-from everstep.elastic.faults.campaign import Strike
+from everstep.elastic.faults.campaign import InjectedFault
 from everstep.health.events import DeviceId
 from everstep.health.stragglers import Stragglers
 from everstep.trainer.cli.chaos import FORGIVING
@@ -143,21 +143,21 @@ def _relief(_trials: int, scratch: Path) -> Iterator[Row]:
 
 
 def _bookkeeping(_trials: int, scratch: Path) -> Iterator[Row]:
-    from everstep.ntp.comm.collective_log import Trail
+    from everstep.ntp.comm.collective_log import CollectiveLog
     from everstep.ntp.comm.nccl import NcclCommunicator
 
-    trail, group, found = Trail(), NcclCommunicator(None, ()), Stragglers()
+    collective_log, group, found = CollectiveLog(), NcclCommunicator(None, ()), Stragglers()
     seconds = {DeviceId(0, index): 1.0 for index in range(8)}
 
     def step() -> None:
         """Those of one worker of the demo, rounded up, and of its controller."""
-        trail.begin_step()
+        collective_log.begin_step()
         for _ in range(100):
-            trail.add(group, None, "allreduce", 1)
-            trail.clock.pause()
-            trail.clock.resume()
-        trail.clock.end()
-        trail.clock.seconds()
+            collective_log.add(group, None, "allreduce", 1)
+            collective_log.clock.pause()
+            collective_log.clock.resume()
+        collective_log.clock.end()
+        collective_log.clock.seconds()
         found.observe(seconds, seconds)
 
     run = run_everstep(DEMO_CONFIG, ["train.steps=20"], [], scratch)
@@ -190,7 +190,7 @@ def _hangs(trials: int, scratch: Path) -> Iterator[Row]:
                 fault |= {"target": {"node": target["replica"]}, "heal_at_step": 13 + every * seed}
             faults.append(fault)
             devices = [device] if cause else [device[:-1] + slot for slot in "01"]
-            strikes.append(Strike(kind, {}, frozenset(devices)))
+            strikes.append(InjectedFault(kind, {}, frozenset(devices)))
         own = (
             ["health.progress_floor_seconds=1"]
             if cause

@@ -56,7 +56,7 @@ class Wait:
 
 
 @dataclass(frozen=True, slots=True)
-class Whereabouts:
+class StackSnapshot:
     """Where a worker stands. `stack` has the innermost frames of its Python first, and `recorded`
     what NCCL's flight recorder says. `is_rare`: it does what few steps do, such as compiling.
 
@@ -107,8 +107,8 @@ class Hang:
     """The workers that are `named`, and `others` who wait for them."""
 
     cause: Cause
-    named: tuple[Whereabouts, ...]
-    others: tuple[Whereabouts, ...] = ()
+    named: tuple[StackSnapshot, ...]
+    others: tuple[StackSnapshot, ...] = ()
 
     def __str__(self) -> str:
         nearest = sorted(
@@ -126,10 +126,10 @@ class Hang:
 
 
 _Number = tuple[str, int]
-_Workers = Mapping[_Number, Sequence[Whereabouts]]
+_Workers = Mapping[_Number, Sequence[StackSnapshot]]
 
 
-def diagnose(workers: Sequence[Whereabouts]) -> Hang | None:
+def diagnose(workers: Sequence[StackSnapshot]) -> Hang | None:
     """The cause, from all workers of a job; None: they do not say enough."""
     if any(each.rank is not None for each in workers):
         return _among_ranks(sorted(workers, key=lambda each: each.rank or 0))
@@ -166,7 +166,7 @@ def diagnose(workers: Sequence[Whereabouts]) -> Hang | None:
     return _hang(Cause.NETWORK, [*named.values()], ()) if named else None
 
 
-def _among_ranks(ranks: Sequence[Whereabouts]) -> Hang:
+def _among_ranks(ranks: Sequence[StackSnapshot]) -> Hang:
     """Whoever is named is fenced, so in doubt nobody is. `others` then show where to look."""
     ahead, behind = _compare_groups(ranks)
     ranks = [replace(each, recorded=behind.get(each.device, "")) for each in ranks]
@@ -174,12 +174,12 @@ def _among_ranks(ranks: Sequence[Whereabouts]) -> Hang:
     ranks = [_unless_ordered(each, ordered) if each.awaits_step else each for each in ranks]
     # First come those for which others wait in a collective, and which wait for nobody in one.
     ranks.sort(key=lambda each: (each.awaits_step, each.device in ahead, each.device not in behind))
-    standing = [each for each in ranks if not each.is_waiting]
+    step_progress = [each for each in ranks if not each.is_waiting]
     waiting = [each for each in ranks if each.is_waiting]
-    if not standing:
+    if not step_progress:
         return _hang(Cause.NETWORK, (), waiting)
     # An idle GPU is no fault in a rank whose host waits for a collective that it has begun.
-    stuck = [each for each in standing if each.device not in ahead] or standing
+    stuck = [each for each in step_progress if each.device not in ahead] or step_progress
     # What stops ranks on several nodes, or all ranks, is the script or a file system.
     is_local = len({each.device.node for each in stuck}) == 1
     if is_local and (len(stuck) < len(ranks) or len(ranks) == 1):
@@ -187,7 +187,7 @@ def _among_ranks(ranks: Sequence[Whereabouts]) -> Hang:
     return _hang(Cause.STUCK, (), [*stuck, *waiting])
 
 
-def _unless_ordered(guest: Whereabouts, ordered: int) -> Whereabouts:
+def _unless_ordered(guest: StackSnapshot, ordered: int) -> StackSnapshot:
     """A guest that awaits a step waits for others, unless that is among the `ordered` steps."""
     if guest.next_step >= ordered:
         return replace(guest, is_waiting=True)
@@ -195,10 +195,10 @@ def _unless_ordered(guest: Whereabouts, ordered: int) -> Whereabouts:
     return replace(guest, is_waiting=False, recorded=remark, step=guest.next_step)
 
 
-def _compare_groups(ranks: Sequence[Whereabouts]) -> tuple[set[DeviceId], dict[DeviceId, str]]:
+def _compare_groups(ranks: Sequence[StackSnapshot]) -> tuple[set[DeviceId], dict[DeviceId, str]]:
     """The ranks that have begun more collectives than another member of one of their groups, and
     those that have begun fewer, each with a remark that says so."""
-    groups: defaultdict[tuple[int | None, str], list[Whereabouts]] = defaultdict(list)
+    groups: defaultdict[tuple[int | None, str], list[StackSnapshot]] = defaultdict(list)
     for each in ranks:
         for group in each.begun:
             # Every world of torch.distributed gives its groups the same names.
@@ -219,10 +219,10 @@ def _compare_groups(ranks: Sequence[Whereabouts]) -> tuple[set[DeviceId], dict[D
     return ahead, behind
 
 
-def _behind_its_group(standing: Sequence[Whereabouts]) -> Hang | None:
+def _behind_its_group(step_progress: Sequence[StackSnapshot]) -> Hang | None:
     """On GPUs the mates of a stuck worker go on until their queues are full, and stand too."""
-    groups: defaultdict[str, list[Whereabouts]] = defaultdict(list)
-    for each in standing:
+    groups: defaultdict[str, list[StackSnapshot]] = defaultdict(list)
+    for each in step_progress:
         for channel in (name for name in each.begun if not _depth(name)):
             groups[channel].append(each)
     for channel, mates in groups.items():
@@ -236,11 +236,11 @@ def _depth(channel: str) -> int:
     return INNERMOST_FIRST.index(channel.split()[0])
 
 
-def _operations(workers: Sequence[Whereabouts]) -> tuple[_Workers, _Workers]:
+def _operations(workers: Sequence[StackSnapshot]) -> tuple[_Workers, _Workers]:
     """Who waits in each operation, and who has not begun it."""
     by_name = {str(each.device): each for each in workers}
-    members: defaultdict[str, dict[DeviceId, Whereabouts]] = defaultdict(dict)
-    waiting: defaultdict[_Number, list[Whereabouts]] = defaultdict(list)
+    members: defaultdict[str, dict[DeviceId, StackSnapshot]] = defaultdict(dict)
+    waiting: defaultdict[_Number, list[StackSnapshot]] = defaultdict(list)
     for each in workers:
         for channel in each.begun:
             members[channel][each.device] = each
@@ -268,7 +268,7 @@ def _in_circles(absent: _Workers) -> Collection[_Number]:
         needs = left
 
 
-def _mismatch(involved: Sequence[Whereabouts]) -> Hang:
+def _mismatch(involved: Sequence[StackSnapshot]) -> Hang:
     named = [each for each in involved if each.strays]
     if len(named) in (0, len(involved)):
         # Those who went on wait in groups of their own, at the same place.
@@ -283,5 +283,5 @@ def _mismatch(involved: Sequence[Whereabouts]) -> Hang:
     return _hang(Cause.MISMATCH, named, others or named[1:])
 
 
-def _hang(cause: Cause, named: Sequence[Whereabouts], others: Sequence[Whereabouts]) -> Hang:
+def _hang(cause: Cause, named: Sequence[StackSnapshot], others: Sequence[StackSnapshot]) -> Hang:
     return Hang(cause, tuple(named[:MOST_NAMED]), tuple(others[:MOST_NAMED]))

@@ -25,8 +25,10 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import NamedTuple
 
+import msgspec
+
 from everstep.health.events import DeviceId
-from everstep.health.hangs import Whereabouts
+from everstep.health.hangs import StackSnapshot
 
 RECENT_SPANS = 64
 """How many of the latest spans of an activity count."""
@@ -71,13 +73,12 @@ class Span:
     longest_wait_seconds: float
 
 
-@dataclass(frozen=True, slots=True)
-class Heartbeat:
+class Heartbeat(msgspec.Struct, frozen=True):
     """A report of process `incarnation` on `device` that it is alive.
 
     `waiting_seconds` is the age of the wait that the training thread is in, None outside of one.
     `finished` are the spans that ended since the previous heartbeat, oldest first. Where there
-    are none, it says its `whereabouts`.
+    are none, it says its `stack_snapshot`.
     """
 
     device: DeviceId
@@ -85,7 +86,7 @@ class Heartbeat:
     current: Span
     waiting_seconds: float | None
     finished: tuple[Span, ...]
-    whereabouts: Whereabouts | None = None
+    stack_snapshot: StackSnapshot | None = msgspec.field(default=None, name="whereabouts")
 
 
 class _Running(NamedTuple):

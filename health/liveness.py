@@ -37,7 +37,7 @@ from dataclasses import dataclass, field, replace
 
 from everstep.health.classify import HeartbeatLost, NoProgress, NotReady, Signal, Stopped
 from everstep.health.events import DeviceId
-from everstep.health.hangs import Cause, Hang, Whereabouts
+from everstep.health.hangs import Cause, Hang, StackSnapshot
 from everstep.health.heartbeat import RECENT_SPANS, USER_CODE, Activity, Heartbeat, Span
 from everstep.health.policy import (
     Deadline,
@@ -64,7 +64,7 @@ class Stalled:
     generation: int
     waiting_seconds: float
     deadline: Deadline
-    workers: tuple[Whereabouts, ...] = ()
+    workers: tuple[StackSnapshot, ...] = ()
 
     @property
     def awaits_step(self) -> bool:
@@ -154,7 +154,7 @@ class Liveness:
         worker.newest = heartbeat
         for span in heartbeat.finished:
             worker.learn(span)
-        if heartbeat.whereabouts is not None and heartbeat.whereabouts.is_rare:
+        if heartbeat.stack_snapshot is not None and heartbeat.stack_snapshot.is_rare:
             worker.spans.pop(heartbeat.current.activity, None)
 
     def excuse(self, device: DeviceId, incarnation: int, pause: float, now: float) -> None:
@@ -173,19 +173,19 @@ class Liveness:
         """Where the worker of a signal stands, and who of its node waits; None: it never ran."""
         if isinstance(signal, NotReady):
             return None
-        known, is_stuck = self._whereabouts(), isinstance(signal, NoProgress)
+        known, is_stuck = self._stack_snapshot(), isinstance(signal, NoProgress)
         own = tuple(each for each in known if each.device == signal.device and is_stuck)
         waiting = (each for each in known if each.wait or each.is_waiting)
         others = tuple(each for each in waiting if each.device != signal.device)
-        last = next((e for e in known if e.device == signal.device), Whereabouts(signal.device))
+        last = next((e for e in known if e.device == signal.device), StackSnapshot(signal.device))
         cause = Cause.STUCK if is_stuck else Cause.SILENT
         return Hang(
-            cause, own or (Whereabouts(last.device, rank=last.rank, guest=last.guest),), others
+            cause, own or (StackSnapshot(last.device, rank=last.rank, guest=last.guest),), others
         )
 
-    def _whereabouts(self) -> tuple[Whereabouts, ...]:
+    def _stack_snapshot(self) -> tuple[StackSnapshot, ...]:
         newest = (worker.newest for worker in self._workers.values())
-        return tuple(each.whereabouts for each in newest if each and each.whereabouts)
+        return tuple(each.stack_snapshot for each in newest if each and each.stack_snapshot)
 
     def expired(self, now: float, stopped: Collection[DeviceId]) -> list[Signal]:
         """The processes that hang. `stopped`: the devices whose processes are in state T."""
@@ -217,7 +217,7 @@ class Liveness:
         longest = min(
             stalls, key=lambda s: (s.generation, s.awaits_step, -s.waiting_seconds), default=None
         )
-        return longest and replace(longest, workers=self._whereabouts())
+        return longest and replace(longest, workers=self._stack_snapshot())
 
     def _attend(self, now: float) -> None:
         self._attention += min(now - self._called_at, 2 * look_seconds(self._settings))
@@ -277,7 +277,7 @@ class Liveness:
         deadline = worker.exceeded(
             self._settings, current, waiting, lambda span: span.longest_wait_seconds
         )
-        wait = newest.whereabouts.wait if newest.whereabouts and current.cold else None
+        wait = newest.stack_snapshot.wait if newest.stack_snapshot and current.cold else None
         if deadline is None and wait and wait.limit_seconds and waiting > 0.8 * wait.limit_seconds:
             # Afterwards nobody would know any more who was missing.
             deadline = Deadline(0.8 * wait.limit_seconds, "shortly before the collective's timeout")

@@ -108,8 +108,8 @@ def _reason(node: KubeNode, settings: NodeSettings) -> str:
         if each.status == "True" and _matches(each.type, settings.leave_on_conditions):
             return f"condition {each.type}"
     for key, value in node.metadata.labels.items():
-        taken_back = key.startswith(NVSENTINEL) and node.metadata.annotations.keys() & UNCORDONED
-        if _matches(f"{key}={value}", settings.leave_on_labels) and not taken_back:
+        discarded = key.startswith(NVSENTINEL) and node.metadata.annotations.keys() & UNCORDONED
+        if _matches(f"{key}={value}", settings.leave_on_labels) and not discarded:
             return f"label {key}={value}"
     if node.spec.unschedulable and settings.leave_when_cordoned:
         return "it is cordoned"

@@ -28,7 +28,7 @@ BEYOND = {
 """The least and the most that is usual."""
 
 
-class Brakes:
+class ThrottleReasons:
     """What the newest readings of a node's devices say."""
 
     def __init__(self) -> None:

@@ -87,7 +87,7 @@ def _beside_a_kernel(connection: Connection, rank: int, size: int, address: str)
     torch.cuda._sleep(BUSY_CYCLES)
     me.add_up()
     since, error = time.monotonic(), None
-    severing = Timer(0.1, me.groups.sever)
+    severing = Timer(0.1, me.groups.abort)
     severing.start()
     try:
         me.result()
@@ -119,7 +119,7 @@ def _peer_killed(
 
     def as_the_agent() -> None:
         select.select([peer], [], [])
-        me.groups.sever()
+        me.groups.abort()
 
     agent = Thread(target=as_the_agent)
     agent.start()
@@ -130,7 +130,7 @@ def _peer_killed(
             me.connect(size)
             # As a worker does, which may have heard of it before it had this group.
             agent.join()
-            me.groups.sever()
+            me.groups.abort()
         # The peer may have given its part of the first one.
         me.add_up()
         me.add_up()

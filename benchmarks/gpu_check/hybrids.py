@@ -22,7 +22,7 @@ from everstep.ntp.layout.geometry import full_layout, with_active
 from everstep.ntp.model.measure import Pretended
 from everstep.trainer.config.file import load
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.metadata import described
+from everstep.trainer.model.metadata import model_metadata
 
 MIXERS = {
     "Mamba": (
@@ -49,7 +49,7 @@ def beside_cpu(session: Session, *, name: str) -> Iterator[Row]:
     if lacking := [each for each in modules if not find_spec(each)]:
         yield needs(" and ".join(lacking))
         return
-    described(_configuration(name))
+    model_metadata(_configuration(name))
     logs = name.replace(" ", "-")
     file = str(session.folder / f"{logs}.pt")
     session.ranks(f"{logs}-cpu", _reference, 1, name, file)
@@ -69,7 +69,7 @@ def _reference(
 ) -> None:
     os.environ["CUDA_VISIBLE_DEVICES"] = ""
     config = _configuration(name, "train.dtype=float32")
-    layout = full_layout(described(config).counts, 1, 1).replicas[0]
+    layout = full_layout(model_metadata(config).counts, 1, 1).replicas[0]
     torch.save(computed(config, layout, 0, Pretended(), CPU)[:2], file)
     give(connection, None)
 
@@ -78,6 +78,6 @@ def _rank(connection: Connection, rank: int, size: int, address: str, name: str,
     config = _configuration(name)
     device, groups = joined(config, rank, size, address)
     wanted, whole = torch.load(Path(file), device)
-    layout = with_active(full_layout(described(config).counts, 4, 1).replicas[0], ACTIVE)
+    layout = with_active(full_layout(model_metadata(config).counts, 4, 1).replicas[0], ACTIVE)
     loss, part, state = computed(config, layout, ACTIVE[rank], groups.world, device)
     give(connection, (abs(loss - wanted), worst(state, part, whole, groups.world)))

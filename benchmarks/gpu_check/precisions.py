@@ -25,7 +25,7 @@ from everstep.ntp.model.sequences import Packing, Sequences
 from everstep.ntp.model.slot import Slot
 from everstep.trainer.config.file import load
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.metadata import described
+from everstep.trainer.model.metadata import model_metadata
 from everstep.trainer.model.provider import definition_of
 from everstep.trainer.model.request import request_of
 from everstep.trainer.rerun.runtime import MOST_TOLERANCE
@@ -70,7 +70,7 @@ def uneven(session: Session, *, fp8: bool, fast: bool = False, dropout: str = ""
     name = "fp8" if fp8 else "fast" if fast else dropout or "bfloat16"
     # This fills the cache. Otherwise each rank would start a process that measures the model.
     for config in configurations(fp8=fp8, fast=fast, dropout=dropout):
-        described(config)
+        model_metadata(config)
     found = session.ranks(name, _rank, len(ACTIVE), fp8, fast, dropout)
     # Unlike Python's, torch's maximum is nan if any is.
     loss, gradient, repeated, noise = torch.tensor(found).amax(0).tolist()
@@ -103,7 +103,7 @@ def _rank(
 ) -> None:
     plain, config = configurations(fp8=fp8, fast=fast, dropout=dropout)
     device, groups = joined(config, rank, size, address)
-    counts = described(config).counts
+    counts = model_metadata(config).counts
     one, four = (full_layout(counts, degree, 1).replicas[0] for degree in (1, 4))
     reduced = with_active(four, ACTIVE)
     wanted, whole, _ = computed(plain, one, 0, groups.tensor, device)
@@ -160,7 +160,7 @@ def computed(
 
     `after_other_weights`: the model first computes with others, and then caches the right ones.
     """
-    shape, numerics = described(config), model_numerics(config)
+    shape, numerics = model_metadata(config), model_numerics(config)
     state = ShardState(shape.tensors, layout, slot, numerics.dtype, device)
     initialize(state, config.train.seed, config.model.init_method_std, shape.layers)
     own = Slot.of(layout.shards, slot, group)

@@ -22,7 +22,7 @@ from everstep.ntp.model.windows import square_norm
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.schedule import schedule_of
 from everstep.trainer.data.samples import open_samples
-from everstep.trainer.model.metadata import described
+from everstep.trainer.model.metadata import model_metadata
 from everstep.trainer.model.provider import definition_of
 from everstep.trainer.model.request import request_of
 from everstep.trainer.step.initial_weights import initialize
@@ -34,7 +34,7 @@ CPU = torch.device("cpu")
 
 def layout_of(config: RunConfig) -> ParallelLayout:
     """The job at full strength."""
-    counts = described(config).counts
+    counts = model_metadata(config).counts
     return full_layout(counts, config.parallel.tensor, config.parallel.replicas)
 
 
@@ -57,7 +57,7 @@ class BareModel:
     """State, model, data and optimizer of one slot."""
 
     def __init__(self, config: RunConfig, slot: SlotRef, tensor_group: dist.ProcessGroup) -> None:
-        shape, train = described(config), config.train
+        shape, train = model_metadata(config), config.train
         layout = layout_of(config).replica(slot.replica)
         numerics = model_numerics(config)
         self._train = train

@@ -15,16 +15,16 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.lib.common import DEMO_CONFIG, BenchmarkError, EverstepRun, progress, run_everstep
-from benchmarks.lib.faults import Recovery, Strike
+from benchmarks.lib.faults import Fault, Recovery
 
 REPLICAS = 2
 FIRST_STEP = 10
 SPACING = {
-    Strike.SIGKILL: 20,
-    Strike.SIGSTOP: 20,
-    Strike.RAISE: 20,
-    Strike.AGENT_KILL: 120,
-    Strike.NODE_LOSS: 120,
+    Fault.SIGKILL: 20,
+    Fault.SIGSTOP: 20,
+    Fault.RAISE: 20,
+    Fault.AGENT_KILL: 120,
+    Fault.NODE_LOSS: 120,
 }
 """Steps between two strikes. What was struck is allowed back five steps later, and must be back
 before the next one; an agent needs seconds for that, as it imports torch anew."""
@@ -64,7 +64,7 @@ def shape(workers: int) -> tuple[str, ...]:
 
 
 def measure(
-    strike: Strike,
+    strike: Fault,
     workers: int,
     runs: int,
     run_dir: Path,
@@ -88,12 +88,12 @@ def measure(
     )
 
 
-def _store(strike: Strike) -> tuple[str, ...]:
+def _store(strike: Fault) -> tuple[str, ...]:
     """Agents are processes of their own, which can be killed, in a run with etcd."""
-    return ("store.kind=etcd",) if strike in (Strike.AGENT_KILL, Strike.NODE_LOSS) else ()
+    return ("store.kind=etcd",) if strike in (Fault.AGENT_KILL, Fault.NODE_LOSS) else ()
 
 
-def _fault(strike: Strike, number: int, slots: int) -> dict[str, Any]:
+def _fault(strike: Fault, number: int, slots: int) -> dict[str, Any]:
     step = FIRST_STEP + number * SPACING[strike]
     fault: dict[str, Any] = {"at_step": step, "heal_at_step": step + HEAL_STEPS}
     phase = PHASES[number % len(PHASES)]
@@ -103,13 +103,13 @@ def _fault(strike: Strike, number: int, slots: int) -> dict[str, Any]:
         "slot": (number // REPLICAS + 2 * number + 2) % slots,
     }
     match strike:
-        case Strike.SIGKILL:
+        case Fault.SIGKILL:
             return {**fault, "phase": phase, "target": slot, "kind": "sigkill"}
-        case Strike.SIGSTOP:
+        case Fault.SIGSTOP:
             return {**fault, "phase": phase, "target": slot, "kind": "sigstop"}
-        case Strike.RAISE:
+        case Fault.RAISE:
             return {**fault, "phase": phase, "target": slot, "kind": "raise"}
-        case Strike.AGENT_KILL | Strike.NODE_LOSS:
+        case Fault.AGENT_KILL | Fault.NODE_LOSS:
             agent = {"component": "agent", "node": REPLICAS - 1}
             return {**fault, "target": agent, "kind": "sigkill"}
 

@@ -10,7 +10,7 @@ from statistics import median
 from typing import TypeAlias
 
 
-class Strike(StrEnum):
+class Fault(StrEnum):
     """One way to fail, without a warning."""
 
     SIGKILL = "SIGKILL"

@@ -9,12 +9,12 @@ from queue import SimpleQueue
 
 from benchmarks.lib.common import BenchmarkError
 from everstep.elastic.checkpoint.manifest import CheckpointId
-from everstep.elastic.protocol.messages import SaveReport, Seal
+from everstep.elastic.protocol.messages import Finalize, SaveReport
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
 from everstep.ntp.layout.groups import Coordinate
-from everstep.trainer.checkpoint.chunk_file import StateRegion
+from everstep.trainer.checkpoint.chunk_file import StateChunk
 from everstep.trainer.checkpoint.saved_job import SavedJob, SlotState
 from everstep.trainer.checkpoint.saver import Saver
 from everstep.trainer.checkpoint.writer import Writer
@@ -49,9 +49,9 @@ class RankSaver:
         """Return once the state may change."""
         self._saver.wait_for_copy()
 
-    def seal(self, number: int) -> None:
+    def finalize(self, number: int) -> None:
         """Have a checkpoint sealed of which all shares are written."""
-        self._saver.seal(self._layout, Seal(CheckpointId(number, 1), 0))
+        self._saver.finalize(self._layout, Finalize(CheckpointId(number, 1), 0))
 
     @property
     def has_report(self) -> bool:
@@ -67,10 +67,10 @@ class RankSaver:
 
 def share_of(
     config: RunConfig, layout: ParallelLayout, slot: SlotRef, state: SlotState
-) -> tuple[StateRegion, ...]:
+) -> tuple[StateChunk, ...]:
     """What a slot writes of its state."""
-    _, regions = _job(config).share_of(layout, _place(slot), [state])
-    return regions
+    _, chunks = _job(config).share_of(layout, _place(slot), [state])
+    return chunks
 
 
 def _job(config: RunConfig) -> SavedJob:

@@ -18,7 +18,7 @@ from rich.table import Table
 
 from benchmarks.lib.common import ROOT, BenchmarkError, progress, scratch_folder
 from benchmarks.lib.everstep_recovery import PARTS, PHASES, REPLICAS, PhasedRecovery, measure
-from benchmarks.lib.faults import Strike
+from benchmarks.lib.faults import Fault
 from benchmarks.lib.samples import verdict
 
 OURS = "this checkout"
@@ -72,7 +72,7 @@ def compare(commit: str, names: Sequence[str], runs: int, limit_seconds: float) 
                 for version in reversed(checkouts) if number % 2 else checkouts:
                     progress(f"{name}, {version}: run {number + 1} of {rounds}")
                     found[version] += measure(
-                        Strike.SIGKILL,
+                        Fault.SIGKILL,
                         REPLICAS * job.tensor,
                         len(PHASES),
                         scratch / f"{name}-{number}-{version == OURS}",

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from benchmarks.lib.common import DEMO_CONFIG, read_lines, run_everstep
-from everstep.elastic.run_files.time_breakdown import Entry, State, ledger_of
+from everstep.elastic.run_files.time_breakdown import Entry, State, time_breakdown_of
 from everstep.elastic.simulation.engine import simulate
 from everstep.elastic.simulation.failures import DAY, Failure
 from everstep.elastic.simulation.scenario import Policy, Scenario
@@ -65,7 +65,7 @@ def replay(run_dir: Path) -> tuple[Course, Course]:
     """
     config = load(DEMO_CONFIG, SETTINGS)
     journal, steps = read_lines(run_dir / "journal.jsonl"), read_lines(run_dir / "steps.jsonl")
-    seconds, costs = ledger_of(journal, steps).seconds(), calibrate(run_dir)
+    seconds, costs = time_breakdown_of(journal, steps).seconds(), calibrate(run_dir)
     wall, startup, node = sum(seconds.values()), costs["restart"], config.cluster.devices_per_node
     scenario = Scenario(
         job_shape(config),

@@ -24,12 +24,12 @@ from benchmarks.lib.ways_to_save import EVERSTEP, OTHERS, Everstep, Way
 from everstep.elastic.checkpoint.folder import Checkpoint, read_manifest
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.ntp.layout.geometry import full_layout
-from everstep.trainer.checkpoint.chunk_file import held_regions, read_regions
+from everstep.trainer.checkpoint.chunk_file import held_chunks, read_chunks
 from everstep.trainer.checkpoint.saved_job import SlotState
 from everstep.trainer.checkpoint.staging import new_memory
 from everstep.trainer.checkpoint.writer import Writer
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.metadata import described
+from everstep.trainer.model.metadata import model_metadata
 from everstep.trainer.step.shard_state import ShardState
 
 STEP_SECONDS = 0.25
@@ -74,7 +74,7 @@ def save_thrice(
     store = dist.FileStore(str(location / "store"), size)
     dist.init_process_group("gloo", store=store, rank=rank, world_size=size)
 
-    shape, parallel = described(config), config.parallel
+    shape, parallel = model_metadata(config), config.parallel
     layout = full_layout(shape.counts, parallel.tensor, parallel.replicas)
     slot = layout.slots()[rank]
     state = ShardState(
@@ -92,10 +92,10 @@ def save_thrice(
     if writer is not None:
         way: Way = Everstep(RankSaver(config, layout, slot, held, writer))
     else:
-        tensors = {f"{region.name} {region.box}": region.values.clone() for region in share}
+        tensors = {f"{chunk.name} {chunk.box}": chunk.values.clone() for chunk in share}
         way = OTHERS[name](tensors, location)
 
-    stalls = _stalls(way, state, [region.values for region in share])
+    stalls = _stalls(way, state, [chunk.values for chunk in share])
     if writer is None:
         return give(connection, Saved(stalls))
     folder = location / CheckpointId(len(PAUSES) - 1, 1).folder
@@ -141,7 +141,7 @@ def _restore(state: ShardState, folder: Path) -> None:
     for flat in state.persistent:
         flat.zero_()
     checkpoint = Checkpoint(str(folder.parent), read_manifest(str(folder)))
-    read_regions(checkpoint, held_regions(state.shards, state.persistent))
+    read_chunks(checkpoint, held_chunks(state.shards, state.persistent))
     for flat, saved in zip(state.persistent, expected, strict=True):
         if not torch.equal(flat, saved):
             raise BenchmarkError(f"other values than were saved are in {folder}")

@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from functools import cache
 
 from everstep.ntp.layout.atoms import AtomCounts, TensorSpec
-from everstep.ntp.layout.model_metadata import Description
+from everstep.ntp.layout.model_metadata import ModelMetadata
 from everstep.ntp.layout.stages import stage_chunks, stage_specs
-from everstep.trainer.model.metadata import description_of
+from everstep.trainer.model.metadata import metadata_of
 from everstep.trainer.model.request import Request
 
 
@@ -58,9 +58,9 @@ class ModelShape:
         )
 
     @property
-    def measured(self) -> Description:
+    def measured(self) -> ModelMetadata:
         """Its tensors."""
-        return description_of(self.request)
+        return metadata_of(self.request)
 
 
 def atom_counts(shape: ModelShape) -> AtomCounts:

@@ -22,7 +22,7 @@ from benchmarks.lib.ways_to_save import EVERSTEP, WAYS
 from everstep.elastic.agent.spawn import ForkServer
 from everstep.ntp.layout.geometry import full_layout
 from everstep.trainer.config.file import load
-from everstep.trainer.model.metadata import described
+from everstep.trainer.model.metadata import model_metadata
 from everstep.trainer.step.shard_state import ShardState
 
 LIMIT_SECONDS = 120.0
@@ -80,7 +80,7 @@ class Job:
     @property
     def state_bytes(self) -> int:
         """Bytes of the state: master parameters and two moments."""
-        shape = described(load(DEMO_CONFIG, self.settings))
+        shape = model_metadata(load(DEMO_CONFIG, self.settings))
         whole = full_layout(shape.counts, 1, 1).replicas[0]
         state = ShardState(shape.tensors, whole, 0, torch.float32, torch.device("meta"))
         return sum(flat.nbytes for flat in state.persistent)

@@ -31,11 +31,11 @@ from benchmarks.lib.bare_model import BareModel, layout_of, new_groups
 from benchmarks.lib.rank_saver import WRITER_SECONDS, RankSaver, share_of
 from benchmarks.lib.ranks import give
 from benchmarks.lib.turns import processor_seconds
-from everstep.elastic.protocol.messages import Sealed, ShareWritten
-from everstep.trainer.checkpoint.chunk_file import StateRegion
+from everstep.elastic.protocol.messages import Finalized, ShardWritten
+from everstep.trainer.checkpoint.chunk_file import StateChunk
 from everstep.trainer.checkpoint.saved_job import SlotState
 from everstep.trainer.checkpoint.staging import new_memory
-from everstep.trainer.checkpoint.writer import WriteManifest, Writer, WriteShare, Written
+from everstep.trainer.checkpoint.writer import WriteManifest, Writer, WriteShard, Written
 from everstep.trainer.config.run import RunConfig
 
 WARM_UP_STEPS = 3
@@ -105,9 +105,9 @@ def step_beside_saves(
     give(connection, Rounds(measured, least))
 
 
-def _sleep(seconds: float, order: WriteShare | WriteManifest, _timeout_seconds: float) -> Written:
+def _sleep(seconds: float, order: WriteShard | WriteManifest, _timeout_seconds: float) -> Written:
     """Stands for `Writer.carry_out`."""
-    if isinstance(order, WriteShare):
+    if isinstance(order, WriteShard):
         time.sleep(seconds)
     return Written(0)
 
@@ -152,23 +152,23 @@ class _Training:
     def _save(self, number: int) -> None:
         self._saver.begin(number)
         self.step_until(lambda: self._saver.has_report)
-        self._saver.expect(ShareWritten)
-        seals = dist.get_rank() == 0
-        if seals:
-            self._saver.seal(number)
-        self.step_until(lambda: not seals or self._saver.has_report)
-        if seals:
-            self._saver.expect(Sealed)
+        self._saver.expect(ShardWritten)
+        finalizes = dist.get_rank() == 0
+        if finalizes:
+            self._saver.finalize(number)
+        self.step_until(lambda: not finalizes or self._saver.has_report)
+        if finalizes:
+            self._saver.expect(Finalized)
 
 
-def _least_seconds(share: tuple[StateRegion, ...], path: Path) -> float:
+def _least_seconds(share: tuple[StateChunk, ...], path: Path) -> float:
     """Processor time of copying, checking and writing the values of a share."""
-    used = [region.values.clone() for region in share]
+    used = [chunk.values.clone() for chunk in share]
     began = time.process_time()
     with path.open("wb", buffering=0) as file:
         checksum = xxh3_64()
-        for copy, region in zip(used, share, strict=True):
-            data = copy.copy_(region.values).numpy().data
+        for copy, chunk in zip(used, share, strict=True):
+            data = copy.copy_(chunk.values).numpy().data
             checksum.update(data)
             file.write(data)
         os.fsync(file.fileno())

@@ -20,7 +20,7 @@ from torch.distributed import checkpoint as torch_checkpoint
 from torch.distributed.checkpoint.state_dict_saver import AsyncCheckpointerType
 
 from benchmarks.lib.rank_saver import RankSaver
-from everstep.elastic.protocol.messages import Sealed, ShareWritten
+from everstep.elastic.protocol.messages import Finalized, ShardWritten
 
 EVERSTEP = "everstep"
 SYNCHRONOUS = "torch, synchronous"
@@ -54,11 +54,11 @@ class Everstep:
 
     def complete(self, number: int) -> None:
         """Return once the checkpoint is sealed."""
-        self._saver.expect(ShareWritten)
+        self._saver.expect(ShardWritten)
         dist.barrier()
         if dist.get_rank() == 0:
-            self._saver.seal(number)
-            self._saver.expect(Sealed)
+            self._saver.finalize(number)
+            self._saver.expect(Finalized)
 
 
 class Torch:

@@ -44,7 +44,7 @@ def preload(checkout: Path) -> None:
     from everstep.trainer.model.megatron_import import import_megatron
 
     import_megatron()
-    for name in ("cli.main", "cli.script", "examination.script", "examination.megatron_script"):
+    for name in ("cli.main", "cli.script", "inspection.script", "inspection.megatron_script"):
         import_module(f"everstep.trainer.{name}")
     from megatron.training import argument_utils, arguments
 

@@ -8,7 +8,7 @@ from typing import Any, cast
 from prometheus_client import Metric
 
 from docs.reference.text import DOCS, blocks, prose, table
-from everstep.elastic.agent.agent import Agent, AgentFigures
+from everstep.elastic.agent.agent import Agent, AgentStats
 from everstep.elastic.agent.machine import DeviceState, State
 from everstep.elastic.metrics.agent_metrics import StoreProbe
 from everstep.elastic.metrics.job_metrics import JobMetrics
@@ -57,8 +57,8 @@ RUN: tuple[dict[str, Any], ...] = (
 
 
 class _Agent:
-    def figures(self) -> AgentFigures:
-        return AgentFigures(0, State.SERVING, {DeviceId(0, 0): DeviceState.READY}, {}, 5.0)
+    def figures(self) -> AgentStats:
+        return AgentStats(0, State.SERVING, {DeviceId(0, 0): DeviceState.READY}, {}, 5.0)
 
 
 def families() -> list[Metric]:

@@ -65,7 +65,7 @@ _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class AgentFigures:
+class AgentStats:
     """An agent at a moment. `state` is None while it has no record in the store, and
     `lease_seconds` is how long its record surely lasts. `failures` are counted by device and kind.
     `refused` are the clients that its life refused at its ports. `was_struck`: an injected fault
@@ -110,13 +110,13 @@ class Agent:
         self._life: _Life | None = None
         self._failures: Counter[tuple[DeviceId, FaultKind]] = Counter()
 
-    def figures(self) -> AgentFigures:
+    def figures(self) -> AgentStats:
         """The agent now; any thread may ask."""
         node, life = self._spec.node, self._life
         if life is None or life.lease is None:
             empty = dict.fromkeys(self._spec.devices, DeviceState.EMPTY)
-            return AgentFigures(node, None, empty, dict(self._failures), 0.0)
-        return AgentFigures(
+            return AgentStats(node, None, empty, dict(self._failures), 0.0)
+        return AgentStats(
             node,
             life.machine.state,
             life.machine.device_states(),
@@ -342,7 +342,7 @@ class _Life:
                 self._perform(events.Write(msgspec.structs.replace(report, snapshots=held)))
             case events.KeepSnapshot(generation, restore, fallback):
                 self._snapshots.keep(generation, restore, fallback)
-            case events.WriteShares(order):
+            case events.WriteShards(order):
                 self._snapshots.write(order)
             case events.StartTimer():
                 loop = asyncio.get_running_loop()

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from enum import Enum, StrEnum, auto
 from typing import TypeAlias
 
-from everstep.elastic.checkpoint.node_local import Part
+from everstep.elastic.checkpoint.node_local import LocalCheckpoint
 from everstep.elastic.protocol.messages import (
     AgentMessage,
     NewFault,
@@ -139,7 +139,7 @@ class WorkerEnded:
 class DiskListed:
     """What the node's disk has of checkpoints now."""
 
-    parts: tuple[Part, ...]
+    parts: tuple[LocalCheckpoint, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -273,7 +273,7 @@ class KeepSnapshot:
 
 
 @dataclass(frozen=True, slots=True)
-class WriteShares:
+class WriteShards:
     """Write the node's shares of a snapshot to disk, and deliver SnapshotWritten."""
 
     order: WriteSnapshot
@@ -315,7 +315,7 @@ Effect: TypeAlias = (
     | LookAtDisk
     | ReportWithSnapshots
     | KeepSnapshot
-    | WriteShares
+    | WriteShards
     | StartTimer
     | CancelTimer
     | EndLife

@@ -41,7 +41,7 @@ from everstep.elastic.agent import events
 from everstep.elastic.agent.events import Departure, Effect, Event, InjectedFault, Notice, Timer
 from everstep.elastic.agent.progress import PendingProgress, WorkerReport, is_awaited
 from everstep.elastic.checkpoint.manifest import Tier
-from everstep.elastic.checkpoint.node_local import Part
+from everstep.elastic.checkpoint.node_local import LocalCheckpoint
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.protocol.messages import (
     Adopt,
@@ -55,7 +55,10 @@ from everstep.elastic.protocol.messages import (
     DrainRequested,
     Failed,
     FaultFired,
+    FaultFiredNotice,
     Fence,
+    Finalize,
+    Finalized,
     ForkServerLost,
     ForkServerReady,
     GuestsRefused,
@@ -80,9 +83,7 @@ from everstep.elastic.protocol.messages import (
     ScaleState,
     ScriptEnded,
     ScriptRaised,
-    Seal,
-    Sealed,
-    ShareWritten,
+    ShardWritten,
     SignsDropped,
     SnapshotDamaged,
     SnapshotInterval,
@@ -91,7 +92,6 @@ from everstep.elastic.protocol.messages import (
     Stop,
     StopRequested,
     StoreMessage,
-    Struck,
     UserCodeSlow,
     WholePlan,
     WorkerHeartbeat,
@@ -211,7 +211,7 @@ class AgentMachine:
         health: HealthConfig,
         files: str = "",
         kube_node: str = "",
-        parts: tuple[Part, ...] = (),
+        parts: tuple[LocalCheckpoint, ...] = (),
         rules: Rules = NO_RULES,
         hardware: HardwareHealth | None = None,
         failures: Counter[tuple[DeviceId, FaultKind]] | None = None,
@@ -322,11 +322,11 @@ class AgentMachine:
                 return self._pass_plans_on()
             case Fence():
                 return self._fence(event)
-            case Struck():
+            case FaultFiredNotice():
                 self._exclude_fault(event)
                 # Processes that are about to be ready were started with it too.
                 return [events.SendToWorkers(event, tuple(each.member for each in self._workers()))]
-            case SaveRequested() | Seal() | CheckUpdate() | ProfileRequested():
+            case SaveRequested() | Finalize() | CheckUpdate() | ProfileRequested():
                 return [self._send_to_ready(event)]
             case HealRequested(number):
                 return [self._send_to_ready(event), *self._heal_now(number)]
@@ -338,7 +338,7 @@ class AgentMachine:
                 self._parts = parts
                 return [events.Write(self.record)]
             case WriteSnapshot():
-                return [events.WriteShares(event)] if self._node in event.writers else []
+                return [events.WriteShards(event)] if self._node in event.writers else []
             case SnapshotDamaged() | SnapshotWritten():
                 return self._notify(event)
             case NodeProgress():
@@ -389,7 +389,7 @@ class AgentMachine:
             match message:
                 case Quiesce(generation):
                     self._announced = max(self._announced, generation)
-                case Struck():
+                case FaultFiredNotice():
                     self._exclude_fault(message)
                 case Stop():
                     return self._end(_departure(message))
@@ -430,7 +430,7 @@ class AgentMachine:
             return []
         effects: list[Effect] = []
         before = self.hardware.degraded
-        self._progress.brakes.observe(signals)
+        self._progress.throttle_reasons.observe(signals)
         for outcome in self.hardware.observe(signals, at):
             match outcome:
                 case FailureEvent():
@@ -593,7 +593,10 @@ class AgentMachine:
                     worker.fault = message
                 if fault.may_hold_device:
                     self._devices[member.device].held_by = fault.id
-                effects = [events.Write(Struck(message.fault)), *self._add_report(member, message)]
+                effects = [
+                    events.Write(FaultFiredNotice(message.fault)),
+                    *self._add_report(member, message),
+                ]
                 return [*effects, *self._inject(member.device, fault, message)]
             case PhaseDone() | ConnectionLost() | StepDone() | Anomaly() | UserCodeSlow():
                 return self._add_report(member, message)
@@ -601,9 +604,9 @@ class AgentMachine:
                 return self._add_report(member, message)
             case UpdateChecked() | ProfileProgress():
                 return self._add_report(member, message)
-            case Sealed(tier=Tier.LOCAL):
+            case Finalized(tier=Tier.LOCAL):
                 return [events.LookAtDisk()]
-            case ShareWritten() | Sealed() | SaveFailed() | SaveSkipped() | CheckpointRefused():
+            case ShardWritten() | Finalized() | SaveFailed() | SaveSkipped() | CheckpointRefused():
                 return self._add_report(member, message)
             case WorkerHeartbeat():
                 return []
@@ -699,7 +702,7 @@ class AgentMachine:
             effects += self._mend(id)
         return effects
 
-    def _exclude_fault(self, struck: Struck) -> None:
+    def _exclude_fault(self, struck: FaultFiredNotice) -> None:
         """The fault struck somewhere: it is not to strike here, if it strikes one worker only."""
         known = self._faults.get(struck.fault)
         if struck.everywhere or (known is not None and known.strikes_one):

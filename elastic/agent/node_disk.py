@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from everstep.elastic.checkpoint.node_directory import list_parts, remove_parts
-from everstep.elastic.checkpoint.node_local import Part
+from everstep.elastic.checkpoint.node_local import LocalCheckpoint
 from everstep.elastic.checkpoint.served_files import FileServer
 from everstep.elastic.protocol.messages import RemoveOld
 from everstep.elastic.run_files.threads import Threads
@@ -35,7 +35,7 @@ class NodeDisk:
         self._server = None
         if directory is not None:
             self._server = FileServer(directory, Threads(), token)
-        self._parts: tuple[Part, ...] = ()
+        self._parts: tuple[LocalCheckpoint, ...] = ()
         self._reported: set[str] = set()
 
     @property
@@ -47,7 +47,7 @@ class NodeDisk:
         """Let others read from it; returns the address, or "" if it has no checkpoints."""
         return await self._server.start(host) if self._server is not None else ""
 
-    async def list(self) -> tuple[Part, ...]:
+    async def list(self) -> tuple[LocalCheckpoint, ...]:
         """What it has; what it had when it last said so, if it does not say in time."""
         directory = self._directory
         if directory is not None:

@@ -17,6 +17,7 @@ from everstep.elastic.protocol.messages import (
     CheckpointRefused,
     ConnectionLost,
     FaultFired,
+    Finalized,
     GuestsRefused,
     NodeNotice,
     NodeProgress,
@@ -26,8 +27,7 @@ from everstep.elastic.protocol.messages import (
     ScriptEnded,
     ScriptRaised,
     ScriptReport,
-    Sealed,
-    ShareWritten,
+    ShardWritten,
     StepDone,
     UserCodeSlow,
     WorkerStatus,
@@ -35,7 +35,7 @@ from everstep.elastic.protocol.messages import (
 from everstep.elastic.protocol.profiles import ProfileProgress
 from everstep.elastic.protocol.topology import Member
 from everstep.health.liveness import Stalled
-from everstep.health.throttle_reasons import Brakes
+from everstep.health.throttle_reasons import ThrottleReasons
 
 WorkerReport: TypeAlias = (
     PhaseDone
@@ -56,7 +56,7 @@ class PendingProgress:
 
     def __init__(self, node: int) -> None:
         self._node = node
-        self.brakes = Brakes()
+        self.throttle_reasons = ThrottleReasons()
         self._reports: list[WorkerReport | NodeNotice] = []
         self._statuses: dict[Member, WorkerStatus] = {}
         self._stall: Stalled | None = None
@@ -99,7 +99,9 @@ class PendingProgress:
             return None
         reports, self._reports, self._stall_is_reported = tuple(self._reports), [], True
         statuses = tuple(self._statuses.values())
-        return NodeProgress(self._node, reports, statuses, self._stall, self.brakes.by_device())
+        return NodeProgress(
+            self._node, reports, statuses, self._stall, self.throttle_reasons.by_device()
+        )
 
 
 def _generation(stall: Stalled | None) -> int:
@@ -122,8 +124,8 @@ def updated_status(status: WorkerStatus, report: WorkerReport) -> WorkerStatus:
             return replace(status, generation=report.generation, phases=phases, broken=True)
         case StepDone():
             status = replace(status, committed=report.step, committed_in=report.generation)
-            return replace(status, sealed=report.sealed) if report.sealed else status
-        case ShareWritten(tier=tier):
+            return replace(status, finalized=report.finalized) if report.finalized else status
+        case ShardWritten(tier=tier):
             others = (each for each in status.written if each.tier is not tier)
             return replace(status, written=(*others, report))
         case CheckpointRefused():
@@ -132,8 +134,8 @@ def updated_status(status: WorkerStatus, report: WorkerReport) -> WorkerStatus:
             return replace(status, script=report)
         case GuestsRefused():
             return replace(status, guests_refused=report)
-        case Sealed():
-            return replace(status, sealed=report)
+        case Finalized():
+            return replace(status, finalized=report)
         case Anomaly(needs_controller=True):
             return replace(status, anomaly=report)
         case _:

@@ -47,12 +47,14 @@ class Allocation:
             )
         planned = cluster.nodes if "nodes" in given else self.nodes
         slots, replicas = parallel.tensor * parallel.pipeline, parallel.replicas
-        team = parallel.team
+        ep_group = parallel.ep_group
         if each is None:
             each = -(-(parallel.devices + cluster.spare_devices) // planned)
         elif "replicas" not in given:
-            replicas = max(1, (planned * each - cluster.spare_devices) // slots // team) * team
-        fitting = min(replicas, self.nodes * each // slots // team * team)
+            replicas = (
+                max(1, (planned * each - cluster.spare_devices) // slots // ep_group) * ep_group
+            )
+        fitting = min(replicas, self.nodes * each // slots // ep_group * ep_group)
         may_shrink = (
             self.is_elastic and not keeps_replicas
         ) or cluster.start_timeout_seconds is not None

@@ -24,7 +24,7 @@ from typing import Any
 from everstep.elastic.agent.agent import Agent
 from everstep.elastic.agent.events import Departure
 from everstep.elastic.allocation.allocation import Allocation
-from everstep.elastic.allocation.node_membership import NODES_LOST, End, Roll
+from everstep.elastic.allocation.node_membership import NODES_LOST, End, NodeMembership
 from everstep.elastic.allocation.node_rendezvous import StartFolder
 from everstep.elastic.allocation.slurm import follow_drains, report_broken
 from everstep.elastic.config.slurm import SlurmConfig
@@ -54,7 +54,7 @@ class NodeWork:
     run: RunSpec
     allocation: Allocation
     folder: StartFolder
-    roll: Roll
+    roll: NodeMembership
     host: str
     store: StoreConfig
     slurm: SlurmConfig

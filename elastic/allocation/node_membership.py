@@ -19,7 +19,7 @@ REFUSED, NODES_LOST = 2, 5
 """Exit codes."""
 
 
-class Card(msgspec.Struct, frozen=True):
+class NodeInfo(msgspec.Struct, frozen=True):
     """What a node says of itself.
 
     Others reach it at `host`, one of its `addresses`, where two `ports` are free. `settings` is a
@@ -47,28 +47,28 @@ class End(msgspec.Struct, frozen=True):
     again: bool = False
 
 
-class Roll(msgspec.Struct, frozen=True):
+class NodeMembership(msgspec.Struct, frozen=True):
     """The nodes that came to `allocation`, in order, as the node `caller` found them. With an `end`
     no job begins."""
 
     allocation: str
     caller: int
-    cards: tuple[Card, ...]
+    cards: tuple[NodeInfo, ...]
     end: End | None = None
 
     @property
-    def servers(self) -> tuple[Card, ...]:
+    def servers(self) -> tuple[NodeInfo, ...]:
         """Those that run a controller."""
         return self.cards[:SERVERS]
 
     @property
-    def members(self) -> tuple[Card, ...]:
+    def members(self) -> tuple[NodeInfo, ...]:
         """Those that run a private etcd. Two would fail with either one."""
         return self.servers if len(self.cards) >= SERVERS else self.cards[:1]
 
 
 def verdict(
-    cards: Sequence[Card], missing: Sequence[NodeState], needed: int | None, where: str
+    cards: Sequence[NodeInfo], missing: Sequence[NodeState], needed: int | None, where: str
 ) -> End | None:
     """Why no job begins; None: it does. It has `needed` nodes without its spares; None: it may
     begin with fewer. `where` the `missing` nodes did not come."""
@@ -89,18 +89,18 @@ def verdict(
     )
 
 
-def without_unfit(cards: Sequence[Card], nodes: int, needed: int | None) -> Sequence[Card]:
+def without_unfit(cards: Sequence[NodeInfo], nodes: int, needed: int | None) -> Sequence[NodeInfo]:
     """The cards without those that have a problem, if the job has run before and can do without."""
     fit = [card for card in cards if not card.problem]
     return fit if _has_run(fit) and len(fit) >= max(needed or 0, nodes // 2 + 1) else cards
 
 
-def _has_run(cards: Sequence[Card]) -> bool:
+def _has_run(cards: Sequence[NodeInfo]) -> bool:
     """Then its settings are right, and one bad node is no reason to end months of training."""
     return any(card.saved >= 0 for card in cards)
 
 
-def reachable(cards: Sequence[Card]) -> tuple[Card, ...]:
+def reachable(cards: Sequence[NodeInfo]) -> tuple[NodeInfo, ...]:
     """The cards with addresses that the others reach: a node that went by the way to itself may
     have found loopback, and gets its address in their subnet."""
     others = [ip_address(each.host) for each in cards if each.host and not _is_loopback(each)]
@@ -112,7 +112,7 @@ def reachable(cards: Sequence[Card]) -> tuple[Card, ...]:
     return tuple(found)
 
 
-def _problems(cards: Sequence[Card]) -> Iterator[str]:
+def _problems(cards: Sequence[NodeInfo]) -> Iterator[str]:
     if len(versions := _by("version", cards)) > 1:
         listed = "; ".join(f"{version} on {names}" for version, names in versions.items())
         yield f"the nodes have different versions of everstep: {listed}; install one on all"
@@ -133,12 +133,12 @@ def _problems(cards: Sequence[Card]) -> Iterator[str]:
         )
 
 
-def _by(field: str, cards: Iterable[Card]) -> dict[str, str]:
+def _by(field: str, cards: Iterable[NodeInfo]) -> dict[str, str]:
     names = defaultdict(list)
     for card in cards:
         names[getattr(card, field)].append(card.name)
     return {value: ", ".join(few(each)) for value, each in names.items()}
 
 
-def _is_loopback(card: Card) -> bool:
+def _is_loopback(card: NodeInfo) -> bool:
     return bool(card.host) and ip_address(card.host).is_loopback

@@ -26,11 +26,11 @@ from msgspec.structs import replace
 from xxhash import xxh3_64_hexdigest
 
 from everstep.elastic.allocation.allocation import Allocation
-from everstep.elastic.allocation.node_membership import SERVERS, Card, End, Roll
+from everstep.elastic.allocation.node_membership import SERVERS, End, NodeInfo, NodeMembership
 from everstep.elastic.run_files.lines import replace_file
 from everstep.elastic.store.job_clock import HostClocks
 
-Record = TypeVar("Record", Roll, End)
+Record = TypeVar("Record", NodeMembership, End)
 LOOK_SECONDS = 0.5
 STALE_SECONDS = 12.0
 
@@ -49,7 +49,7 @@ class StartFolder:
             return msgspec.json.decode(self._file(kind).read_bytes(), type=kind)
         return None
 
-    def decide(self, record: Roll | End) -> bool:
+    def decide(self, record: NodeMembership | End) -> bool:
         """Write its roll or its end; returns whether nobody did before. Raises OSError."""
         own = self.path / f"{uuid4().hex}.partial"
         try:
@@ -64,24 +64,24 @@ class StartFolder:
     def show_life(self) -> None:
         """Say that its job lives."""
         with suppress(OSError):
-            os.utime(self._file(Roll))
+            os.utime(self._file(NodeMembership))
 
     def lives(self) -> bool:
         """Whether its job lives; for one that was just killed this takes `STALE_SECONDS`."""
-        before = _changed_at(self._file(Roll))
+        before = _changed_at(self._file(NodeMembership))
         while self.read(End) is None and self._now() - before < STALE_SECONDS:
             time.sleep(LOOK_SECONDS)
-            if _changed_at(self._file(Roll)) != before:
+            if _changed_at(self._file(NodeMembership)) != before:
                 return self.read(End) is None
         return False
 
     def attend(
         self,
         allocation: Allocation,
-        card: Card,
+        card: NodeInfo,
         seconds: float,
-        call: Callable[[Sequence[Card]], Roll],
-    ) -> Roll:
+        call: Callable[[Sequence[NodeInfo]], NodeMembership],
+    ) -> NodeMembership:
         """The roll; this node may `call` it, from the cards that came within `seconds`.
 
         Raises OSError.
@@ -93,7 +93,7 @@ class StartFolder:
         card = replace(card, ahead=max(wall() - self._now() for _ in range(3)))
         # The others step in only where the first ones are missing.
         until = time.monotonic() + seconds + (STALE_SECONDS if card.node >= SERVERS else 0.0)
-        while (roll := self.read(Roll)) is None:
+        while (roll := self.read(NodeMembership)) is None:
             with suppress(FileNotFoundError):  # The roll was called meanwhile.
                 replace_file(cards / f"{card.node}.json", msgspec.json.encode(card))
             is_late = time.monotonic() > until
@@ -108,16 +108,16 @@ class StartFolder:
             time.sleep(min(STALE_SECONDS / 4, LOOK_SECONDS * (1 + allocation.nodes / 200)))
         return roll
 
-    def _fresh(self, cards: Path, nodes: int) -> dict[int, Card]:
+    def _fresh(self, cards: Path, nodes: int) -> dict[int, NodeInfo]:
         found, since = {}, self._now() - STALE_SECONDS
         for path in cards.glob("*.json"):
             with suppress(OSError, ValueError):
                 if _changed_at(path) > since and (node := int(path.stem)) < nodes:
-                    found[node] = msgspec.json.decode(path.read_bytes(), type=Card)
+                    found[node] = msgspec.json.decode(path.read_bytes(), type=NodeInfo)
         return found
 
     def _file(self, kind: type) -> Path:
-        return self.path / ("roll.json" if kind is Roll else "end.json")
+        return self.path / ("roll.json" if kind is NodeMembership else "end.json")
 
     def _now(self) -> float:
         with tempfile.NamedTemporaryFile(dir=self.path) as file:
@@ -129,7 +129,9 @@ def current_start(run_dir: Path) -> StartFolder:
     parent = run_dir.absolute() / "allocations"
     numbers = sorted(int(each.parent.name) for each in parent.glob("[0-9]*/roll.json"))
     folders = (StartFolder(parent / str(number)) for number in reversed(numbers))
-    begun = next((each for each in folders if (roll := each.read(Roll)) and not roll.end), None)
+    begun = next(
+        (each for each in folders if (roll := each.read(NodeMembership)) and not roll.end), None
+    )
     if begun is not None and begun.lives():
         return begun
     return StartFolder(parent / str(max(numbers, default=0) + 1))

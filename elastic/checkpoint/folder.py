@@ -31,7 +31,7 @@ from everstep.elastic.checkpoint.manifest import (
     FileRecord,
     Manifest,
     NewerFormat,
-    ShareIndex,
+    ShardIndex,
     checkpoint_id,
     decode,
     file_record,
@@ -136,14 +136,14 @@ def damage_to_manifest(folder: str) -> str | None:
     return None
 
 
-class WrittenShare(NamedTuple):
+class WrittenShard(NamedTuple):
     """What the index of a share says, and the records of the share's two files."""
 
-    contents: ShareIndex
+    contents: ShardIndex
     files: tuple[FileRecord, FileRecord]
 
 
-def written_share(folder: str, share: str) -> WrittenShare:
+def written_share(folder: str, share: str) -> WrittenShard:
     """What is known of a share in a folder from its index alone.
 
     Raises DamagedCheckpoint if a file is missing, or not of its size, and OSError.
@@ -151,7 +151,7 @@ def written_share(folder: str, share: str) -> WrittenShare:
     name = index_file(share)
     try:
         data = read_file(join(folder, name))
-        index = decode(data, ShareIndex)
+        index = decode(data, ShardIndex)
         size = file_size(join(folder, share))
     except FileNotFoundError as error:
         raise DamagedCheckpoint(f"{folder}: the share {share} is missing: {error}") from None
@@ -161,7 +161,7 @@ def written_share(folder: str, share: str) -> WrittenShare:
         raise DamagedCheckpoint(
             f"{join(folder, share)} has {size} bytes, and had {index.file.size}"
         )
-    return WrittenShare(index, (index.file, file_record(name, data)))
+    return WrittenShard(index, (index.file, file_record(name, data)))
 
 
 def written_at(folder: str) -> datetime:

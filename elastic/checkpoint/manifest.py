@@ -1,7 +1,7 @@
 """The records of a checkpoint: what it holds, in which bytes of which files, with checksums.
 
 A checkpoint is a folder of files. Each slot writes one, its *share*
-(`ntp.layout.checkpoint_shards`), and beside it a `ShareIndex` that says where each region lies in
+(`ntp.layout.checkpoint_shards`), and beside it a `ShardIndex` that says where each region lies in
 it. When all shares are there, the `Manifest` is written, and only then is the folder a checkpoint.
 
 Index and manifest are JSON whose first key, ``checksum``, is that of all bytes behind it; the
@@ -26,7 +26,7 @@ from xxhash import xxh3_64_hexdigest
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import Axis
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
-from everstep.ntp.layout.model_metadata import Description
+from everstep.ntp.layout.model_metadata import ModelMetadata
 from everstep.ntp.layout.ranges import Range
 from everstep.ntp.layout.stages import copied_names, stage_chunks, stage_specs
 
@@ -149,7 +149,7 @@ def file_record(name: str, data: bytes) -> FileRecord:
     return FileRecord(name, len(data), xxh3_64_hexdigest(data))
 
 
-class RegionRecord(msgspec.Struct, frozen=True, array_like=True):
+class ChunkRecord(msgspec.Struct, frozen=True, array_like=True):
     """A part of a tensor, and the bytes of a file that hold it, saved with torch.save.
 
     ``offsets`` and ``sizes`` are those of the part in the global tensor, by dimension; ``begin``
@@ -169,11 +169,11 @@ class RegionRecord(msgspec.Struct, frozen=True, array_like=True):
         return f"{self.tensor}[{', '.join(f'{at}:{at + size}' for at, size in bounds)}]"
 
 
-class ShareIndex(msgspec.Struct, frozen=True):
+class ShardIndex(msgspec.Struct, frozen=True):
     """The file with a share, and its regions, which fill the file in this order."""
 
     file: FileRecord
-    regions: tuple[RegionRecord, ...]
+    chunks: tuple[ChunkRecord, ...] = msgspec.field(name="regions")
 
 
 class TensorRecord(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -194,7 +194,7 @@ class TensorRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         return (StateKind.MASTER,) if self.frozen else tuple(StateKind)
 
 
-class Unsettled(msgspec.Struct, frozen=True, array_like=True):
+class PendingRerunRecord(msgspec.Struct, frozen=True, array_like=True):
     """A job ended because the result of `step` is not believed, for that `kind` of reason
     (`elastic.protocol.anomalies`), and no others could repeat what these `devices` computed."""
 
@@ -228,7 +228,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     weights_digest: str | None = None
     loss_scale: tuple[int | float, ...] | None = None
     left_out: tuple[Range, ...] = ()
-    unsettled: Unsettled | None = None
+    unsettled: PendingRerunRecord | None = None
     versions: dict[str, str] = {}
     files: tuple[FileRecord, ...] = ()
     next_sample: int | msgspec.UnsetType = msgspec.UNSET
@@ -264,7 +264,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def saved_tensors(
-    model: Description, stages: int, chunks: int, sequence_parallel: bool
+    model: ModelMetadata, stages: int, chunks: int, sequence_parallel: bool
 ) -> tuple[TensorRecord, ...]:
     """The parameters of a model, each with the stage that saves it: for a tied one, the first."""
     return tuple(
@@ -294,12 +294,12 @@ def differences(saved: Sequence[TensorRecord], wanted: Sequence[TensorRecord]) -
     )
 
 
-def uncovered(tensors: Sequence[TensorRecord], regions: Iterable[RegionRecord]) -> tuple[str, ...]:
+def uncovered(tensors: Sequence[TensorRecord], chunks: Iterable[ChunkRecord]) -> tuple[str, ...]:
     """What is wrong with the regions of a checkpoint, one line for each tensor that they do not
     cover exactly once; () if nothing is."""
-    found: dict[str, list[RegionRecord]] = defaultdict(list)
-    for region in regions:
-        found[region.tensor].append(region)
+    found: dict[str, list[ChunkRecord]] = defaultdict(list)
+    for chunk in chunks:
+        found[chunk.tensor].append(chunk)
     problems: list[str] = []
     for tensor in tensors:
         for kind in tensor.kinds:
@@ -313,18 +313,18 @@ def uncovered(tensors: Sequence[TensorRecord], regions: Iterable[RegionRecord]) 
     return (*problems, *(f"{name} is no tensor of the model" for name in found))
 
 
-def _cover_once(regions: Iterable[RegionRecord], shape: tuple[int, ...]) -> bool:
+def _cover_once(chunks: Iterable[ChunkRecord], shape: tuple[int, ...]) -> bool:
     """Whether each element of a tensor is in exactly one of the regions.
 
     By inclusion and exclusion, a box is a signed sum of the orthants that begin at its corners.
     The regions add up to the tensor if all corners cancel except the origin.
     """
     corners: defaultdict[tuple[int, ...], int] = defaultdict(int)
-    for region in regions:
-        if len(region.sizes) != len(shape) or min(region.sizes) < 1:
+    for chunk in chunks:
+        if len(chunk.sizes) != len(shape) or min(chunk.sizes) < 1:
             return False
-        signed = [(region.offsets, 1)]
-        for dim, (at, size) in enumerate(zip(region.offsets, region.sizes, strict=True)):
+        signed = [(chunk.offsets, 1)]
+        for dim, (at, size) in enumerate(zip(chunk.offsets, chunk.sizes, strict=True)):
             if at + size != shape[dim]:
                 signed += [((*of[:dim], at + size, *of[dim + 1 :]), -sign) for of, sign in signed]
         for corner, sign in signed:
@@ -332,10 +332,10 @@ def _cover_once(regions: Iterable[RegionRecord], shape: tuple[int, ...]) -> bool
     return corners.pop((0,) * len(shape), 0) == 1 and not any(corners.values())
 
 
-Record = TypeVar("Record", Manifest, ShareIndex)
+Record = TypeVar("Record", Manifest, ShardIndex)
 
 
-def encode(record: Manifest | ShareIndex) -> bytes:
+def encode(record: Manifest | ShardIndex) -> bytes:
     """The bytes of a record's file."""
     return _with_checksum(msgspec.json.encode(record))
 
@@ -371,7 +371,7 @@ class _Format(msgspec.Struct):
 # Made here, as msgspec crashes where two threads are the first to decode the same type.
 _FORMATS = msgspec.json.Decoder(_Format)
 _DECODERS: Mapping[type, msgspec.json.Decoder[Any]] = {
-    kind: msgspec.json.Decoder(kind) for kind in (Manifest, ShareIndex)
+    kind: msgspec.json.Decoder(kind) for kind in (Manifest, ShardIndex)
 }
 
 

@@ -29,7 +29,7 @@ from everstep.elastic.checkpoint.manifest import (
     encode,
     index_file,
 )
-from everstep.elastic.checkpoint.node_local import Part
+from everstep.elastic.checkpoint.node_local import LocalCheckpoint
 
 
 def node_folder(node: int) -> str:
@@ -37,7 +37,7 @@ def node_folder(node: int) -> str:
     return f"node{node}"
 
 
-def seal_part(folder: str, manifest: Manifest) -> Manifest:
+def finalize_part(folder: str, manifest: Manifest) -> Manifest:
     """Write the manifest of a part, once all of its shares are in `folder`; returns it.
 
     `manifest` says what was saved; its files are filled in here. Raises DamagedCheckpoint if a
@@ -59,13 +59,13 @@ def seal_part(folder: str, manifest: Manifest) -> Manifest:
 class Listing(NamedTuple):
     """The parts in a directory, and the problems of folders that cannot be read."""
 
-    parts: tuple[Part, ...]
+    parts: tuple[LocalCheckpoint, ...]
     problems: tuple[str, ...]
 
 
 def list_parts(directory: str) -> Listing:
     """What a directory has; nothing if it does not exist. Raises OSError if it cannot be read."""
-    parts: list[Part] = []
+    parts: list[LocalCheckpoint] = []
     problems: list[str] = []
     for location in _locations(directory):
         try:
@@ -103,10 +103,10 @@ def _locations(directory: str) -> list[Path]:
         return []
 
 
-def _part(location: Path, checkpoint: CheckpointId) -> Part:
+def _part(location: Path, checkpoint: CheckpointId) -> LocalCheckpoint:
     """What a node has of a checkpoint. Raises what `read_manifest` does."""
     manifest = read_manifest(str(location / checkpoint.folder))
     folder, total = f"{location.name}/{checkpoint.folder}", len(manifest.shares())
-    return Part(
+    return LocalCheckpoint(
         checkpoint, folder, manifest.present_shares, total, manifest.size, manifest.position
     )

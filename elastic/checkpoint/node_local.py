@@ -15,7 +15,7 @@ import msgspec
 from everstep.elastic.checkpoint.manifest import CheckpointId
 
 
-class Part(msgspec.Struct, frozen=True, array_like=True):
+class LocalCheckpoint(msgspec.Struct, frozen=True, array_like=True):
     """What a node has of `checkpoint`, in `folder`, a path below the node's directory.
 
     `shares` are the names of their files, and `total` counts those of the whole checkpoint. `size`
@@ -30,7 +30,7 @@ class Part(msgspec.Struct, frozen=True, array_like=True):
     next_sample: int | None = None
 
 
-class Source(msgspec.Struct, frozen=True, array_like=True):
+class CheckpointSource(msgspec.Struct, frozen=True, array_like=True):
     """Where `shares` can be read: in the `folder` that the agent at `address` serves
     (`elastic.checkpoint.served_files`)."""
 
@@ -39,7 +39,7 @@ class Source(msgspec.Struct, frozen=True, array_like=True):
     shares: tuple[str, ...]
 
 
-def whole_checkpoints(parts: Iterable[Part]) -> frozenset[CheckpointId]:
+def whole_checkpoints(parts: Iterable[LocalCheckpoint]) -> frozenset[CheckpointId]:
     """The checkpoints of which these parts have all shares."""
     shares: defaultdict[tuple[CheckpointId, int], set[str]] = defaultdict(set)
     for part in parts:
@@ -47,13 +47,15 @@ def whole_checkpoints(parts: Iterable[Part]) -> frozenset[CheckpointId]:
     return frozenset(each for (each, total), names in shares.items() if len(names) == total)
 
 
-def sources(parts: Mapping[str, Iterable[Part]], checkpoint: CheckpointId) -> tuple[Source, ...]:
+def sources(
+    parts: Mapping[str, Iterable[LocalCheckpoint]], checkpoint: CheckpointId
+) -> tuple[CheckpointSource, ...]:
     """Where each share of a checkpoint can be read; `parts` are those of each agent's address."""
     known: set[str] = set()
-    found: list[Source] = []
+    found: list[CheckpointSource] = []
     for address, held in parts.items():
         for part in held:
             if part.checkpoint == checkpoint and (new := set(part.shares) - known):
                 known |= new
-                found.append(Source(address, part.folder, tuple(sorted(new))))
+                found.append(CheckpointSource(address, part.folder, tuple(sorted(new))))
     return tuple(found)

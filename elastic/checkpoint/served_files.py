@@ -22,7 +22,7 @@ import msgspec
 
 from everstep.elastic.checkpoint.folder import Checkpoint, join, read_manifest
 from everstep.elastic.checkpoint.manifest import CheckpointId, index_file
-from everstep.elastic.checkpoint.node_local import Source
+from everstep.elastic.checkpoint.node_local import CheckpointSource
 from everstep.elastic.wire.client import MessageConnection
 from everstep.elastic.wire.server import MessageServer
 
@@ -94,7 +94,10 @@ def open_served(address: str, path: str, timeout_seconds: float, token: str) -> 
 
 
 def served_checkpoint(
-    checkpoint: CheckpointId, sources: Sequence[Source], timeout_seconds: float, token: str
+    checkpoint: CheckpointId,
+    sources: Sequence[CheckpointSource],
+    timeout_seconds: float,
+    token: str,
 ) -> Checkpoint:
     """A checkpoint whose shares are at these sources.
 

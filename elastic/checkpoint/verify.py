@@ -13,12 +13,12 @@ from everstep.elastic.checkpoint.folder import join, open_file, read_file, read_
 from everstep.elastic.checkpoint.manifest import (
     MANIFEST,
     CheckpointId,
+    ChunkRecord,
     DamagedCheckpoint,
     FileRecord,
     Manifest,
     NewerFormat,
-    RegionRecord,
-    ShareIndex,
+    ShardIndex,
     decode,
     index_file,
 )
@@ -28,16 +28,16 @@ CHUNK_BYTES = 4 << 20
 
 @dataclass(frozen=True, slots=True)
 class Damage:
-    """What is wrong in a file of a checkpoint; `region` is the part of a tensor that it hits."""
+    """What is wrong in a file of a checkpoint; `chunk` is the part of a tensor that it hits."""
 
     checkpoint: CheckpointId
     file: str
-    region: RegionRecord | None
+    chunk: ChunkRecord | None
     problem: str
 
     def __str__(self) -> str:
-        region = f"region {self.region}: " if self.region else ""
-        return f"{self.checkpoint.folder}/{self.file}: {region}{self.problem}"
+        chunk = f"region {self.chunk}: " if self.chunk else ""
+        return f"{self.checkpoint.folder}/{self.file}: {chunk}{self.problem}"
 
 
 def verify(location: str, checkpoint: CheckpointId) -> tuple[Damage, ...] | None:
@@ -62,17 +62,17 @@ def verify(location: str, checkpoint: CheckpointId) -> tuple[Damage, ...] | None
 
 def _damages(checkpoint: CheckpointId, folder: str, manifest: Manifest) -> Iterator[Damage]:
     indexes = {index_file(share): share for share in manifest.shares()}
-    regions: dict[str, tuple[RegionRecord, ...]] = {}
+    chunks: dict[str, tuple[ChunkRecord, ...]] = {}
     # Indexes come first: they say which tensor a damage to a share hits.
     for file in sorted(manifest.files, key=lambda file: file.name not in indexes):
         path = join(folder, file.name)
         try:
             with open_file(path) as opened:
-                for region, problem in compare(opened, file, regions.get(file.name, ())):
-                    yield Damage(checkpoint, file.name, region, problem)
+                for chunk, problem in compare(opened, file, chunks.get(file.name, ())):
+                    yield Damage(checkpoint, file.name, chunk, problem)
             if file.name in indexes:
                 with suppress(DamagedCheckpoint):  # Found above, by its checksum.
-                    regions[indexes[file.name]] = decode(read_file(path), ShareIndex).regions
+                    chunks[indexes[file.name]] = decode(read_file(path), ShardIndex).chunks
         except FileNotFoundError:
             yield Damage(checkpoint, file.name, None, "it is missing")
         except OSError as error:
@@ -80,24 +80,24 @@ def _damages(checkpoint: CheckpointId, folder: str, manifest: Manifest) -> Itera
 
 
 def compare(
-    opened: BinaryIO, file: FileRecord, regions: tuple[RegionRecord, ...]
-) -> Iterator[tuple[RegionRecord | None, str]]:
+    opened: BinaryIO, file: FileRecord, chunks: tuple[ChunkRecord, ...]
+) -> Iterator[tuple[ChunkRecord | None, str]]:
     """What is wrong with a file, and in which of its regions, as far as they are known."""
     whole = xxh3_64()
     size = 0
     located = False
-    for region in regions:
-        data = opened.read(region.length)
+    for chunk in chunks:
+        data = opened.read(chunk.length)
         whole.update(data)
         size += len(data)
-        if len(data) < region.length:
-            problem = f"{len(data)} of its {region.length} bytes are there"
-        elif (checksum := xxh3_64_hexdigest(data)) != region.checksum:
-            problem = f"its checksum is {checksum}, and was {region.checksum}"
+        if len(data) < chunk.length:
+            problem = f"{len(data)} of its {chunk.length} bytes are there"
+        elif (checksum := xxh3_64_hexdigest(data)) != chunk.checksum:
+            problem = f"its checksum is {checksum}, and was {chunk.checksum}"
         else:
             continue
         located = True
-        yield region, problem
+        yield chunk, problem
     while data := opened.read(CHUNK_BYTES):
         whole.update(data)
         size += len(data)

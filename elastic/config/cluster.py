@@ -131,7 +131,7 @@ class ParallelConfig(Settings):
         return self.expert > self.tensor
 
     @property
-    def team(self) -> int:
+    def ep_group(self) -> int:
         """Replicas that exchange tokens within a step."""
         return self.expert // self.tensor if self.shares_experts else self.context
 

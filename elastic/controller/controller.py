@@ -56,6 +56,7 @@ from everstep.elastic.protocol.messages import (
     Failed,
     FaultFired,
     Fence,
+    Finalized,
     ForkServerLost,
     ForkServerReady,
     GuestsRefused,
@@ -71,8 +72,7 @@ from everstep.elastic.protocol.messages import (
     ScaleRequested,
     ScriptEnded,
     ScriptRaised,
-    Sealed,
-    ShareWritten,
+    ShardWritten,
     SignsDropped,
     SnapshotDamaged,
     SnapshotInterval,
@@ -281,7 +281,7 @@ class Controller:
         """Record commits, saves, stalls, and how a script ended."""
         job = self._job
         result: list[Effect] = []
-        job.slow.brakes[event.node], plan = event.brakes, job.plan
+        job.slow.throttle_reasons[event.node], plan = event.throttle_reasons, job.plan
         for note in event.reports:
             match note:
                 case StepDone() if note.generation >= job.history_since:
@@ -308,7 +308,7 @@ class Controller:
                 case ProfileProgress():
                     self._profiles.record(note, now)
                     result.append(journal_entries.profile_entry(note))
-                case ShareWritten() | Sealed() | SaveFailed() | SaveSkipped():
+                case ShardWritten() | Finalized() | SaveFailed() | SaveSkipped():
                     result += job.tiers.record(note, now)
                     result += job.clean_after(note)
                 case CheckpointRefused():
@@ -440,7 +440,11 @@ class Controller:
         """Announce as while adopting, or if a better plan is possible; ask for a due save."""
         job = self._job
         result = self._check_waits(job.commits.behind, now)
-        by_choice = self._draining.improve, self._draining.relieve, self._draining.end_before_drain
+        by_choice = (
+            self._draining.improve,
+            self._draining.mitigate_stragglers,
+            self._draining.end_before_drain,
+        )
         tuning = self._tuning.gather, self._calibrate, self._updates.advance
         for check in (self._draining.rescale, *by_choice, *tuning, job.save_if_due):
             result = result if self._job.phases.is_interrupted else result + check(now)

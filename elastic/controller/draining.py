@@ -85,7 +85,7 @@ class Draining:
                 effects += self.improve(now)
         return effects if job.phases.is_interrupted else effects + job.scaling.settle()
 
-    def relieve(self, now: float) -> list[Effect]:
+    def mitigate_stragglers(self, now: float) -> list[Effect]:
         """Announce the next generation if the job is faster without slow devices, or with other
         shares of the batch."""
         job, plan, slow = self._job, self._job.plan, self._job.slow

@@ -12,7 +12,7 @@ import math
 from dataclasses import dataclass
 
 from everstep.elastic.controller.events import Effect, Finish, JournalEntry, Send
-from everstep.elastic.controller.phases import Move, Phases
+from everstep.elastic.controller.phases import Phases, Transition
 from everstep.elastic.controller.saves import Saves
 from everstep.elastic.protocol.messages import Stop
 
@@ -91,5 +91,5 @@ class Ending:
 
 def end(phases: Phases, outcome: str, reason: str) -> list[Effect]:
     """End the job."""
-    phases.move(Move.COMPLETE if outcome == "completed" else Move.HALT)
+    phases.move(Transition.COMPLETE if outcome == "completed" else Transition.HALT)
     return [Send(Stop(reason, outcome)), Finish(outcome, reason)]

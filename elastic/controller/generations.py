@@ -16,8 +16,8 @@ from msgspec.structs import replace
 from everstep.elastic.checkpoint.manifest import (
     INITIAL,
     CheckpointId,
+    PendingRerunRecord,
     Tier,
-    Unsettled,
 )
 from everstep.elastic.checkpoint.node_local import sources
 from everstep.elastic.config.checkpoint import CheckpointConfig
@@ -39,8 +39,8 @@ from everstep.elastic.controller.journal_entries import (
     restored_entry,
 )
 from everstep.elastic.controller.membership import Membership
-from everstep.elastic.controller.pending_reruns import Doubts
-from everstep.elastic.controller.phases import Move, Phases
+from everstep.elastic.controller.pending_reruns import PendingReruns
+from everstep.elastic.controller.phases import Phases, Transition
 from everstep.elastic.controller.quiescence import Quiescence
 from everstep.elastic.controller.same_error import SameError
 from everstep.elastic.controller.scaling import Scaling
@@ -72,11 +72,11 @@ from everstep.elastic.protocol.messages import (
     SaveFailed,
     SaveReport,
     SaveRequested,
-    ShareWritten,
+    ShardWritten,
     WholePlan,
     WorkerStatus,
 )
-from everstep.elastic.protocol.plan import Doubt, NoPlan, Plan
+from everstep.elastic.protocol.plan import NoPlan, PendingRerun, Plan
 from everstep.elastic.protocol.plan_history import KEPT_PLANS, newest_return, publication
 from everstep.elastic.protocol.topology import Member
 from everstep.health.classify import NodeGone, classify
@@ -130,7 +130,7 @@ class Job:
         self.skipped = SkippedUpdates()
         self.same_error = SameError(shape.workers, self.scaling.nodes_at_start)
         self.anomalies = Anomalies(reruns)
-        self.doubts = Doubts(shape, plan)
+        self.pending_reruns = PendingReruns(shape, plan)
         self.quarantine = DeviceQuarantine(limits)
         self._incidents: set[Incident] = set()
         self._checkpoints = checkpoints
@@ -230,12 +230,12 @@ class Job:
             return [hang_entry(hang, self.step_in_flight())] if hang and not known else []
         self.stalls.watch(0)
         entry = JournalEntry("stalled", {"generation": max(self.plans), "reason": cause})
-        return [entry, *self.announce(cause, True, now, ask_agents=True, sever_all=True)]
+        return [entry, *self.announce(cause, True, now, ask_agents=True, abort_all=True)]
 
     def _reported(self, plan: Plan) -> int:
         """The last step that a live worker committed, if `plan` begins before its end; that of any
         worker, if the plan goes back to a checkpoint."""
-        if self.commits.newest < plan.resume_step or plan.goes_back:
+        if self.commits.newest < plan.resume_step or plan.rolls_back:
             return self.commits.newest
         alive, steps = self.members.alive(), self.commits.steps
         return max((steps[member] for member in alive & steps.keys()), default=-1)
@@ -247,14 +247,14 @@ class Job:
         now: float,
         *,
         ask_agents: bool = False,
-        sever_all: bool = False,
+        abort_all: bool = False,
         gathers: bool = False,
     ) -> list[Effect]:
         """Begin the next generation: all involved workers that are alive stop. If none has to, the
         generation is planned at once.
 
         `ask_agents`: it is not known which worker is gone, so all agents are asked to answer.
-        `sever_all`: nor which group is at fault, so no group is kept. `gathers`: its plan is to
+        `abort_all`: nor which group is at fault, so no group is kept. `gathers`: its plan is to
         gather the damage.
         """
         self.generation += 1
@@ -266,12 +266,12 @@ class Job:
         if self._announced is not None:
             # Not every agent may have received the announcement that this one replaces.
             ask_agents |= self._announced.ask_agents
-            sever_all |= self._announced.sever_all
+            abort_all |= self._announced.abort_all
         reason = f"{cause}: {'stop at once' if urgent else 'stop after the step in flight'}"
         lost = tuple(sorted(self.involved() - self.members.alive()))
-        quiesce = Quiesce(self.generation, urgent, lost, reason, ask_agents, sever_all)
+        quiesce = Quiesce(self.generation, urgent, lost, reason, ask_agents, abort_all)
         entry = self.quiesce(quiesce, now)
-        self.phases.move(Move.ANNOUNCE)
+        self.phases.move(Transition.ANNOUNCE)
         return [*reverted, Send(quiesce), entry, *self.plan_if_quiesced(now)]
 
     def _exhausted(self, cause: str, urgent: bool) -> str | None:
@@ -326,7 +326,7 @@ class Job:
         """
         if not self.plans:
             if self.members.may_grow:
-                has_workers = self.members.complete and not self.doubts.devices
+                has_workers = self.members.complete and not self.pending_reruns.devices
             else:
                 has_workers = self._staying() >= len(self.members.homes)
             is_due = has_workers and self.saves.is_listed
@@ -410,7 +410,7 @@ class Job:
             if not self.quiescence.is_late(now):
                 return []
             return self.halt(f"{plan.reason}, as far as is known: {self.saves.location_fails}", now)
-        if plan.goes_back and (waits := self._await_disks(plan.resume_step, now)) is not None:
+        if plan.rolls_back and (waits := self._await_disks(plan.resume_step, now)) is not None:
             return waits
         if plan.checkpoint is not None and plan.checkpoint == self.tiers.newest_on_disks():
             plan = replace(plan, sources=sources(self.members.parts, plan.checkpoint))
@@ -422,7 +422,7 @@ class Job:
         self._short_since, self.planned_at = None, now
         cause = self._announced.reason.rpartition(": ")[0] if self._announced else ""
         plan, updated = self.updates.hand_to(plan, self.with_first_failure(cause))
-        plan = self.scaling.hand_to(self.doubts.hand_to(plan, self.members.workers()))
+        plan = self.scaling.hand_to(self.pending_reruns.hand_to(plan, self.members.workers()))
         published, before = publication(self.plans, plan), self.plan
         lost_steps = max(0, self._reported(plan) + 1 - plan.resume_step)
         self.plans[self.generation] = plan
@@ -437,21 +437,23 @@ class Job:
         for member in (took_part - self.placed).union(plan.newcomers):
             held.pop(member, None)
         self.commits = Commits(self.placed, held, self._last_step, plan.resume_step - 1)
-        if plan.goes_back:
+        if plan.rolls_back:
             self.history_since = plan.generation
-            self.skipped.take_back(plan.resume_step)
-            self.tiers.take_back(plan.generation, plan.resume_step)
+            self.skipped.discard_steps(plan.resume_step)
+            self.tiers.discard_steps(plan.generation, plan.resume_step)
             self._go_on_after(plan.resume_step - 1)
         self.tiers.follow(self.plans, self.placed)
         entries = plan_entries(plan, before, self.shape.sizes, answers, lost_steps)
-        self.phases.move(Move.PLAN)
+        self.phases.move(Transition.PLAN)
         return [Send(published), *entries, *updated]
 
     def situation(self, now: float) -> Situation:
         degraded = self.members.degraded() | self.scaling.vacated
         asked = self.members.asked_to_leave().union(self.slow.left_out)
-        leaving = self.members.leaving() | self.doubts.devices
-        checkpoint = self.doubts.rollback[0] if self.doubts.rollback else self.tiers.newest()
+        leaving = self.members.leaving() | self.pending_reruns.devices
+        checkpoint = (
+            self.pending_reruns.rollback[0] if self.pending_reruns.rollback else self.tiers.newest()
+        )
         return Situation(
             generation=self.generation,
             workers=self.members.workers(),
@@ -467,8 +469,8 @@ class Job:
             checkpoint=checkpoint,
             checkpoint_sample=self.tiers.next_sample(checkpoint),
             gathers=self._gathers,
-            left_out=self.doubts.left_out,
-            rollback=self.doubts.rollback[1] if self.doubts.rollback else None,
+            left_out=self.pending_reruns.left_out,
+            rollback=self.pending_reruns.rollback[1] if self.pending_reruns.rollback else None,
             silent=self.quiescence.lost,
             idle=self.members.idle,
         )
@@ -539,7 +541,7 @@ class Job:
         result: list[Effect] = []
         for part, done_at in self.adoption.record_phase(done):
             fields = {"generation": done.generation, "phase": part, "done_at": done_at}
-            self.phases.move(Move(part))
+            self.phases.move(Transition(part))
             result.append(JournalEntry("phase_done", fields))
             if part is RecoveryPhase.REBUILD:
                 self.watch_stalls()
@@ -551,7 +553,7 @@ class Job:
                 # The answers are not needed any more, and to free so many takes its time.
                 self.quiescence = Quiescence((), 0.0, 0.0)
                 result.append(JournalEntry("running", {"generation": done.generation}))
-                if self.plan and self.plan.goes_back:
+                if self.plan and self.plan.rolls_back:
                     result.append(restored_entry(self.plan))
                 for saves in self.tiers.values():
                     result += saves.run()
@@ -567,7 +569,7 @@ class Job:
 
     def clean_after(self, report: SaveReport) -> list[Effect]:
         """Have removed what is left of a save that was given up, if `report` is the last of it."""
-        if not isinstance(report, ShareWritten | SaveFailed):
+        if not isinstance(report, ShardWritten | SaveFailed):
             return []
         if self.ending is not None or report.checkpoint.step == self.shape.steps - 1:
             # The step behind which a job ends is saved again.
@@ -647,7 +649,9 @@ class Job:
             return result
         cause = f"{describe(anomaly)}: {anomaly.reason}"
         if anomaly.is_open:
-            self.doubts.open = Doubt(anomaly.step, anomaly.kind, anomaly.suspects, has_moved=False)
+            self.pending_reruns.open = PendingRerun(
+                anomaly.step, anomaly.kind, anomaly.suspects, has_moved=False
+            )
         if anomaly.remedy is Remedy.REPAIR:
             self._unsound = anomaly.suspects
         if anomaly.is_open or anomaly.remedy is Remedy.REPAIR:
@@ -662,7 +666,7 @@ class Job:
         outcome = "resume_to_disambiguate" if undecided else "failed_on_result_validation"
         if undecided:
             devices = tuple(member.device for member in anomaly.suspects)
-            self.saves.unsettled = Unsettled(anomaly.step, anomaly.kind, devices)
+            self.saves.unsettled = PendingRerunRecord(anomaly.step, anomaly.kind, devices)
         return result + self._stop_behind(anomaly.step - 1, outcome, cause, now)
 
     def _roll_back(self, anomaly: Anomaly, cause: str, now: float) -> list[Effect]:
@@ -680,7 +684,7 @@ class Job:
                 now,
             )
         checkpoint = self.saves.newest_before(anomaly.sound_before) or INITIAL
-        entries = self.doubts.roll_back(
+        entries = self.pending_reruns.roll_back(
             checkpoint, anomaly, cause, self._harmful(checkpoint, anomaly)
         )
         return entries + self.announce(cause, True, now)

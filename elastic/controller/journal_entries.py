@@ -33,7 +33,7 @@ from everstep.elastic.protocol.messages import (
 )
 from everstep.elastic.protocol.plan import Plan, changed_places
 from everstep.elastic.protocol.profiles import ProfileProgress
-from everstep.elastic.protocol.session import Standing
+from everstep.elastic.protocol.session import StepProgress
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import FailureEvent, FaultKind
 from everstep.health.hangs import Hang
@@ -263,7 +263,7 @@ def plan_entry(
     `redone_samples` the other samples of a step that had begun. `slots` has the slots that differ
     from those of the plan `before`; a slot that is vacant now has no member.
     """
-    kept = plan.salvage.kept_samples if plan.salvage else 0
+    kept = plan.kept_gradients.kept_samples if plan.kept_gradients else 0
     moved = list(zip(plan.moves_of_stages, sizes, strict=True))
     return JournalEntry(
         "plan",
@@ -304,7 +304,7 @@ def plan_entry(
             "digest": plan.digest,
             **({"full_replicas": plan.full_replicas} if plan.full_replicas else {}),
             **({"holders": plan.holders} if plan.holders else {}),
-            **_teams(plan),
+            **_ep_groups(plan),
             **_snapshots(plan),
         },
     )
@@ -339,17 +339,22 @@ def guests_of(plan: Plan) -> list[dict[str, Any]]:
     ]
 
 
-def _teams(plan: Plan) -> dict[str, object]:
+def _ep_groups(plan: Plan) -> dict[str, object]:
     """The active slots of each team in a stage, and how many a whole one has."""
-    if (teams := plan.teams) is None:
+    if (ep_groups := plan.ep_groups) is None:
         return {}
-    members = (plan.by_team.get(team, ()) for team in range(teams.replicas // teams.size))
-    active = [sum(each.degree for each in team) for team in members]
+    members = (
+        plan.by_ep_group.get(ep_group, ())
+        for ep_group in range(ep_groups.replicas // ep_groups.size)
+    )
+    active = [sum(each.degree for each in ep_group) for ep_group in members]
     # Below its largest size, the job does not lack the teams that it has no room for.
-    empty = [team for team, slots in enumerate(active) if not slots]
-    for team in empty[::-1][: len(active) - (plan.full_replicas or teams.replicas) // teams.size]:
-        del active[team]
-    return {"teams": active, "team_slots": teams.size * plan.layout.tp_base}
+    empty = [ep_group for ep_group, slots in enumerate(active) if not slots]
+    for ep_group in empty[::-1][
+        : len(active) - (plan.full_replicas or ep_groups.replicas) // ep_groups.size
+    ]:
+        del active[ep_group]
+    return {"teams": active, "team_slots": ep_groups.size * plan.layout.tp_base}
 
 
 def _moved_experts(plan: Plan, sizes: Sequence[AtomSizes]) -> int:
@@ -386,25 +391,25 @@ def _without_groups(plan: Plan, before: Plan, answers: Answers) -> Iterator[str]
     if not kinds:
         return
     old, kept = before.rows, set(plan.kept_replicas)
-    hurt = {plan.team_of(n) for n in {*old, *plan.rows} if old.get(n) != plan.rows.get(n)}
-    rebuilt = {n for n in plan.rows if n not in kept and plan.team_of(n) not in hurt}
+    hurt = {plan.ep_group_of(n) for n in {*old, *plan.rows} if old.get(n) != plan.rows.get(n)}
+    rebuilt = {n for n in plan.rows if n not in kept and plan.ep_group_of(n) not in hurt}
     for alike in kinds:
         for each in alike:
-            if each.standing is not None and each.standing.slot.replica in rebuilt:
-                yield f"{each.member} {_where(each.standing)}"
+            if each.step_progress is not None and each.step_progress.slot.replica in rebuilt:
+                yield f"{each.member} {_where(each.step_progress)}"
                 break
 
 
-def _where(standing: Standing) -> str:
+def _where(step_progress: StepProgress) -> str:
     """Where a worker stopped."""
-    if standing.pending_generation:
-        return f"in the barrier of generation {standing.pending_generation}"
-    if standing.prepared > standing.committed:
-        voted = "after" if standing.voted == standing.prepared else "in"
-        return f"{voted} the vote of step {standing.prepared}"
-    if standing.begun > standing.committed:
-        return f"before the vote of step {standing.begun}"
-    return f"before step {standing.committed + 1}"
+    if step_progress.pending_generation:
+        return f"in the barrier of generation {step_progress.pending_generation}"
+    if step_progress.prepared > step_progress.committed:
+        voted = "after" if step_progress.voted == step_progress.prepared else "in"
+        return f"{voted} the vote of step {step_progress.prepared}"
+    if step_progress.begun > step_progress.committed:
+        return f"before the vote of step {step_progress.begun}"
+    return f"before step {step_progress.committed + 1}"
 
 
 def _changed_slots(plan: Plan, before: Plan | None) -> dict[str, str | None]:

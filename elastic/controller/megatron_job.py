@@ -58,7 +58,7 @@ from everstep.elastic.protocol.messages import (
     SnapshotWritten,
     WorkerStatus,
 )
-from everstep.elastic.protocol.plan import Doubt, NoPlan, Plan
+from everstep.elastic.protocol.plan import NoPlan, PendingRerun, Plan
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import FaultKind
@@ -67,7 +67,7 @@ from everstep.health.hangs import Cause
 
 GUEST_ATTEMPTS = 3
 """So many generations in a row with guests may fail before they commit a step."""
-IN_DOUBT = "a step with a doubtful result is repeated, and guests do not run Megatron's checks"
+RERUN_PENDING = "a step with a doubtful result is repeated, and guests do not run Megatron's checks"
 
 
 class MegatronJob(Job):
@@ -84,7 +84,7 @@ class MegatronJob(Job):
         saves = MegatronSaves(checkpoints, rules, self.shape.workers, now)
         self.saves = self.tiers[Tier.SHARED] = saves
         for plan in self.plans.values():
-            saves.take_back(plan.generation, plan.resume_step)
+            saves.discard_steps(plan.generation, plan.resume_step)
         self._errors = ScriptErrors()
         self._states = MegatronStates(self, saves, checkpoints)
         self._end = MegatronEnding(self, self._states, self._errors, checkpoints)
@@ -94,7 +94,7 @@ class MegatronJob(Job):
         self._has_loaded = any(plan.resume_step > rules.first_step for plan in self.plans.values())
         self._restart_for: str | None = None
         """Why the ranks of the newest plan have stopped, if no worker failed."""
-        self._doubt_is_open = False
+        self._pending_rerun_is_open = False
 
     @property
     def committed(self) -> int:
@@ -176,7 +176,9 @@ class MegatronJob(Job):
         if anomaly.remedy is Remedy.REDO:
             # After a transient error the same GPUs take the step again.
             suspects = anomaly.suspects if anomaly.is_open else ()
-            self.doubts.open = Doubt(anomaly.step, anomaly.kind, suspects, has_moved=False)
+            self.pending_reruns.open = PendingRerun(
+                anomaly.step, anomaly.kind, suspects, has_moved=False
+            )
             self._restart_for = cause
         elif anomaly.remedy is Remedy.ROLLBACK:
             self._states.rollback, self._restart_for = (anomaly.sound_before, cause), cause
@@ -217,16 +219,18 @@ class MegatronJob(Job):
         for status in statuses:
             if RecoveryPhase.RESHARD in status.phases and not self._is_guest(status.member):
                 self._has_loaded = True
-            if not self.saves.is_taken_back(status.committed_in, status.committed):
+            if not self.saves.is_discarded(status.committed_in, status.committed):
                 self._states.committed_before = max(self._states.committed_before, status.committed)
-            if status.sealed is not None:
-                result += self.saves.record(status.sealed, now)
+            if status.finalized is not None:
+                result += self.saves.record(status.finalized, now)
             if status.script is not None:
                 result += self.record_script_report(status.script, now)
             if status.anomaly is not None and status.anomaly.generation == max(self.plans):
                 result += self.record_anomaly(status.anomaly, now)
-        doubt = self.plans[max(self.plans)].doubt
-        self._doubt_is_open = doubt is not None and self.committed < doubt.step
+        pending_rerun = self.plans[max(self.plans)].pending_rerun
+        self._pending_rerun_is_open = (
+            pending_rerun is not None and self.committed < pending_rerun.step
+        )
         return result
 
     def complete_if_done(self, now: float) -> list[Effect]:
@@ -246,9 +250,13 @@ class MegatronJob(Job):
         plan = self.plan
         if plan is None or self.committed < plan.resume_step:
             return []
-        if self._doubt_is_open and plan.doubt and self.committed >= plan.doubt.step:
+        if (
+            self._pending_rerun_is_open
+            and plan.pending_rerun
+            and self.committed >= plan.pending_rerun.step
+        ):
             # Suspects that were not fenced meanwhile may take a place again.
-            self._doubt_is_open = False
+            self._pending_rerun_is_open = False
             self.members.changes += 1
         result: list[Effect] = []
         for device, error in self._errors.stayed_behind(self.committed):
@@ -281,10 +289,16 @@ class MegatronJob(Job):
 
     def situation(self, now: float) -> Situation:
         situation, plan = super().situation(now), self.plan
-        doubt = plan.doubt if plan and self._doubt_is_open else None
-        doubted = {each.device for each in doubt.suspects} if doubt and doubt.has_moved else set()
+        pending_rerun = plan.pending_rerun if plan and self._pending_rerun_is_open else None
+        doubted = (
+            {each.device for each in pending_rerun.suspects}
+            if pending_rerun and pending_rerun.has_moved
+            else set()
+        )
         leaving = situation.leaving | doubted
-        is_in_doubt = self.doubts.devices or (doubt and (doubt.suspects or doubt.has_moved))
+        is_rerun_pending = self.pending_reruns.devices or (
+            pending_rerun and (pending_rerun.suspects or pending_rerun.has_moved)
+        )
         # A device on which the script raised gives way to a spare, and to nothing else.
         suspects = self._errors.suspects - leaving
         return dataclasses.replace(
@@ -293,7 +307,7 @@ class MegatronJob(Job):
             degraded=(situation.degraded - doubted) | suspects,
             rollback=self._states.rollback[1] if self._states.rollback else None,
             guests_refused=self._refusal.reason,
-            guests_paused=IN_DOUBT if is_in_doubt else "",
+            guests_paused=RERUN_PENDING if is_rerun_pending else "",
         )
 
     def nodes_in_use(self) -> frozenset[int]:
@@ -334,7 +348,7 @@ class MegatronJob(Job):
         if ends := self._end.if_script_ended():
             return result + ends
         holding = self.quiescence.snapshots.keys() & self.members.agents.keys()
-        result += self.saves.seal_last(now) + self._states.writes.check(holding, now)
+        result += self.saves.finalize_last(now) + self._states.writes.check(holding, now)
         if self._states.writes.is_under_way:
             # New ranks could reuse the memory that is being written.
             return result
@@ -374,12 +388,16 @@ class MegatronJob(Job):
 
     def _publish(self, plan: Plan, now: float) -> list[Effect]:
         before, committed = self.plan, min(self.committed, plan.resume_step - 1)
-        doubt = before.doubt if before and self._doubt_is_open else None
-        if self.doubts.open is None and doubt is not None and doubt.step >= plan.resume_step:
-            self.doubts.open = doubt
-        self._doubt_is_open = self.doubts.open is not None
+        pending_rerun = before.pending_rerun if before and self._pending_rerun_is_open else None
+        if (
+            self.pending_reruns.open is None
+            and pending_rerun is not None
+            and pending_rerun.step >= plan.resume_step
+        ):
+            self.pending_reruns.open = pending_rerun
+        self._pending_rerun_is_open = self.pending_reruns.open is not None
         result = super()._publish(self.guest_calibration.hand_to(plan), now)
-        self.saves.take_back(plan.generation, plan.resume_step)
+        self.saves.discard_steps(plan.generation, plan.resume_step)
         self._states.committed_before = committed
         self._restart_for = self._states.rollback = None
         self._replacements = Replacements(self)

@@ -17,7 +17,7 @@ from everstep.elastic.controller.journal_entries import EntryId
 from everstep.elastic.controller.save_interval import LONGEST_SECONDS
 from everstep.elastic.controller.saves import Saves
 from everstep.elastic.planning.job_shape import MegatronRules
-from everstep.elastic.protocol.messages import Sealed, StepDone
+from everstep.elastic.protocol.messages import Finalized, StepDone
 
 
 def journaled_checkpoints(journaled: Collection[EntryId]) -> list[CheckpointId]:
@@ -49,7 +49,7 @@ class MegatronSaves(Saves):
         super().__init__(settings, workers, now)
         self.is_listed = True
         self._rules = rules
-        self._unsealed: Sealed | None = None
+        self._unfinalized: Finalized | None = None
 
     @property
     def newest(self) -> CheckpointId | None:
@@ -64,9 +64,9 @@ class MegatronSaves(Saves):
         """Whether there is a checkpoint of a step after `after`."""
         return any(each.step > after for each in self._usable)
 
-    def is_taken_back(self, generation: int, step: int) -> bool:
+    def is_discarded(self, generation: int, step: int) -> bool:
         """Whether a later generation took `step` again, which voids what this one kept of it."""
-        return any(generation < later and step >= first for later, first in self._taken_back)
+        return any(generation < later and step >= first for later, first in self._discarded_steps)
 
     def recall(self, journaled: Collection[EntryId]) -> None:
         """Learn the checkpoints that the journal, the plans and the launcher name.
@@ -96,15 +96,15 @@ class MegatronSaves(Saves):
     def record_step(self, report: StepDone, now: float) -> None:
         """A step is committed. Megatron decides by itself whether it saves that step."""
         self._interval.record_step(report)
-        self._unsealed = report.sealed or self._unsealed
+        self._unfinalized = report.finalized or self._unfinalized
 
-    def seal_last(self, now: float) -> list[Effect]:
+    def finalize_last(self, now: float) -> list[Effect]:
         """All ranks have stopped. If rank 0 did so between the reports of a step and of its
         checkpoint, that may be all that has the step."""
-        sealed, self._unsealed = self._unsealed, None
-        if sealed is None or self.is_taken_back(*reversed(sealed.checkpoint)):
+        finalized, self._unfinalized = self._unfinalized, None
+        if finalized is None or self.is_discarded(*reversed(finalized.checkpoint)):
             return []
-        return self.record(sealed, now)
+        return self.record(finalized, now)
 
     def _clean(self, before: CheckpointId | None = None) -> list[Effect]:
         return []

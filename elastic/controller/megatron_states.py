@@ -61,7 +61,7 @@ class MegatronStates:
             for each in (*in_memory, *self.writes.states())
             if each.snapshot is not None
             and (each.folder or each.snapshot.generation in job.plans)
-            and not self._saves.is_taken_back(*each.snapshot)
+            and not self._saves.is_discarded(*each.snapshot)
             and not self._is_refused(each.snapshot)
         ]
         sound_before = self.rollback[0] if self.rollback else sys.maxsize

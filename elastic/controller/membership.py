@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Set
 from types import MappingProxyType
 
-from everstep.elastic.checkpoint.node_local import Part
+from everstep.elastic.checkpoint.node_local import LocalCheckpoint
 from everstep.elastic.protocol.messages import AgentRecord
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
@@ -193,7 +193,7 @@ class Membership:
         return sorted(self._missing | (self._preferred & self.leaving()))
 
     @property
-    def parts(self) -> Mapping[str, tuple[Part, ...]]:
+    def parts(self) -> Mapping[str, tuple[LocalCheckpoint, ...]]:
         """What the nodes' disks have of checkpoints, by the address where that can be read."""
         return {agent.files: agent.parts for agent in self._agents.values() if agent.parts}
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from everstep.elastic.checkpoint.manifest import (
     CheckpointId,
-    Unsettled,
+    PendingRerunRecord,
 )
 from everstep.elastic.controller.events import Effect, JournalEntry
 from everstep.elastic.planning.job_shape import JobShape
@@ -21,13 +21,13 @@ from everstep.elastic.protocol.data_order import data_step, merged
 from everstep.elastic.protocol.messages import (
     Anomaly,
 )
-from everstep.elastic.protocol.plan import Doubt, Plan
+from everstep.elastic.protocol.plan import PendingRerun, Plan
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.ranges import Range
 
 
-class Doubts:
+class PendingReruns:
     """The doubt that is `open`, where the next plan goes back to and why (`rollback`), and the data
     that no step takes (`left_out`). `plan` is the newest one."""
 
@@ -61,21 +61,21 @@ class Doubts:
         the plan uses them. Nothing is asked of the plan after it."""
         if self.open is not None:
             devices = self.devices
-            doubt = dataclasses.replace(
+            pending_rerun = dataclasses.replace(
                 self.open,
                 suspects=tuple(workers[each] for each in sorted(devices) if each in workers),
                 has_moved=bool(devices)
                 and devices.isdisjoint(member.device for _, member in plan.placement),
             )
-            plan = replace(plan, doubt=doubt)
+            plan = replace(plan, pending_rerun=pending_rerun)
         self.rollback = self.open = None
         return plan
 
 
-def _taken_up(unsettled: Unsettled | None) -> Doubt | None:
+def _taken_up(unsettled: PendingRerunRecord | None) -> PendingRerun | None:
     """What the job was ended for, as its first plan has it."""
     if unsettled is None:
         return None
     suspects = tuple(Member(device, 0) for device in unsettled.devices)
     kind = AnomalyKind(unsettled.kind)
-    return Doubt(unsettled.step, kind, suspects, has_moved=False, has_resumed=True)
+    return PendingRerun(unsettled.step, kind, suspects, has_moved=False, has_resumed=True)

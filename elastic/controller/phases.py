@@ -29,7 +29,7 @@ class Phase(StrEnum):
     HALTED = "halted"
 
 
-class Move(StrEnum):
+class Transition(StrEnum):
     """What ends a phase: a decision of the controller, or a part of adopting a plan that all
     workers have finished, named as in `RecoveryPhase`."""
 
@@ -45,16 +45,16 @@ class Move(StrEnum):
 OVER = (Phase.COMPLETED, Phase.HALTED)
 
 _AT_ANY_TIME = {
-    Move.ANNOUNCE: Phase.QUIESCING,
-    Move.COMPLETE: Phase.COMPLETED,
-    Move.HALT: Phase.HALTED,
+    Transition.ANNOUNCE: Phase.QUIESCING,
+    Transition.COMPLETE: Phase.COMPLETED,
+    Transition.HALT: Phase.HALTED,
 }
 
-NEXT: dict[Phase, dict[Move, Phase]] = {
-    Phase.QUIESCING: {Move.PLAN: Phase.REBUILDING, **_AT_ANY_TIME},
-    Phase.REBUILDING: {Move.REBUILD: Phase.RESHARDING, **_AT_ANY_TIME},
-    Phase.RESHARDING: {Move.RESHARD: Phase.RESUMING, **_AT_ANY_TIME},
-    Phase.RESUMING: {Move.RESUME: Phase.RUNNING, **_AT_ANY_TIME},
+NEXT: dict[Phase, dict[Transition, Phase]] = {
+    Phase.QUIESCING: {Transition.PLAN: Phase.REBUILDING, **_AT_ANY_TIME},
+    Phase.REBUILDING: {Transition.REBUILD: Phase.RESHARDING, **_AT_ANY_TIME},
+    Phase.RESHARDING: {Transition.RESHARD: Phase.RESUMING, **_AT_ANY_TIME},
+    Phase.RESUMING: {Transition.RESUME: Phase.RUNNING, **_AT_ANY_TIME},
     Phase.RUNNING: _AT_ANY_TIME,
     Phase.COMPLETED: {},
     Phase.HALTED: {},
@@ -81,7 +81,7 @@ class Phases:
         self.at_event = self.current
         self.is_interrupted = False
 
-    def move(self, move: Move) -> None:
+    def move(self, move: Transition) -> None:
         """Enter the phase that `move` leads to. Raises ProtocolError if there is none."""
         if move not in NEXT[self.current]:
             raise ProtocolError(f"{move} in phase {self.current}")

@@ -63,7 +63,7 @@ class Quiescence:
         for answer in report.workers:
             if (member := self._awaited.pop(answer.member, None)) is not None:
                 counted = (
-                    replace(answer, standing=None, replica_groups_intact=False)
+                    replace(answer, step_progress=None, replica_groups_intact=False)
                     if member in self._unsound
                     else answer
                 )

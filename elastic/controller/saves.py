@@ -26,13 +26,13 @@ from typing import Any
 from everstep.elastic.checkpoint.manifest import (
     INITIAL,
     CheckpointId,
+    PendingRerunRecord,
     Tier,
-    Unsettled,
     checkpoint_id,
     newest_first,
     surplus,
 )
-from everstep.elastic.checkpoint.node_local import Part
+from everstep.elastic.checkpoint.node_local import LocalCheckpoint
 from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.controller.events import (
     CheckpointsFound,
@@ -44,13 +44,13 @@ from everstep.elastic.controller.events import (
 from everstep.elastic.controller.journal_entries import EntryId
 from everstep.elastic.controller.save_interval import SaveInterval
 from everstep.elastic.protocol.messages import (
+    Finalize,
+    Finalized,
     RemoveOld,
     SaveFailed,
     SaveRequested,
     SaveSkipped,
-    Seal,
-    Sealed,
-    ShareWritten,
+    ShardWritten,
     StepDone,
 )
 from everstep.elastic.protocol.plan import Plan
@@ -66,7 +66,7 @@ NO_SAVES = CheckpointConfig(every_steps=None, every_seconds=None)
 class _Save:
     """A save under way, since its first share was written: `awaited` workers have not written.
 
-    `sealed` are the shares that manifests on the nodes' disks name, and `sizes` has the bytes of
+    `finalized` are the shares that manifests on the nodes' disks name, and `sizes` has the bytes of
     the files in each node's folder.
     """
 
@@ -75,7 +75,7 @@ class _Save:
     weights_digest: int = 0
     stall_seconds: float = 0.0
     seconds: float = 0.0
-    sealed: set[str] = field(default_factory=set)
+    finalized: set[str] = field(default_factory=set)
     sizes: dict[str, int] = field(default_factory=dict)
 
 
@@ -100,7 +100,7 @@ class Saves:
         self.is_listed = not settings.is_on or tier is Tier.LOCAL
         self.problem: str | None = None
         self.newest_generation = 0
-        self.unsettled: Unsettled | None = None
+        self.unsettled: PendingRerunRecord | None = None
         self.next_samples: dict[CheckpointId, int] = {}
         self._plans: Mapping[int, Plan] = {}
         self._settings = settings
@@ -109,7 +109,7 @@ class Saves:
         self._excluded: set[CheckpointId] = set()
         self._ignored = frozenset(filter(None, map(checkpoint_id, settings.ignore)))
         # Generations that went back, each with the first step that was taken again.
-        self._taken_back: set[tuple[int, int]] = set()
+        self._discarded_steps: set[tuple[int, int]] = set()
         # The workers of the newest plan, which save.
         self._placed: frozenset[Member] = frozenset()
         self._generation = 0
@@ -179,10 +179,10 @@ class Saves:
         """Whether a worker could not resume from this one."""
         return checkpoint in self._excluded
 
-    def take_back(self, generation: int, step: int) -> None:
+    def discard_steps(self, generation: int, step: int) -> None:
         """`generation` takes `step` and all after it again: what was saved of them before does not
         belong to the job's history any more."""
-        self._taken_back.add((generation, step))
+        self._discarded_steps.add((generation, step))
 
     @property
     def _usable(self) -> set[CheckpointId]:
@@ -192,7 +192,7 @@ class Saves:
             for each in self._complete - self._excluded - self._ignored
             if not any(
                 each.generation < generation and each.step >= step
-                for generation, step in self._taken_back
+                for generation, step in self._discarded_steps
             )
         }
 
@@ -262,7 +262,7 @@ class Saves:
         """The newest of `plans` is published: from now on the workers that it places save."""
         self._generation, self._placed, self._plans = max(plans, default=0), placed, plans
         self._left_out = plans[self._generation].left_out if plans else ()
-        self._history_since = max((n for n, plan in plans.items() if plan.goes_back), default=0)
+        self._history_since = max((n for n, plan in plans.items() if plan.rolls_back), default=0)
 
     def run(self) -> list[Effect]:
         """All workers run the newest plan, so they dropped what they wrote before."""
@@ -289,16 +289,16 @@ class Saves:
             self._newest_due = saved
             self._begin(saved, now)
 
-    def record_parts(self, parts: Iterable[Part]) -> list[Effect]:
+    def record_parts(self, parts: Iterable[LocalCheckpoint]) -> list[Effect]:
         """The disk of a node has these parts: a checkpoint is complete once nodes have all shares
         of it."""
         effects: list[Effect] = []
         for part in parts:
             save = self._under_way.get(part.checkpoint)
             if save is not None:
-                save.sealed.update(part.shares)
+                save.finalized.update(part.shares)
                 save.sizes[part.folder] = part.size
-                if len(save.sealed) == part.total:
+                if len(save.finalized) == part.total:
                     effects += self._complete_save(part.checkpoint, sum(save.sizes.values()))
         return effects
 
@@ -314,16 +314,16 @@ class Saves:
 
     def record(
         self,
-        report: ShareWritten | Sealed | SaveFailed | SaveSkipped,
+        report: ShardWritten | Finalized | SaveFailed | SaveSkipped,
         now: float,
         *,
         beside_others: bool = False,
     ) -> list[Effect]:
         """A worker reports of a save. `beside_others`: one of another tier is under way."""
         match report:
-            case ShareWritten():
+            case ShardWritten():
                 return self._add_share(report, now)
-            case Sealed(checkpoint, _, size):
+            case Finalized(checkpoint, _, size):
                 return self._complete_save(checkpoint, size)
             case SaveFailed(checkpoint, member, reason):
                 is_known = self._begin(checkpoint, now)
@@ -381,9 +381,9 @@ class Saves:
 
     def take_over(
         self,
-        written: Iterable[ShareWritten],
+        written: Iterable[ShardWritten],
         requested: SaveRequested | None,
-        sealed: Seal | None,
+        finalized: Finalize | None,
         journaled: Collection[EntryId],
         failed_at: Collection[float],
         now: float,
@@ -404,7 +404,7 @@ class Saves:
                 # One that did not write the newest had written, or given up, the one before.
                 if share.checkpoint == newest:
                     effects += self._add_share(share, now)
-        if sealed is not None and sealed.checkpoint == newest:
+        if finalized is not None and finalized.checkpoint == newest:
             effects = []
         if requested is not None:
             self._last_at = requested.at
@@ -433,7 +433,7 @@ class Saves:
         if request is not None and (request.after < checkpoint.step or request.last):
             self._request = None
 
-    def _add_share(self, share: ShareWritten, now: float) -> list[Effect]:
+    def _add_share(self, share: ShardWritten, now: float) -> list[Effect]:
         checkpoint = share.checkpoint
         if not self._begin(checkpoint, now):
             return []
@@ -449,7 +449,9 @@ class Saves:
         if save.awaited or checkpoint.generation != self._generation:
             return []
         digest, sample = save.weights_digest % 2**64, self._next_sample(checkpoint)
-        return [Send(Seal(checkpoint, digest, self._tier, self._left_out, self.unsettled, sample))]
+        return [
+            Send(Finalize(checkpoint, digest, self._tier, self._left_out, self.unsettled, sample))
+        ]
 
     def _next_sample(self, checkpoint: CheckpointId) -> int | None:
         plan = self._plans.get(checkpoint.generation)

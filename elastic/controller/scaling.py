@@ -156,7 +156,7 @@ class Scaling:
         if len(plan.placement) == job.shape.workers:
             # The reason begins with the places that changed, as if they had failed or returned.
             plan = replace(plan, reason=plan.reason.partition("; ")[2], throughput=1.0)
-        action = plan.action if plan.goes_back else Action.RESIZE
+        action = plan.action if plan.rolls_back else Action.RESIZE
         return replace(plan, full_replicas=size, action=action, reason=f"{change}; {plan.reason}")
 
     def _target(self, now: float) -> int:
@@ -205,12 +205,14 @@ class Scaling:
         """A job starts at its first size. A doubted step is repeated as it was, and the trial of an
         update would fail if it were interrupted."""
         job, plan = self._job, self._job.plan
-        if plan is None or job.ending or job.doubts.open or not job.survives_a_pause:
+        if plan is None or job.ending or job.pending_reruns.open or not job.survives_a_pause:
             return False
         step = job.step_in_flight()
         if plan.snapshots and plan.snapshots.trial and step <= plan.resume_step:
             return False
-        return step < job.shape.steps - 1 and (plan.doubt is None or step > plan.doubt.step)
+        return step < job.shape.steps - 1 and (
+            plan.pending_rerun is None or step > plan.pending_rerun.step
+        )
 
     @property
     def _is_unsettled(self) -> bool:

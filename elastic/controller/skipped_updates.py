@@ -35,7 +35,7 @@ class SkippedUpdates:
             self._newest_update = report.step
             self._skipped = {step for step in self._skipped if step > report.step}
 
-    def take_back(self, step: int) -> None:
+    def discard_steps(self, step: int) -> None:
         """The job goes back: `step` and all after it are taken again."""
         self._newest_update = min(self._newest_update, step - 1)
         self._skipped = {skipped for skipped in self._skipped if skipped < step}

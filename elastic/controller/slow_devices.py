@@ -31,14 +31,14 @@ MOST_DATA_SHARE = 0.05
 
 class SlowDevices:
     """`changes` counts how often a slowness changed. `left_out` has until when devices are.
-    `brakes` is why the devices of each node may be slow."""
+    `throttle_reasons` is why the devices of each node may be slow."""
 
     def __init__(self, shape: JobShape, seconds: float | None) -> None:
         self.changes = 0
         self.sets_shares = False
         """Whether the batch is split by what is known here, and not as measured."""
         self.left_out: dict[DeviceId, float] = {}
-        self.brakes: dict[int, tuple[tuple[DeviceId, str], ...]] = {}
+        self.throttle_reasons: dict[int, tuple[tuple[DeviceId, str], ...]] = {}
         self._shape, self._seconds = shape, seconds
         self._every = 1 + shape.workers // MOST_DEVICES
         self._found = Stragglers()
@@ -121,7 +121,7 @@ class SlowDevices:
         since = self._since.pop(device, now)
         if (slowness := self._found.slow.get(device, 1.0)) > 1.0:
             self._since[device] = since
-            why = dict(self.brakes.get(device.node, ())).get(device)
+            why = dict(self.throttle_reasons.get(device.node, ())).get(device)
             says = f"takes {slowness:.2f} times as long for its work" + (f": {why}" if why else "")
         fields = {"device": str(device), "step": step, "slowness": round(slowness, 2)}
         return JournalEntry("straggler", fields | {"reason": f"{device} {says}"})

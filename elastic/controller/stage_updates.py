@@ -58,7 +58,7 @@ class StageUpdates(Updates):
         entries = self.record_commit(max(self._job.commits.newest, plan.resume_step - 1))
         trial, passed = None, self._next_trial
         # A doubted step is repeated as it was.
-        is_fresh = not (plan.goes_back or self._job.doubts.open or _keeps(plan))
+        is_fresh = not (plan.rolls_back or self._job.pending_reruns.open or _keeps(plan))
         if passed is not None and is_fresh:
             if plan.resume_step >= self._job.shape.steps:
                 entries += self._drop("update_refused", TOO_LATE)
@@ -71,7 +71,7 @@ class StageUpdates(Updates):
         made_under = (self._job.plans[generation] for generation in _keeps(plan))
         if any((each.trial or each.update) != plan.update for each in made_under):
             # These gradients are of the samples of a trial that was given up.
-            plan = replace(plan, salvage=None)
+            plan = replace(plan, kept_gradients=None)
         return plan, entries + reverted
 
     def recall(
@@ -85,4 +85,4 @@ class StageUpdates(Updates):
 
 def _keeps(plan: Plan) -> set[int]:
     """The generations from which a plan keeps gradients."""
-    return {each.generation for each in plan.salvage.kept} if plan.salvage else set()
+    return {each.generation for each in plan.kept_gradients.kept} if plan.kept_gradients else set()

@@ -30,7 +30,7 @@ from everstep.elastic.controller.journal_entries import (
     plan_entries,
     plan_entry,
 )
-from everstep.elastic.controller.phases import Move
+from everstep.elastic.controller.phases import Transition
 from everstep.elastic.planning.situation import Answers
 from everstep.elastic.protocol.messages import (
     Adopt,
@@ -38,6 +38,7 @@ from everstep.elastic.protocol.messages import (
     ComponentFault,
     DrainRequested,
     Failed,
+    Finalize,
     Leave,
     NodeAlive,
     NodeProgress,
@@ -48,7 +49,6 @@ from everstep.elastic.protocol.messages import (
     SaveRequested,
     ScaleRequested,
     ScaleState,
-    Seal,
     Stop,
     StopRequested,
     StoreMessage,
@@ -77,7 +77,8 @@ class JobSnapshot:
     life. `failures` are all that were reported, oldest first, and `component_faults` the faults
     that were injected into the runtime itself. `committed` is the last step that each worker is
     known to have committed. `stalls` is what each node reports. `drain_requests` are the newest of
-    each node. `save_requests` and `seals` are the newest orders about the checkpoints of each tier.
+    each node. `save_requests` and `finalizes` are the newest orders about the checkpoints of each
+    tier.
     """
 
     plans: Mapping[int, Plan]
@@ -96,7 +97,7 @@ class JobSnapshot:
     stop_requested: StopRequested | None
     drain_requests: tuple[DrainRequested, ...] = ()
     save_requests: Mapping[Tier, SaveRequested] = field(default_factory=dict)
-    seals: Mapping[Tier, Seal] = field(default_factory=dict)
+    finalizes: Mapping[Tier, Finalize] = field(default_factory=dict)
     scale: ScaleState | None = None
     scale_requested: ScaleRequested | None = None
     update_requests: tuple[UpdateRequested, ...] = ()
@@ -160,7 +161,7 @@ def read_snapshot(messages: Iterable[StoreMessage]) -> JobSnapshot:
         stop_requested=next(iter(every(StopRequested)), None),
         drain_requests=tuple(sorted(every(DrainRequested), key=lambda request: request.node)),
         save_requests={request.tier: request for request in every(SaveRequested)},
-        seals={seal.tier: seal for seal in every(Seal)},
+        finalizes={finalize.tier: finalize for finalize in every(Finalize)},
         scale=next(iter(every(ScaleState)), None),
         scale_requested=next(iter(every(ScaleRequested)), None),
         update_requests=tuple(sorted(every(UpdateRequested), key=lambda request: request.id)),
@@ -176,10 +177,10 @@ def _committed(
         if status.committed_in >= history_since
     ]
     steps += [
-        (answer.member, answer.standing.committed)
+        (answer.member, answer.step_progress.committed)
         for report in reports
         for answer in report.workers
-        if answer.standing is not None and answer.standing.newest_layout >= history_since
+        if answer.step_progress is not None and answer.step_progress.newest_layout >= history_since
     ]
     newest: dict[Member, int] = {}
     for member, step in steps:
@@ -229,7 +230,7 @@ def take_over(job: Job, event: TakeOver, now: float) -> list[Effect]:
         result += saves.take_over(
             [share for share in written if share.tier is tier],
             recorded.save_requests.get(tier),
-            recorded.seals.get(tier),
+            recorded.finalizes.get(tier),
             event.journaled,
             [failed.failure.at for failed in recorded.failures],
             now,
@@ -257,13 +258,13 @@ def _learn_history(job: Job, recorded: JobSnapshot, journaled: Collection[EntryI
     """Find out when the job went back before, which checkpoints it had on the nodes' disks, which
     ones workers refused, and with which generation the job may begin."""
     for plan in recorded.plans.values():
-        if plan.goes_back:
-            job.tiers.take_back(plan.generation, plan.resume_step)
+        if plan.rolls_back:
+            job.tiers.discard_steps(plan.generation, plan.resume_step)
     for event, *fields in journaled:
         # Shares are even again, and who is still slow is found anew.
         job.slow.sets_shares |= event == "straggler" and recorded.generation > 0
         if event == "taken_back":
-            job.tiers.take_back(*fields)
+            job.tiers.discard_steps(*fields)
         if event == "checkpoint" and fields[-1] == Tier.LOCAL:
             job.tiers[Tier.LOCAL].record_known(CheckpointId(*fields[:2]))
         if event == "checkpoint_refused" and recorded.generation:
@@ -281,7 +282,7 @@ def _await_answers(
 ) -> list[Effect]:
     """The newest announcement has no plan yet: go on with the answers that are stored."""
     entry = job.quiesce(announced, now)
-    if job.plans and not announced.sever_all:
+    if job.plans and not announced.abort_all:
         job.watch_stalls()
     for report in recorded.reports:
         job.quiescence.add_report(report)
@@ -295,7 +296,7 @@ def _await_answers(
 
 def _continue_adoption(job: Job, recorded: JobSnapshot, now: float) -> list[Effect]:
     """The newest plan is published: find out how far its workers are in adopting it."""
-    job.phases.move(Move.PLAN)
+    job.phases.move(Transition.PLAN)
     if job.shape.megatron is not None:
         # Megatron builds its groups without a timeout that would help.
         job.watch_stalls()
@@ -354,7 +355,7 @@ def newest_plan_entries(recorded: JobSnapshot, sizes: Sequence[AtomSizes]) -> li
     """The entries of the newest recorded plan; `sizes` are those of each stage."""
     *earlier, plan = recorded.plans.values()
     answers = [answer for report in recorded.reports for answer in report.workers]
-    steps = [each.standing.committed for each in answers if each.standing is not None]
+    steps = [each.step_progress.committed for each in answers if each.step_progress is not None]
     before_it = (s for s in recorded.statuses.values() if s.committed_in < plan.generation)
     steps += [status.committed for status in before_it]
     return plan_entries(

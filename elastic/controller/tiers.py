@@ -15,17 +15,17 @@ from everstep.elastic.checkpoint.manifest import (
     Tier,
     newest_first,
 )
-from everstep.elastic.checkpoint.node_local import Part, whole_checkpoints
+from everstep.elastic.checkpoint.node_local import LocalCheckpoint, whole_checkpoints
 from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.controller.events import Effect, JournalEntry
 from everstep.elastic.controller.membership import Membership
 from everstep.elastic.controller.saves import Saves
 from everstep.elastic.protocol.messages import (
     CheckpointRefused,
+    Finalized,
     SaveFailed,
     SaveSkipped,
-    Sealed,
-    ShareWritten,
+    ShardWritten,
 )
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
@@ -59,14 +59,14 @@ class Tiers(dict[Tier, Saves]):
         on_disks = (part.next_sample for part in self.parts() if part.checkpoint == checkpoint)
         return next((each for each in chain(known, on_disks) if each is not None), None)
 
-    def parts(self) -> tuple[Part, ...]:
+    def parts(self) -> tuple[LocalCheckpoint, ...]:
         """All that the nodes have on their disks."""
         return tuple(chain.from_iterable(self._members.parts.values()))
 
-    def take_back(self, generation: int, step: int) -> None:
+    def discard_steps(self, generation: int, step: int) -> None:
         """`generation` takes `step` and all after it again."""
         for saves in self.values():
-            saves.take_back(generation, step)
+            saves.discard_steps(generation, step)
 
     def exclude(self, refused: CheckpointRefused) -> list[Effect]:
         """Do not go back to a checkpoint that a worker refused."""
@@ -86,7 +86,7 @@ class Tiers(dict[Tier, Saves]):
             saves.follow(plans, placed)
 
     def record(
-        self, report: ShareWritten | Sealed | SaveFailed | SaveSkipped, now: float
+        self, report: ShardWritten | Finalized | SaveFailed | SaveSkipped, now: float
     ) -> list[Effect]:
         """Pass a worker's report to its tier, which may have had to wait for the other one."""
         beside = any(saves.is_under_way for tier, saves in self.items() if tier != report.tier)

@@ -12,7 +12,7 @@ from everstep.elastic.controller.generations import Job
 from everstep.elastic.planning.batch_split import split_batch
 from everstep.elastic.planning.job_shape import SplitBatchBy
 from everstep.elastic.planning.pace import calibrated
-from everstep.elastic.planning.planner import gain_of_gathering
+from everstep.elastic.planning.planner import gain_of_consolidation
 from everstep.elastic.planning.throughput import throughput_model
 
 MEASURED_STEPS, MEASURED_SECONDS = 20, 60.0
@@ -39,7 +39,7 @@ class Tuning:
             return []
         if self._gain[0] != (known := (job.generation, job.members.changes)):
             situation = job.situation(now).with_degraded()
-            self._gain = known, gain_of_gathering(job.shape, situation, plan)
+            self._gain = known, gain_of_consolidation(job.shape, situation, plan)
         gain, step = self._gain[1], job.saves.step_seconds
         left = (job.shape.steps - 1 - job.step_in_flight()) * step
         if gain * min(left, job.saves.between_failures(now)) <= job.change_seconds + step:
@@ -60,7 +60,7 @@ class Tuning:
             or self._calibrated == plan.generation
             or job.shape.split_batch_by is not SplitBatchBy.DEGREE
             or job.slow.slowness  # it is not the degree that makes such a replica slow
-            or job.shape.teams  # their replicas wait for each other
+            or job.shape.ep_groups  # their replicas wait for each other
             or job.ending
             or job.step_in_flight() <= max(plan.resume_step, job.shape.ramp[0]) + MEASURED_STEPS
             or job.step_in_flight() >= job.shape.steps - 1

@@ -111,7 +111,7 @@ class Updates(ABC):
 
     def _order(self, member: Member, step: int) -> CheckUpdate:
         assert self._request is not None
-        plan, left_out = self._job.plan, self._job.doubts.left_out
+        plan, left_out = self._job.plan, self._job.pending_reruns.left_out
         has_deferred = plan is not None and plan.first_sample is not None
         return CheckUpdate(member, self._request, self._current, step, left_out, has_deferred)
 

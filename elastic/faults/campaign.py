@@ -92,7 +92,7 @@ def shuffled(names: Sequence[str], rng: Random) -> Iterator[str]:
 
 
 @dataclass(slots=True)
-class Strike:
+class InjectedFault:
     """One fault, as the `entry` of a faults file, and what the journal has said since.
 
     It is meant for the `devices`. Times are those of the job's clock.
@@ -140,7 +140,7 @@ def _blamed(event: str, fields: Entry) -> set[str]:
     return {*fields.get("devices", ()), fields.get("device")} - {None}
 
 
-def tally(strikes: Sequence[Strike]) -> dict[str, Any]:
+def tally(strikes: Sequence[InjectedFault]) -> dict[str, Any]:
     """The figures of some strikes; seconds are the median and the worst."""
 
     def seconds(ends: Iterator[tuple[float | None, float | None]]) -> list[float] | None:

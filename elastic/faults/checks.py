@@ -139,10 +139,10 @@ def _not_on_own_loop(
 ) -> Iterable[str]:
     if fault.phase is FaultPhase.EVALUATION:
         yield "phase: only Megatron's loop has the phase evaluation; write forward"
-    if fault.text("during") == SaveMoment.SEALED:
+    if fault.text("during") == SaveMoment.FINALIZED:
         yield "args.during: only Megatron's loop has sealed; write staging, writing or sealing"
     yield from _without_saves(fault, checkpoint)
-    yield from _without_team(fault, parallel)
+    yield from _without_ep_group(fault, parallel)
 
 
 def _without_saves(fault: Fault, checkpoint: CheckpointConfig) -> Iterable[str]:
@@ -155,7 +155,7 @@ def _without_saves(fault: Fault, checkpoint: CheckpointConfig) -> Iterable[str]:
         )
 
 
-def _without_team(fault: Fault, parallel: ParallelConfig) -> Iterable[str]:
+def _without_ep_group(fault: Fault, parallel: ParallelConfig) -> Iterable[str]:
     if fault.phase is FaultPhase.DISPATCH and not parallel.shares_experts:
         yield "phase: no token is dispatched unless parallel.expert is above parallel.tensor"
     if fault.phase is FaultPhase.KEYS and parallel.context == 1:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from everstep.elastic.checkpoint.folder import join, new_file, read_file, read_manifest
 from everstep.elastic.checkpoint.manifest import (
     MANIFEST,
-    ShareIndex,
+    ShardIndex,
     StateKind,
     decode,
     index_file,
@@ -23,9 +23,9 @@ def find(folder: str, fault: Fault) -> tuple[str, int] | None:
         names = {MANIFEST, *(file.name for file in manifest.files)}
         return (name, len(read_file(join(folder, name))) // 2) if name in names else None
     for share in manifest.shares():
-        for region in decode(read_file(join(folder, index_file(share))), ShareIndex).regions:
-            if region.tensor == tensor:
-                return share, region.begin + region.length // 2
+        for chunk in decode(read_file(join(folder, index_file(share))), ShardIndex).chunks:
+            if chunk.tensor == tensor:
+                return share, chunk.begin + chunk.length // 2
     return None
 
 

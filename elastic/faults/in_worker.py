@@ -25,8 +25,8 @@ from math import nan
 from typing import Final
 
 from everstep.elastic.faults.schema import (
+    NUMERICAL_FAULTS,
     RECOVERY_PHASES,
-    WRONG_NUMBERS,
     ComponentTarget,
     Fault,
     FaultInjection,
@@ -126,7 +126,7 @@ class FaultHook:
             in_moment = in_run and (phase is not FaultPhase.CHECKPOINT or fault.moment is moment)
             is_then = in_step and in_phase and in_moment and self._is_time(fault, now)
             strikes_process = fault.kind not in (
-                *WRONG_NUMBERS,
+                *NUMERICAL_FAULTS,
                 FaultInjection.BITFLIP,
                 FaultInjection.DISK_FULL,
             )

@@ -72,8 +72,8 @@ class SaveMoment(StrEnum):
 
     STAGING = "staging"
     WRITING = "writing"
-    SEALING = "sealing"
-    SEALED = "sealed"
+    FINALIZING = "sealing"
+    FINALIZED = "sealed"
 
 
 class FaultInjection(StrEnum):
@@ -111,7 +111,7 @@ RECOVERY_PHASES: Final = (FaultPhase.REBUILD, FaultPhase.RESHARD)
 COMPONENT_KINDS: Final = (FaultInjection.SIGKILL, FaultInjection.SIGSTOP)
 DAMAGES: Final = (FaultInjection.TORN_FILE, FaultInjection.BITFLIP)
 """What is done to the stored bytes of a checkpoint."""
-WRONG_NUMBERS: Final = (FaultInjection.NAN_LOSS, FaultInjection.SPIKE)
+NUMERICAL_FAULTS: Final = (FaultInjection.NAN_LOSS, FaultInjection.SPIKE)
 """What a device, or bad samples, make of a loss and its gradient."""
 HARMLESS: Final = (FaultInjection.SLOW, FaultInjection.SKIP_COLLECTIVE, FaultInjection.DISK_FULL)
 PHASES, NAMES = ", ".join(FaultPhase), ", ".join(FaultInjection)
@@ -293,7 +293,7 @@ class Fault:
     def fails_worker(self) -> bool:
         """Whether the worker that it strikes fails of it."""
         harmless = self.kind in HARMLESS or isinstance(self.target, SampleTarget)
-        once = self.kind in (*WRONG_NUMBERS, FaultInjection.BITFLIP) and not self.is_persistent
+        once = self.kind in (*NUMERICAL_FAULTS, FaultInjection.BITFLIP) and not self.is_persistent
         return not (harmless or once or self.strikes_writer or self.is_of_hardware)
 
     @property
@@ -317,7 +317,7 @@ class Fault:
     def moment(self) -> SaveMoment:
         """When in a save it strikes, if it does in one."""
         if self.kind in DAMAGES:
-            return SaveMoment.SEALED
+            return SaveMoment.FINALIZED
         by_default = SaveMoment.WRITING if self.strikes_writer else SaveMoment.STAGING
         return SaveMoment(self.text("during") or by_default)
 
@@ -469,7 +469,8 @@ def _unknown(name: object, where: str, allowed: Sequence[str]) -> str:
 def _check_process(fault: Fault) -> None:
     if isinstance(fault.target, SampleTarget):
         raise FaultsError(
-            f"target: samples cannot be struck by {fault.kind}; allowed: {', '.join(WRONG_NUMBERS)}"
+            f"target: samples cannot be struck by {fault.kind}; "
+            f"allowed: {', '.join(NUMERICAL_FAULTS)}"
         )
     if isinstance(fault.target, ComponentTarget):
         _check_component_fault(fault, fault.target)
@@ -531,7 +532,7 @@ def _check_writer_fault(fault: Fault) -> None:
         raise FaultsError("args.during: the writer does not copy state; write writing or sealing")
 
 
-def _check_wrong_numbers(fault: Fault) -> None:
+def _check_numerical_faults(fault: Fault) -> None:
     if not isinstance(fault.target, SlotTarget | SampleTarget):
         raise FaultsError(
             f"target: {fault.kind} strikes a device or samples; write {{replica, slot}} or "
@@ -602,9 +603,9 @@ def _arguments_of(fault: Fault) -> tuple[str, ...]:
     match fault.kind, fault.target:
         case FaultInjection.BITFLIP, SlotTarget():
             return "state", "bit"
-        case kind, SampleTarget() if kind in WRONG_NUMBERS:
+        case kind, SampleTarget() if kind in NUMERICAL_FAULTS:
             return tuple(name for name in row.arguments if name != "persistent")
-        case _ if fault.strikes_writer and row.check not in (_check_bytes, _check_wrong_numbers):
+        case _ if fault.strikes_writer and row.check not in (_check_bytes, _check_numerical_faults):
             return ("during",)
         case (FaultInjection.SIGSTOP, ComponentTarget()) | (
             FaultInjection.SIGKILL,
@@ -649,9 +650,9 @@ KINDS: Final[Mapping[FaultInjection, Kind]] = {
     FaultInjection.DISK_SLOW: Kind(_check_bytes, ("seconds",), f"disk_slow {HOW_LONG}"),
     FaultInjection.TORN_FILE: Kind(_check_bytes, ("file", "tensor")),
     FaultInjection.BITFLIP: Kind(_check_bytes, ("file", "tensor")),
-    FaultInjection.NAN_LOSS: Kind(_check_wrong_numbers, ("persistent",)),
+    FaultInjection.NAN_LOSS: Kind(_check_numerical_faults, ("persistent",)),
     FaultInjection.SPIKE: Kind(
-        _check_wrong_numbers,
+        _check_numerical_faults,
         ("factor", "persistent"),
         "spike multiplies loss and gradient; write args: {factor: 100}",
     ),

@@ -63,7 +63,7 @@ def launcher_faults(faults: Iterable[Fault]) -> tuple[Fault, ...]:
     )
 
 
-async def follow(tail: RunTail, strikes: ComponentStrikes) -> None:
+async def follow(tail: RunTail, strikes: ComponentFaults) -> None:
     """Strike as the files of the run say that it goes on, until cancelled."""
     while True:
         tail.deliver()
@@ -71,7 +71,7 @@ async def follow(tail: RunTail, strikes: ComponentStrikes) -> None:
         await asyncio.sleep(POLL_SECONDS)
 
 
-class ComponentStrikes:
+class ComponentFaults:
     """Injects the faults of one run into its `processes`, given by name, its store (`etcd`, None if
     it is not the run's own), and its network."""
 

@@ -19,7 +19,7 @@ from everstep.elastic.agent.agent import Agent
 from everstep.elastic.agent.spawn import Spawner
 from everstep.elastic.controller.events import Finish
 from everstep.elastic.faults.network import Loopback
-from everstep.elastic.launch.component_faults import ComponentStrikes, follow, launcher_faults
+from everstep.elastic.launch.component_faults import ComponentFaults, follow, launcher_faults
 from everstep.elastic.launch.init_process import init_duties
 from everstep.elastic.launch.injections import relayed
 from everstep.elastic.launch.local_nodes import LocalNode, follow_size
@@ -97,7 +97,7 @@ async def _strike(run: RunSpec, store: Store, clock: JobClock) -> None:
     """Inject the faults of the whole job; no other part is a process of its own here."""
     if launcher_faults(run.faults_left):
         tail = RunTail(run.run_dir, lambda _event, _fields: None)
-        strikes = ComponentStrikes(run.faults_left, run.job, store, {}, None, Loopback(), clock)
+        strikes = ComponentFaults(run.faults_left, run.job, store, {}, None, Loopback(), clock)
         await follow(tail, strikes)
 
 

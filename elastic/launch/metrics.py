@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any
 from everstep.elastic.agent.agent import Agent
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.launch.signals import stop_signals
-from everstep.elastic.metrics.scalar_log import CurveLog
-from everstep.elastic.run_files.cached_stats import CachedFigures
+from everstep.elastic.metrics.scalar_log import ScalarLog
+from everstep.elastic.run_files.cached_stats import CachedStats
 from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.store.port import Store
 
@@ -73,7 +73,7 @@ class ProcessMetrics:
         """
         run = self._run
         curves = [
-            CurveLog(tool, run.run_dir, leads)
+            ScalarLog(tool, run.run_dir, leads)
             for tool in run.curves
             if leads is not None and find_spec(tool) is not None
         ]
@@ -99,7 +99,7 @@ class ProcessMetrics:
         """Keep `everstep status` quick."""
         while not over.wait(CACHE_SECONDS):
             if leads():
-                CachedFigures(self._run.run_dir).read(now())
+                CachedStats(self._run.run_dir).read(now())
 
     @asynccontextmanager
     async def _pages(

@@ -24,7 +24,7 @@ from typing import Any
 from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.faults.network import Loopback, Network, PrivateNetwork
 from everstep.elastic.faults.schema import FaultInjection
-from everstep.elastic.launch.component_faults import ComponentStrikes, follow
+from everstep.elastic.launch.component_faults import ComponentFaults, follow
 from everstep.elastic.launch.init_process import init_duties
 from everstep.elastic.launch.injections import pass_healed, pass_injected
 from everstep.elastic.launch.job_end import END_SECONDS, JobEnd, cancel
@@ -118,7 +118,7 @@ async def _run(
 
         for node in run.all_nodes[run.cluster.nodes :]:
             switch(node, False)
-        strikes = ComponentStrikes(run.faults_left, run.job, store, processes, etcd, network, clock)
+        strikes = ComponentFaults(run.faults_left, run.job, store, processes, etcd, network, clock)
         metrics = ProcessMetrics(run, run.metrics.port)
         noting = pass_notices(store, run.job, metrics.beside(listener))
         beside = [
@@ -155,7 +155,7 @@ async def _keep_etcd(
 
 async def _run_until_over(
     processes: Mapping[str, ProcessKeeper],
-    strikes: ComponentStrikes,
+    strikes: ComponentFaults,
     tail: RunTail,
     end: JobEnd,
     logs: Path,

@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 
 from everstep.elastic.protocol.keys import encode, key_of, life_key
-from everstep.elastic.protocol.messages import Struck
+from everstep.elastic.protocol.messages import FaultFiredNotice
 from everstep.elastic.run_files.earlier_run import EarlierRun
 from everstep.elastic.run_files.job_stats import FORMAT
 from everstep.elastic.run_files.lines import LineFile
@@ -36,7 +36,7 @@ class Restart:
         for node, life in self.earlier.lives.items():
             await store.put(f"{life_key(job, node)}/{life}", b"earlier run")
         for fault in sorted(self.earlier.struck):
-            struck = Struck(fault, everywhere=True)
+            struck = FaultFiredNotice(fault, everywhere=True)
             await store.put(key_of(job, struck), encode(struck))
 
     def record(self, run_dir: Path, workers: int, clock: JobClock) -> dict[str, Any]:

@@ -80,7 +80,7 @@ async def stored_status(store: Store, job: str, now: float) -> JobStatus:
         goodput_last_hour=None,
         checkpoint=None,
         checkpoint_age_seconds=None,
-        ledger={},
+        time_breakdown={},
         leader=leader.decode() if leader is not None else None,
         standbys=tuple(name for name in sorted(names) if name.encode() != leader),
         loop="everstep" if snapshots is None else "megatron",

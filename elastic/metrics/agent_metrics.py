@@ -14,7 +14,7 @@ from itertools import product
 from prometheus_client import Metric
 from prometheus_client.core import GaugeMetricFamily
 
-from everstep.elastic.agent.agent import AgentFigures
+from everstep.elastic.agent.agent import AgentStats
 from everstep.elastic.agent.machine import DeviceState, State
 from everstep.elastic.metrics.series import PREFIX, counters, gauge
 from everstep.elastic.protocol.keys import leader_key
@@ -57,7 +57,7 @@ class StoreProbe:
         return gauge("store_round_trip_seconds", text, max(self._took, self.waits))
 
 
-def agent_families(agents: Sequence[AgentFigures]) -> Iterator[Metric]:
+def agent_families(agents: Sequence[AgentStats]) -> Iterator[Metric]:
     """The series of the agents of a process, which mostly has one."""
     state = GaugeMetricFamily(
         f"{PREFIX}agent_state", "What the agent does: 1.", labels=("node", "state")

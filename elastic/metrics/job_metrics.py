@@ -32,7 +32,7 @@ from everstep.elastic.metrics.series import (
     one_of,
 )
 from everstep.elastic.protocol.plan import Action
-from everstep.elastic.run_files.job_stats import MINUTE, PHASES, JobFigures
+from everstep.elastic.run_files.job_stats import MINUTE, PHASES, JobStats
 from everstep.elastic.run_files.speed import TERA, speed_of
 from everstep.elastic.run_files.summary import summarize_failures
 from everstep.elastic.run_files.time_breakdown import RECOVERING, Entry, Recovery, State
@@ -53,7 +53,7 @@ class JobMetrics:
     def __init__(self, version: str) -> None:
         self._version = version
         self._lock = threading.Lock()
-        self._figures = JobFigures()
+        self._figures = JobStats()
         self._state_seconds = dict.fromkeys(State, 0.0)
         self._failures = dict.fromkeys(product(FaultKind, Severity), 0)
         self._newest: dict[tuple[str, ...], Exemplar] = {}
@@ -77,12 +77,12 @@ class JobMetrics:
         with self._lock:
             self._figures.add(event, fields)
             self._count(event, fields)
-            ledger = self._figures.ledger
-            for state, seconds in ledger.seconds().items():
+            time_breakdown = self._figures.time_breakdown
+            for state, seconds in time_breakdown.seconds().items():
                 self._state_seconds[state] = max(self._state_seconds[state], seconds)
-            for recovery in ledger.recoveries[self._recovered :]:
+            for recovery in time_breakdown.recoveries[self._recovered :]:
                 self._add_recovery(recovery)
-            self._recovered = len(ledger.recoveries)
+            self._recovered = len(time_breakdown.recoveries)
 
     def note(self, event: str, _fields: Entry) -> None:
         """Take note of what the files cannot take: a listener of the leader's recorder."""
@@ -175,7 +175,7 @@ class JobMetrics:
             "step_seconds", "Seconds from commit to commit, recoveries between them included."
         )
         text = "Median seconds of a step with all devices; 0: not known yet."
-        yield gauge("usual_step_seconds", text, self._figures.ledger.usual_seconds)
+        yield gauge("usual_step_seconds", text, self._figures.time_breakdown.usual_seconds)
         at = max(self._figures.started_at, line["at"] if line is not None else 0.0)
         text = "When the newest step was committed, or the job was started, if that was later."
         yield gauge("last_commit_timestamp_seconds", text, at)
@@ -307,8 +307,10 @@ class JobMetrics:
             yield gauges("replicas", "Replicas by tensor-parallel degree.", "degree", counts)
             active = plan.get("teams", [])
             whole, out = active.count(plan.get("team_slots")), active.count(0)
-            teams = {"whole": whole, "reduced": len(active) - whole - out, "left_out": out}
-            yield gauges("teams", "Teams by their state; 0 in a job without any.", "state", teams)
+            ep_groups = {"whole": whole, "reduced": len(active) - whole - out, "left_out": out}
+            yield gauges(
+                "teams", "Teams by their state; 0 in a job without any.", "state", ep_groups
+            )
 
 
 def _speed(line: Entry) -> Iterator[Metric]:

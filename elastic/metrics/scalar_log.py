@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from everstep.elastic.metrics.scalar_writers import WRITERS, CurveWriter, Point
+from everstep.elastic.metrics.scalar_writers import WRITERS, Point, ScalarWriter
 from everstep.elastic.run_files.run_reader import RunReader
 from everstep.elastic.run_files.speed import speed_curves
 
@@ -30,7 +30,7 @@ END_SECONDS: Final = 30.0
 _log = logging.getLogger(__name__)
 
 
-class CurveLog(threading.Thread):
+class ScalarLog(threading.Thread):
     """Writes the curves of the run in `run_dir` for `tool` while it `leads`, until `finish`."""
 
     def __init__(self, tool: str, run_dir: Path, leads: Callable[[], bool]) -> None:
@@ -40,7 +40,7 @@ class CurveLog(threading.Thread):
         self._reader = RunReader(run_dir)
         self._is_over = threading.Event()
         self._job = "job"
-        self._writer: CurveWriter | None = None
+        self._writer: ScalarWriter | None = None
         self._unwritten: deque[Point] = deque()
         # Both are 0 while logging works.
         self._backoff_seconds = self._retry_at = 0.0

@@ -31,7 +31,7 @@ class Point(NamedTuple):
     values: Mapping[str, float]
 
 
-class CurveWriter(Protocol):
+class ScalarWriter(Protocol):
     """Writes for one tool, as long as one process leads the job."""
 
     def write(self, points: deque[Point]) -> None:
@@ -55,7 +55,7 @@ class TensorBoardWriter:
         self._has_steps = False
 
     def write(self, points: deque[Point]) -> None:
-        """See `CurveWriter.write`."""
+        """See `ScalarWriter.write`."""
         from tensorboard.summary.writer.record_writer import RecordWriter
 
         if self._path is None or not self._path.exists():
@@ -111,7 +111,7 @@ class WandbWriter:
         self._run: Any = None
 
     def write(self, points: deque[Point]) -> None:
-        """See `CurveWriter.write`."""
+        """See `ScalarWriter.write`."""
         try:
             if self._run is None:
                 self._start()
@@ -126,7 +126,7 @@ class WandbWriter:
             raise
 
     def close(self) -> None:
-        """See `CurveWriter.close`."""
+        """See `ScalarWriter.close`."""
         import wandb
 
         run, self._run = self._run, None
@@ -161,7 +161,7 @@ def default_group(run_dir: Path, job: str) -> str:
     return f"{job}-{path.parent.name[:40]}-{xxh32_hexdigest(os.fsencode(path))}"
 
 
-WRITERS: Final[Mapping[str, Callable[[Path, str], CurveWriter]]] = {
+WRITERS: Final[Mapping[str, Callable[[Path, str], ScalarWriter]]] = {
     "tensorboard": TensorBoardWriter,
     "wandb": WandbWriter,
 }

@@ -158,7 +158,7 @@ def sample_costs(
     By speed: the measured seconds, scaled to the present degree. A replica without a measurement
     has the median speed of the others; if there is none, the degree decides.
     """
-    if shape.teams is not None:
+    if shape.ep_groups is not None:
         costs = group_costs(shape, ((each.replica, each.degree, 1) for each in layout.replicas))
         return (1,) * len(costs) if shape.split_batch_by is SplitBatchBy.EQUAL else tuple(costs)
     if shape.split_batch_by is SplitBatchBy.EQUAL:

@@ -31,7 +31,7 @@ from everstep.elastic.protocol.topology import Assignment, Member
 from everstep.ntp.layout.groups import Coordinate
 
 
-class Gathering(NamedTuple):
+class Consolidation(NamedTuple):
     """The places afterwards, and by which share the job is faster with them."""
 
     choice: Choice
@@ -49,16 +49,16 @@ class _Group(NamedTuple):
         return len(self.holders) + len(self.idle)
 
 
-def gather(
+def consolidate(
     shape: JobShape, available: AvailableWorkers, slowness: Mapping[int, int]
-) -> Gathering | None:
+) -> Consolidation | None:
     """What trades of groups make of replicas that have all the workers of their plan.
 
     None if they gain less than `least_gain` of a replica, or memory does not allow them; and in
     teams, whose experts would have to move too.
     """
     held = {r: left.held_slots for r, left in available.incomplete.items() if left.row}
-    if shape.stages == 1 or len(held) < 2 or shape.teams:
+    if shape.stages == 1 or len(held) < 2 or shape.ep_groups:
         return None
     stages = _groups(shape, available, held)
     # The replica with most damage takes more: so the fewest groups move.
@@ -87,7 +87,9 @@ def gather(
         if not memory.fits_both(len(held[place.replica]), degree):
             return None
     rejected = Alternative(Action.CONTINUE, before, "leaves the damage where it is")
-    return Gathering(Choice(placement, (rejected,), "the damage is gathered"), after / before - 1)
+    return Consolidation(
+        Choice(placement, (rejected,), "the damage is gathered"), after / before - 1
+    )
 
 
 def _groups(

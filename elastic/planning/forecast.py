@@ -23,7 +23,7 @@ from everstep.elastic.planning.ep_group_pace import by_group, by_replica
 from everstep.elastic.planning.job_shape import ElementBytes, JobShape, home_devices
 from everstep.elastic.planning.memory import fullest_stage
 from everstep.elastic.planning.pace import slot_work
-from everstep.elastic.planning.planner import gain_of_gathering, plan_generation
+from everstep.elastic.planning.planner import gain_of_consolidation, plan_generation
 from everstep.elastic.planning.recut_traffic import recut_transfers
 from everstep.elastic.planning.situation import Answers, Situation
 from everstep.elastic.planning.throughput import throughput_model
@@ -31,7 +31,7 @@ from everstep.elastic.protocol.expert_moves import moved_atoms
 from everstep.elastic.protocol.kept_gradients import count
 from everstep.elastic.protocol.messages import Quiesced
 from everstep.elastic.protocol.plan import NoPlan, Plan
-from everstep.elastic.protocol.session import Session, standing
+from everstep.elastic.protocol.session import Session, step_progress
 from everstep.elastic.protocol.shard_moves import parts_by_replica, share_of
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
@@ -119,7 +119,9 @@ class Forecast:
 
         def fullest(plan: Plan) -> float:
             """A replica has its part of each sample of its context group."""
-            groups = [group for team in plan.by_team for group in plan.context_groups(team)]
+            groups = [
+                group for ep_group in plan.by_ep_group for group in plan.context_groups(ep_group)
+            ]
             shares = zip(by_group(shape, plan.layout, plan.batch_split), groups, strict=True)
             return max(of(samples) * _most_positions(plan, group) for samples, group in shares)
 
@@ -218,7 +220,7 @@ def plans_after(
     if isinstance(after, NoPlan):
         return after
     later = stopped(after, workers, homes)
-    if not gain_of_gathering(shape, later, after):
+    if not gain_of_consolidation(shape, later, after):
         return Plans(before, after, after)
     gathered = _next_plan(shape, dataclasses.replace(later, gathers=True))
     assert isinstance(gathered, Plan), "nobody was lost"
@@ -231,7 +233,7 @@ def stopped(
     """Those of `workers` that `plan` places have stopped after its first step."""
     now, session = plan.generation, Session(plan.resume_step)
     answers = Answers(
-        Quiesced(now + 1, member, standing(place.slot_ref, session, now, 0), True, 0.0)
+        Quiesced(now + 1, member, step_progress(place.slot_ref, session, now, 0), True, 0.0)
         for place, member in plan.placement
         if member.device in workers
     )
@@ -266,7 +268,7 @@ def stage_moves(plan: Plan) -> tuple[tuple[Move, ...], ...]:
 
 def _most_positions(plan: Plan, group: Sequence[ReplicaLayout]) -> float:
     """The largest share of a sequence that a replica of a context group has."""
-    speeds = [plan.teams.speeds[each.degree] for each in group] if plan.teams else [1]
+    speeds = [plan.ep_groups.speeds[each.degree] for each in group] if plan.ep_groups else [1]
     return max(speeds) / sum(speeds)
 
 
@@ -288,10 +290,10 @@ def _transfers(sizes: Sequence[AtomSizes], plan: Plan) -> tuple[Transfer, ...]:
                 amounts[move.source, move.target] += each.of(move.axis) * atoms
         for sender, receiver, elements in recut_transfers(plan, stage, each):
             amounts[sender, receiver] += elements
-        places = [place.slot_ref for place, _ in plan.participants] if plan.teams else []
+        places = [place.slot_ref for place, _ in plan.participants] if plan.ep_groups else []
         for source, target, atoms in moved_atoms(plan, stage):
-            assert plan.teams is not None
-            amounts[places[source], places[target]] += each.of(plan.teams.axis) * atoms
+            assert plan.ep_groups is not None
+            amounts[places[source], places[target]] += each.of(plan.ep_groups.axis) * atoms
     transfers = (Transfer(source, target, amount) for (source, target), amount in amounts.items())
     return tuple(sorted(transfers, key=lambda each: (-each.elements, each.target, each.source)))
 
@@ -318,7 +320,9 @@ def _least(sizes: Sequence[AtomSizes], before: Plan, after: Plan) -> int:
     now = dict(after.placement)
     least = 0
     for place, member in before.placement:
-        is_left = now.get(place) != member and before.team_of(place.replica) in after.by_team
+        is_left = (
+            now.get(place) != member and before.ep_group_of(place.replica) in after.by_ep_group
+        )
         if is_left and (experts := before.experts) is not None:
             atoms = sum(count(experts.atoms(each)) for each in experts.held[place.slot_ref])
             least += atoms * sizes[place.stage].of(experts.axis)
@@ -362,7 +366,7 @@ def slot_bytes(shape: JobShape, plan: Plan, element: ElementBytes) -> dict[SlotR
 
 def _throughput(shape: JobShape, after: Plan) -> Throughput:
     model, replicas = throughput_model(shape, {}), after.layout.replicas
-    groups = sum(len(after.context_groups(team)) for team in after.by_team)
+    groups = sum(len(after.context_groups(ep_group)) for ep_group in after.by_ep_group)
     equal = by_replica(shape, after.layout, apportion(shape.global_batch_size, (1,) * groups))
     whole = model.count(
         {each.replica: shape.tensor for each in replicas if each.degree == shape.tensor}

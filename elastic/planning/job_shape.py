@@ -9,14 +9,14 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
-from everstep.elastic.checkpoint.manifest import CheckpointId, Unsettled
+from everstep.elastic.checkpoint.manifest import CheckpointId, PendingRerunRecord
 from everstep.elastic.planning.megatron_model import MegatronModel
 from everstep.elastic.planning.module_grids import ModuleGrid
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.protocol.updates import Update
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import AtomCounts, AtomSizes
-from everstep.ntp.layout.expert_parallel import Teams
+from everstep.ntp.layout.expert_parallel import EpGroups
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.ranges import Range
 
@@ -64,7 +64,7 @@ class PlacementRules:
     of each device (0: unlimited). An element takes `element_bytes` of that if its optimizer state
     is not sharded. Otherwise it takes `guest_bytes`, and `part_bytes` more if it is in the
     replica's shard. One of a team's experts takes `expert_bytes`, with its mirrors. A frozen
-    element takes `frozen_bytes`. `packs_teams`: see `home_devices`.
+    element takes `frozen_bytes`. `packs_ep_groups`: see `home_devices`.
     """
 
     tensor_across_nodes: bool = True
@@ -74,7 +74,7 @@ class PlacementRules:
     guest_bytes: int = 0
     part_bytes: int = 0
     expert_bytes: int = 0
-    packs_teams: bool = False
+    packs_ep_groups: bool = False
     frozen_bytes: ElementBytes | None = None
 
     @property
@@ -168,8 +168,8 @@ class JobShape:
     an atom. `calibration` has degrees, each with its measured pace over the one that follows from
     these. `batch_tolerance`: the share of its samples that a step may leave to the next one.
     `ramp`: the steps with smaller batches that the job begins with, and all their samples.
-    Experts that `teams` own are in `sizes` and `works`, and not in `counts`. `megatron` is set if
-    the job runs Megatron's own loop. `replicas` is its present size, which `scaling` may change.
+    Experts that `ep_groups` own are in `sizes` and `works`, and not in `counts`. `megatron` is set
+    if the job runs Megatron's own loop. `replicas` is its present size, which `scaling` may change.
     With `fixed_microbatches`, workers round their shares to whole microbatches. `frozen` is the
     part of each of the `sizes` that is frozen; (): nothing is.
     """
@@ -187,7 +187,7 @@ class JobShape:
     max_skipped_updates: int = 20
     each_replica_reads: bool = False
     left_out: tuple[Range, ...] = ()
-    unsettled: Unsettled | None = None
+    unsettled: PendingRerunRecord | None = None
     rules: PlacementRules = field(default_factory=PlacementRules)
     start_seconds: float | None = None
     return_seconds: float | None = None
@@ -198,7 +198,7 @@ class JobShape:
     calibration: tuple[tuple[int, float], ...] = ()
     batch_tolerance: float = 0.0
     ramp: tuple[int, int] = (0, 0)
-    teams: Teams | None = None
+    ep_groups: EpGroups | None = None
     megatron: MegatronRules | None = None
     fixed_microbatches: bool = False
     scaling: ReplicaRange | None = None
@@ -227,8 +227,12 @@ class JobShape:
 
     def copies_in(self, replicas: Iterable[int]) -> int:
         """How often these replicas hold the state, without mirrors: a team has its experts once."""
-        teams = self.teams
-        size = teams.size if teams and teams.atoms and teams.size < teams.replicas else 1
+        ep_groups = self.ep_groups
+        size = (
+            ep_groups.size
+            if ep_groups and ep_groups.atoms and ep_groups.size < ep_groups.replicas
+            else 1
+        )
         return len({replica // size for replica in replicas})
 
     def fewest_samples(self, slots: int) -> int:
@@ -310,8 +314,8 @@ def home_devices(shape: JobShape, devices: Sequence[DeviceId]) -> dict[Coordinat
     ]
     if shape.megatron is not None:
         size = shape.megatron.adjacent_replicas or shape.replicas
-    elif shape.teams is not None and shape.rules.packs_teams:
-        size = shape.teams.size
+    elif shape.ep_groups is not None and shape.rules.packs_ep_groups:
+        size = shape.ep_groups.size
     else:
         return dict(zip(grid, devices, strict=False))
     packed = sorted(grid, key=lambda place: (place.replica // size, place.stage))

@@ -28,23 +28,23 @@ from everstep.elastic.planning.pace import Pipeline
 from everstep.elastic.planning.placement import Row
 from everstep.elastic.planning.recoverable_state import RecoverableState
 from everstep.elastic.planning.situation import Answers, Situation
-from everstep.elastic.protocol.kept_gradients import Kept, Salvage, count
+from everstep.elastic.protocol.kept_gradients import Kept, KeptGradients, count
 from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.protocol.session import Standing
+from everstep.elastic.protocol.session import StepProgress
 from everstep.elastic.protocol.topology import Assignment, Member
 from everstep.ntp.layout.expert_parallel import together
 from everstep.ntp.layout.geometry import ParallelLayout
 from everstep.ntp.layout.ranges import Range, merged
 
 
-def plan_salvage(
+def plan_kept_gradients(
     shape: JobShape,
     situation: Situation,
     state: RecoverableState,
     layout: ParallelLayout,
     rows: Mapping[int, Row],
     batch: int,
-) -> Salvage | None:
+) -> KeptGradients | None:
     """What the new plan, of `layout` and `rows`, keeps of the step in flight, and the split of the
     rest of it; None if it is like all later steps, which have `batch` samples."""
     if state.source is None:
@@ -56,7 +56,9 @@ def plan_salvage(
         return None
     costs = sample_costs(shape, layout, situation.replica_speeds)
     rest = size - sum(count(each.samples) for each in kept)
-    return Salvage(kept, by_replica(shape, layout, apportion(rest, costs, 0, Pipeline.of(shape))))
+    return KeptGradients(
+        kept, by_replica(shape, layout, apportion(rest, costs, 0, Pipeline.of(shape)))
+    )
 
 
 def kept_gradients(
@@ -74,14 +76,16 @@ def kept_gradients(
     claims = {
         answer.member: held.kept
         for group in answers.groups
-        if (held := group[0].standing) is not None and held.kept and _counts(held, step, source)
+        if (held := group[0].step_progress) is not None
+        and held.kept
+        and _counts(held, step, source)
         for answer in group
     }
     if not claims:
         return ()
     samples: dict[int, Mapping[int, tuple[Range, ...]]] = {}
     kept: list[Kept] = []
-    for team, replicas in together(layout.replicas, source.team_size).items():
+    for ep_group, replicas in together(layout.replicas, source.ep_group_size).items():
         numbers = [each.replica for each in replicas]
         generation = _claim(chain.from_iterable(map(rows.__getitem__, numbers)), claims)
         if generation not in history:
@@ -90,7 +94,8 @@ def kept_gradients(
             samples[generation] = _samples(history[generation], step)
         own = samples[generation]
         if all(
-            plan.by_team.get(team) == replicas and all(plan.rows[n] == rows[n] for n in numbers)
+            plan.by_ep_group.get(ep_group) == replicas
+            and all(plan.rows[n] == rows[n] for n in numbers)
             for plan in (source, history[generation])
         ) and any(map(own.get, numbers)):
             kept += [Kept(number, generation, own[number]) for number in numbers]
@@ -105,7 +110,7 @@ def _samples(plan: Plan, step: int) -> dict[int, tuple[Range, ...]]:
     }
 
 
-def _counts(held: Standing, step: int, source: Plan) -> bool:
+def _counts(held: StepProgress, step: int, source: Plan) -> bool:
     """Whether a worker holds the state of `source`, of which `step` is the next."""
     layouts = (held.layout_generation, held.pending_generation)
     return held.committed == step - 1 and source.generation in layouts

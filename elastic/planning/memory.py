@@ -56,48 +56,50 @@ class MemoryFit:
 def memory_fit(shape: JobShape, *, has_shards: bool = True) -> MemoryFit:
     """The memory that the job needs with all its replicas, and has; experts count as in a whole
     team. With the distributed optimizer, reduced replicas count as guests if it `has_shards`."""
-    slots, degrees = _team_slots(shape), range(1, shape.tensor + 1)
+    slots, degrees = _ep_ranks(shape), range(1, shape.tensor + 1)
     held = (_least_bytes(shape, degree, slots, has_shards=has_shards) for degree in degrees)
     return MemoryFit((0, *held), shape.rules.device_memory_bytes)
 
 
-def overfull_teams(shape: JobShape, degrees: Mapping[int, int]) -> dict[int, str]:
+def overfull_ep_groups(shape: JobShape, degrees: Mapping[int, int]) -> dict[int, str]:
     """The teams whose experts do not fit, each with the reason; `degrees` are those of all their
     replicas."""
-    teams, limit = shape.teams, shape.rules.device_memory_bytes
-    if teams is None or not teams.atoms or not limit:
+    ep_groups, limit = shape.ep_groups, shape.rules.device_memory_bytes
+    if ep_groups is None or not ep_groups.atoms or not limit:
         return {}
     members: defaultdict[int, list[int]] = defaultdict(list)
     for replica in filter(degrees.get, degrees):
-        members[replica // teams.size].append(degrees[replica])
+        members[replica // ep_groups.size].append(degrees[replica])
     return {
-        team: f"the {sum(some)} slots of team {team} need {needed} bytes a device with its "
+        ep_group: f"the {sum(some)} slots of team {ep_group} need {needed} bytes a device with its "
         f"experts, above cluster.device_memory_bytes ({limit})"
-        for team, some in sorted(members.items())
+        for ep_group, some in sorted(members.items())
         if (needed := max(_least_bytes(shape, each, sum(some)) for each in set(some))) > limit
     }
 
 
-def full_team_problem(shape: JobShape) -> str | None:
+def full_ep_group_problem(shape: JobShape) -> str | None:
     """Why a team does not fit at full strength, if it does not."""
-    team = range(shape.teams.size if shape.teams else 0)
-    return overfull_teams(shape, dict.fromkeys(team, shape.tensor)).get(0)
+    ep_group = range(shape.ep_groups.size if shape.ep_groups else 0)
+    return overfull_ep_groups(shape, dict.fromkeys(ep_group, shape.tensor)).get(0)
 
 
 def adoption_problem(shape: JobShape) -> str | None:
     """What follows if a team has no memory to adopt the experts of one lost device."""
-    teams = shape.teams
-    if teams is None:
+    ep_groups = shape.ep_groups
+    if ep_groups is None:
         return None
-    others = dict.fromkeys(range(1, teams.size), shape.tensor)
+    others = dict.fromkeys(range(1, ep_groups.size), shape.tensor)
     # The replica that lost it may be left out.
-    found = [overfull_teams(shape, others | {0: degree}).get(0) for degree in (shape.tensor - 1, 0)]
+    found = [
+        overfull_ep_groups(shape, others | {0: degree}).get(0) for degree in (shape.tensor - 1, 0)
+    ]
     if not all(found):
         return None
     end = "the job would end"
-    if teams.size < teams.replicas:
+    if ep_groups.size < ep_groups.replicas:
         end = "it would be left out"
-        if problem := whole_problem(shape, shape.replicas - teams.size, shape.replicas):
+        if problem := whole_problem(shape, shape.replicas - ep_groups.size, shape.replicas):
             end += f", and then {problem}"
     return (
         f"after the loss of one device {found[0]}: without a spare {end}; set"
@@ -108,7 +110,7 @@ def adoption_problem(shape: JobShape) -> str | None:
 def whole_problem(shape: JobShape, replicas: int, before: int = 0) -> str | None:
     """Why so many whole replicas do not fit, in a job that had `before` of them until now."""
     share, old = _share(shape, replicas), _share(shape, before or replicas)
-    held = _role_bytes(shape, shape.tensor, _team_slots(shape), share)
+    held = _role_bytes(shape, shape.tensor, _ep_ranks(shape), share)
     beside = _shard_bytes(shape, shape.tensor, old) if old != share else 0
     return _excess(shape, "a whole replica", share, held, beside)
 
@@ -131,7 +133,7 @@ def _hurt_problem(shape: JobShape) -> str | None:
         return None
     # It is a guest, unless too few whole replicas are left for shards.
     share = 1 if _share(shape, shape.replicas - 1) == 1 else 0
-    held = _role_bytes(shape, shape.tensor - 1, _team_slots(shape) - 1, share)
+    held = _role_bytes(shape, shape.tensor - 1, _ep_ranks(shape) - 1, share)
     if held > shape.rules.device_memory_bytes:
         return None
     beside = _shard_bytes(shape, shape.tensor, old)
@@ -161,9 +163,9 @@ def _needs(shape: JobShape, plan: Plan) -> Iterator[tuple[int, float, int, int]]
     had = parts_by_replica(source, plan.source_holders)
     has = parts_by_replica(plan.layout, plan.holders)
     movers = {member: place.replica % shape.most_replicas for place, member in plan.movers}
-    for team in plan.by_team.values():
-        slots = sum(each.degree for each in team)
-        for each in team:
+    for ep_group in plan.by_ep_group.values():
+        slots = sum(each.degree for each in ep_group)
+        for each in ep_group:
             number, share = each.replica, share_of(has[each.replica])
             held, beside = role(each.degree, slots, share), 0
             if plan.recuts and number in old and (old[number], had[number]) != (each, has[number]):
@@ -191,8 +193,8 @@ def _remedy(shape: JobShape) -> str:
     return f"raise cluster.spare_devices, parallel.replicas or parallel.pipeline{mirrors}"
 
 
-def _team_slots(shape: JobShape) -> int:
-    return shape.tensor * (shape.teams.size if shape.teams else 1)
+def _ep_ranks(shape: JobShape) -> int:
+    return shape.tensor * (shape.ep_groups.size if shape.ep_groups else 1)
 
 
 def _least_bytes(shape: JobShape, degree: int, slots: int, *, has_shards: bool = True) -> int:
@@ -227,13 +229,13 @@ def _slot_bytes(
 ) -> int:
     """What the fullest slot of a replica holds at a degree. `cost` gives the bytes for an element
     of its atoms and for a replicated one. Its team has so many active `slots`; 0: no experts."""
-    teams = shape.teams
-    atoms = -(-teams.atoms // slots) if teams and slots else 0
+    ep_groups = shape.ep_groups
+    atoms = -(-ep_groups.atoms // slots) if ep_groups and slots else 0
 
     def held(sizes: AtomSizes, element: ElementBytes) -> float:
         each, replicated = cost(element)
         own = each * fullest_slot(shape.counts, sizes, degree) + replicated * sizes.replicated
-        return ceil(own) + (atoms * sizes.of(teams.axis) * element.expert if teams else 0)
+        return ceil(own) + (atoms * sizes.of(ep_groups.axis) * element.expert if ep_groups else 0)
 
     return ceil(fullest_stage(shape, shape.rules.element, held))
 

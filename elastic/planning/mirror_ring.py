@@ -14,7 +14,7 @@ from dataclasses import replace
 
 from everstep.elastic.planning.job_shape import JobShape, home_devices
 from everstep.health.events import DeviceId
-from everstep.ntp.layout.expert_parallel import Teams
+from everstep.ntp.layout.expert_parallel import EpGroups
 from everstep.ntp.layout.groups import Coordinate
 
 MOST_TURNS = 8
@@ -23,23 +23,23 @@ MOST_TURNS = 8
 
 def with_mirrors_apart(shape: JobShape, devices: Sequence[DeviceId]) -> JobShape:
     """The job with the best ring for these devices, if it has mirrors of experts."""
-    if (teams := shape.teams) is None or not teams.mirrors:
+    if (ep_groups := shape.ep_groups) is None or not ep_groups.mirrors:
         return shape
     homes = home_devices(shape, devices)
-    strides = {-(-teams.size // turns) for turns in range(2, MOST_TURNS + 1)}
+    strides = {-(-ep_groups.size // turns) for turns in range(2, MOST_TURNS + 1)}
     best = min(
-        (replace(teams, stride=stride) for stride in sorted(strides, reverse=True)),
+        (replace(ep_groups, stride=stride) for stride in sorted(strides, reverse=True)),
         key=lambda each: on_one_node(each, homes),
     )
-    return replace(shape, teams=best)
+    return replace(shape, ep_groups=best)
 
 
-def on_one_node(teams: Teams, homes: Mapping[Coordinate, DeviceId]) -> tuple[int, int]:
+def on_one_node(ep_groups: EpGroups, homes: Mapping[Coordinate, DeviceId]) -> tuple[int, int]:
     """In a job of one team: how many places with experts are on the node of the one before them in
     the ring, and how many on that of the one before that."""
-    ring = teams.ring({place.slot_ref for place in homes})
+    ring = ep_groups.ring({place.slot_ref for place in homes})
     now = after_loss = 0
-    for stage in {place.stage for place in homes}.difference(teams.dense_stages):
+    for stage in {place.stage for place in homes}.difference(ep_groups.dense_stages):
         nodes = [homes[Coordinate(replica, stage, slot)].node for replica, slot in ring]
         for number, node in enumerate(nodes):
             now += node == nodes[number - 1]

@@ -42,10 +42,10 @@ class Pipeline:
     @classmethod
     def of(cls, shape: JobShape) -> Pipeline:
         """That of a job, with its stages as they are at full degree."""
-        teams = shape.teams
+        ep_groups = shape.ep_groups
         works = [
             stage_pace(shape.counts, each, shape.tensor)
-            + (teams.atoms * each.of(teams.axis) // shape.tensor if teams else 0)
+            + (ep_groups.atoms * each.of(ep_groups.axis) // shape.tensor if ep_groups else 0)
             for each in shape.stage_works
         ]
         return cls(sum(works) / max(works) - 1, shape.stages, shape.chunks, shape.micro_batch_size)

@@ -138,7 +138,7 @@ def available_workers(
     whole: dict[int, Row] = {}
     incomplete: dict[int, IncompleteReplica] = {}
     replicas = _replicas_of_size(shape, rows)
-    at_risk = _teams_at_risk(shape, replicas, rows)
+    at_risk = _ep_groups_at_risk(shape, replicas, rows)
     for replica in replicas:
         row, held = rows.get(replica, ()), source.get(replica, ())
         if len(row) == shape.tensor * shape.stages and replica not in at_risk:
@@ -172,24 +172,30 @@ def _replicas_of_size(shape: JobShape, rows: Mapping[int, Row]) -> Sequence[int]
     teams of which most is left, so that little state moves."""
     if max(rows, default=0) < shape.replicas:
         return range(shape.replicas)
-    size, slots, workers = shape.teams.size if shape.teams else 1, Counter[int](), Counter[int]()
+    size, slots, workers = (
+        shape.ep_groups.size if shape.ep_groups else 1,
+        Counter[int](),
+        Counter[int](),
+    )
     for replica, row in rows.items():
         slots[replica // size] += len(complete_slots(Counter(_slots(row)), shape.stages))
         workers[replica // size] += len(row)
     ranked = sorted(range(shape.most_replicas // size), key=lambda n: (-slots[n], -workers[n]))
     kept = sorted(ranked[: shape.replicas // size])
-    return [team * size + each for team in kept for each in range(size)]
+    return [ep_group * size + each for ep_group in kept for each in range(size)]
 
 
-def _teams_at_risk(shape: JobShape, replicas: Sequence[int], rows: Mapping[int, Row]) -> Set[int]:
+def _ep_groups_at_risk(
+    shape: JobShape, replicas: Sequence[int], rows: Mapping[int, Row]
+) -> Set[int]:
     """The replicas of teams that lack a worker, where memory may have a whole team left out. They
     all count as incomplete."""
-    teams = shape.teams
-    if teams is None or not teams.atoms or not shape.rules.device_memory_bytes:
+    ep_groups = shape.ep_groups
+    if ep_groups is None or not ep_groups.atoms or not shape.rules.device_memory_bytes:
         return set()
     full = shape.tensor * shape.stages
-    hurt = {each // teams.size for each in replicas if len(rows.get(each, ())) < full}
-    return {each for each in replicas if each // teams.size in hurt}
+    hurt = {each // ep_groups.size for each in replicas if len(rows.get(each, ())) < full}
+    return {each for each in replicas if each // ep_groups.size in hurt}
 
 
 def _may_return(

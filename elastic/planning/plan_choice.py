@@ -26,9 +26,9 @@ from itertools import chain
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.memory import (
     MemoryFit,
-    full_team_problem,
+    full_ep_group_problem,
     memory_fit,
-    overfull_teams,
+    overfull_ep_groups,
 )
 from everstep.elastic.planning.placement import (
     AvailableWorkers,
@@ -137,7 +137,7 @@ def _choose(search: _Search) -> Choice | NoPlan:
     shape, left = search.shape, search.available.incomplete
     present = {r: len(complete_slots(left[r].present, shape.stages)) for r in left}
     if not search.memory.fits(shape.tensor):
-        return NoPlan(full_team_problem(shape) or _why_impossible(search, present))
+        return NoPlan(full_ep_group_problem(shape) or _why_impossible(search, present))
     fit = {r: d * search.memory.fits(d) for r, d in present.items()}
     most = _highest_degrees(search, fit)
     survivors = {r: min(fit[r], len(complete_slots(left[r].holding, shape.stages))) for r in left}
@@ -147,12 +147,12 @@ def _choose(search: _Search) -> Choice | NoPlan:
         starts.append(survivors)
     grown = max((_grown(search, each, most) for each in starts), key=search.score)
     steady = _without_overfull(search, grown, most)
-    others = (e for e in _without_slowest(search, steady, most) if not overfull_teams(shape, e))
+    others = (e for e in _without_slowest(search, steady, most) if not overfull_ep_groups(shape, e))
     fewer = max((steady, *others), key=search.score)
     gain = search.throughput(fewer) - search.throughput(steady)
     chosen = fewer if gain * shape.replicas >= shape.rules.least_gain else steady
     placement = search.place(chosen)
-    overfull = overfull_teams(shape, grown).values()
+    overfull = overfull_ep_groups(shape, grown).values()
     if placement is None or not placement.rows:
         return NoPlan(next(iter(overfull), None) or _why_impossible(search, present))
     alternatives = (
@@ -246,13 +246,13 @@ def _raises(search: _Search, degrees: Degrees, most: Degrees) -> list[tuple[int,
 def _without_overfull(search: _Search, degrees: Degrees, most: Degrees) -> Degrees:
     """Without the teams whose experts do not fit. One is left out after the other, the weakest
     first, as its workers may make the others fit."""
-    teams = search.shape.teams
-    while teams and (overfull := overfull_teams(search.shape, degrees)):
+    ep_groups = search.shape.ep_groups
+    while ep_groups and (overfull := overfull_ep_groups(search.shape, degrees)):
         slots = Counter[int]()
         for replica, degree in degrees.items():
-            slots[replica // teams.size] += degree
+            slots[replica // ep_groups.size] += degree
         out = min(overfull, key=slots.__getitem__)
-        most = {r: 0 if r // teams.size == out else degree for r, degree in most.items()}
+        most = {r: 0 if r // ep_groups.size == out else degree for r, degree in most.items()}
         degrees = _grown(search, {r: d if most[r] else 0 for r, d in degrees.items()}, most)
     return degrees
 

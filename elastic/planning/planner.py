@@ -37,10 +37,10 @@ from msgspec.structs import replace
 
 from everstep.elastic.checkpoint.manifest import INITIAL
 from everstep.elastic.planning.batch_split import split_batch, split_reason
-from everstep.elastic.planning.consolidation import gather
+from everstep.elastic.planning.consolidation import consolidate
 from everstep.elastic.planning.explain import explain_change, explain_first_plan, explain_roles, few
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.kept_gradients import plan_salvage
+from everstep.elastic.planning.kept_gradients import plan_kept_gradients
 from everstep.elastic.planning.megatron_choice import (
     MegatronChoice,
     choose_replicas,
@@ -221,7 +221,7 @@ def layout_now(
     return layout_of(shape, present.layout, choice.placement), choice.placement.rows
 
 
-def gain_of_gathering(shape: JobShape, situation: Situation, present: Plan) -> float:
+def gain_of_consolidation(shape: JobShape, situation: Situation, present: Plan) -> float:
     """By which share the job would be faster with the damage of `present` gathered; 0 if a plan
     made now would not do that. Uses the same of `situation` as `newcomers`."""
     if shape.megatron is not None:
@@ -231,7 +231,7 @@ def gain_of_gathering(shape: JobShape, situation: Situation, present: Plan) -> f
         return 0.0
     idle, shape = _idle(situation, present), shape.from_step(present.resume_step)
     available = survivors_in_place(shape, present.rows, (), idle, situation.homes)
-    found = gather(shape, available, relative_slowness(shape, situation.replica_speeds))
+    found = consolidate(shape, available, relative_slowness(shape, situation.replica_speeds))
     return found.gain if found else 0.0
 
 
@@ -286,17 +286,19 @@ def _plan(shape: JobShape, situation: Situation, state: RecoverableState) -> Pla
     else:
         idle = len(workers) - len(placement)
         action, words = explain_change(before, rows, movers, homes, shape.stages, idle)
-    if state.goes_back:
+    if state.rolls_back:
         action = Action.RESTORE
     division = split_reason(shape, batch_split, speeds)
-    salvage = plan_salvage(shape, situation, state, layout, rows, sum(batch_split))
+    kept_gradients = plan_kept_gradients(shape, situation, state, layout, rows, sum(batch_split))
     if choice.remark:
         words += f", {choice.remark}"
     if shape.optimizer_copies:
         words += f"; {explain_roles(layout, shape.optimizer_copies, holders, source_holders)}"
     resumption = state.resume.reason
-    if salvage is not None and salvage.kept:
-        resumption += f", {salvage.kept_samples} of its {salvage.samples} samples are kept"
+    if kept_gradients is not None and kept_gradients.kept:
+        resumption += (
+            f", {kept_gradients.kept_samples} of its {kept_gradients.samples} samples are kept"
+        )
     donors, movers = (
         tuple(leaving_donor(shape, e) if _is_filled(choice.placement, e) else e for e in some)
         for some in (donors, movers)
@@ -324,7 +326,7 @@ def _plan(shape: JobShape, situation: Situation, state: RecoverableState) -> Pla
         throughput=throughput_model(shape, slowness).planned(layout, batch_split),
         alternatives=choice.alternatives,
         reason=f"{words}; {resumption}; {division}",
-        salvage=salvage,
+        kept_gradients=kept_gradients,
         checkpoint=situation.checkpoint if state.kind is StateSource.CHECKPOINT else None,
         left_out=situation.left_out,
         draws_by_counters=shape.draws_by_counters,
@@ -333,7 +335,7 @@ def _plan(shape: JobShape, situation: Situation, state: RecoverableState) -> Pla
         source_holders=source_holders,
         most_replicas=shape.most_replicas if source and (holders or source_holders) else 0,
         first_sample=_first_sample(shape, situation, state, sum(batch_split)),
-        teams=shape.teams,
+        ep_groups=shape.ep_groups,
     )
     warning = plan_warning(shape, plan)
     return replace(plan, reason=f"{plan.reason}; WARNING: {warning}") if warning else plan
@@ -349,7 +351,7 @@ def _choice(
     given_up, free = state.lost + state.leaving, free_workers(workers, situation, state)
     available = survivors_in_place(shape, state.source.rows, given_up, free, homes)
     gathers = situation.gathers and not given_up and not available.surplus
-    gathered = gather(shape, available, slowness) if gathers else None
+    gathered = consolidate(shape, available, slowness) if gathers else None
     return gathered.choice if gathered else choose(shape, available, slowness)
 
 
@@ -367,10 +369,10 @@ def _moves(
         sends = state.kind is StateSource.CHECKPOINT and not all_read
         return (moves_from_first(shape, layout) if sends else ReshardPlan(()),), alike
     lost = [place for place, _ in state.lost]
-    if shape.teams is not None:
+    if shape.ep_groups is not None:
         for stage in range(shape.stages):
             if missing := lost_experts(state.source, lost, stage):
-                raise NoHolder(shape.teams.axis, missing[0])
+                raise NoHolder(shape.ep_groups.axis, missing[0])
     if is_sharded or state.source.holders:
         if lost_shard(state.source, lost):
             raise NoHolder(None, None)
@@ -466,8 +468,8 @@ def _kept_replicas(
         if row == before.get(replica) == source.get(replica)
         and (not broken or broken.isdisjoint(map(itemgetter(1), row)))
     )
-    if shape.teams is None:
+    if shape.ep_groups is None:
         return kept
-    size = shape.teams.size
+    size = shape.ep_groups.size
     changed = {replica // size for replica in {*source, *before, *after}.difference(kept)}
     return tuple(replica for replica in kept if replica // size not in changed)

@@ -30,7 +30,7 @@ from everstep.elastic.protocol.expert_moves import lost_experts
 from everstep.elastic.protocol.messages import Quiesced
 from everstep.elastic.protocol.plan import NoPlan, Plan, StateSource
 from everstep.elastic.protocol.plan_history import newest_return
-from everstep.elastic.protocol.session import Resume, Standing, UnrecoverableStep, decide_resume
+from everstep.elastic.protocol.session import Resume, StepProgress, UnrecoverableStep, decide_resume
 from everstep.elastic.protocol.topology import Assignment, Member
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.groups import Coordinate
@@ -43,7 +43,7 @@ class RecoverableState:
     """Where the state comes from: the workers of `source` but those `lost`; or no worker (None).
 
     `leaving` are the assignments of `source` whose workers hold state that they are to hand over.
-    `goes_back`: steps that were committed since then are taken again.
+    `rolls_back`: steps that were committed since then are taken again.
     """
 
     kind: StateSource
@@ -51,13 +51,13 @@ class RecoverableState:
     source: Plan | None = None
     lost: tuple[Assignment, ...] = ()
     leaving: tuple[Assignment, ...] = ()
-    goes_back: bool = False
+    rolls_back: bool = False
 
 
 def find_state(situation: Situation) -> RecoverableState | NoPlan:
     """What the workers hold together; NoPlan if that is nothing that can be gone on from."""
     survivors, empty = _survivors(situation)
-    switched = any(standing.layout_generation for standing, _ in survivors)
+    switched = any(step_progress.layout_generation for step_progress, _ in survivors)
     if not switched and _nothing_was_committed(situation):
         return RecoverableState(StateSource.INITIALIZE, Resume(0, None, False, 0, "the job starts"))
     if not survivors:
@@ -84,7 +84,7 @@ def saved_state(checkpoint: CheckpointId, reason: str) -> RecoverableState:
         kind = StateSource.INITIALIZE
         restored = "there is no checkpoint, so the job begins again with step 0"
     resume = Resume(checkpoint.step + 1, None, False, 0, f"{reason}; {restored}")
-    return RecoverableState(kind, resume, goes_back=True)
+    return RecoverableState(kind, resume, rolls_back=True)
 
 
 def other_states(situation: Situation, state: RecoverableState) -> Iterator[RecoverableState]:
@@ -97,7 +97,7 @@ def other_states(situation: Situation, state: RecoverableState) -> Iterator[Reco
     """
     assert state.source is not None
     answers = situation.answers.by_member.values()
-    held = [each.standing for each in answers if each.standing is not None]
+    held = [each.step_progress for each in answers if each.step_progress is not None]
     layouts = {each.layout_generation for each in held} | {each.pending_generation for each in held}
     for layout in sorted(layouts - {0, state.source.generation}, reverse=True):
         alone = Answers(_with_layout_alone(layout, each) for each in answers)
@@ -153,10 +153,10 @@ def lost_shard(source: Plan, lost: Collection[Coordinate]) -> str:
 
 
 def _missing_experts(source: Plan, lost: Collection[Coordinate]) -> str:
-    if source.teams is None:
+    if source.ep_groups is None:
         return ""
     return ", ".join(
-        atoms_name(source.teams.axis, atoms) + f" of stage {stage}" * (source.stages > 1)
+        atoms_name(source.ep_groups.axis, atoms) + f" of stage {stage}" * (source.stages > 1)
         for stage in range(source.stages)
         for atoms in lost_experts(source, lost, stage)
     )
@@ -169,7 +169,7 @@ def _missing(source: Plan, held: Collection[Coordinate]) -> str:
     return "; ".join(f"{what} of stage {stage}" for stage, what in enumerate(stages) if what)
 
 
-def _survivors(situation: Situation) -> tuple[list[tuple[Standing, int]], set[Member]]:
+def _survivors(situation: Situation) -> tuple[list[tuple[StepProgress, int]], set[Member]]:
     """What the survivors hold, each with how many hold the same; and the workers that answered, but
     hold nothing that counts.
 
@@ -178,32 +178,32 @@ def _survivors(situation: Situation) -> tuple[list[tuple[Standing, int]], set[Me
     anew; nor if it is of a time before the job went back to a checkpoint.
     """
     history_since = newest_return(situation.history)
-    held: list[tuple[Standing, list[Quiesced]]] = []
+    held: list[tuple[StepProgress, list[Quiesced]]] = []
     empty = set[Member]()
     for group in situation.answers.groups:
-        standing = group[0].standing
-        if standing is not None and standing.newest_layout >= history_since:
-            held.append((standing, group))
+        step_progress = group[0].step_progress
+        if step_progress is not None and step_progress.newest_layout >= history_since:
+            held.append((step_progress, group))
         else:
             empty.update(answer.member for answer in group)
-    generations = {standing.layout_generation for standing, _ in held}
+    generations = {step_progress.layout_generation for step_progress, _ in held}
     newest = max(generations, default=0)
     if newest in situation.history and generations - {0, newest}:
         bound = _must_hold(newest, situation.history)
         apart = {
             answer.member
-            for standing, group in held
-            if standing.layout_generation
-            and newest not in (standing.layout_generation, standing.pending_generation)
+            for step_progress, group in held
+            if step_progress.layout_generation
+            and newest not in (step_progress.layout_generation, step_progress.pending_generation)
             for answer in group
             if answer.member not in bound
         }
         empty |= apart
         held = [
-            (standing, [answer for answer in group if answer.member not in apart])
-            for standing, group in held
+            (step_progress, [answer for answer in group if answer.member not in apart])
+            for step_progress, group in held
         ]
-    return [(standing, len(group)) for standing, group in held if group], empty
+    return [(step_progress, len(group)) for step_progress, group in held if group], empty
 
 
 def _must_hold(layout: int, history: Mapping[int, Plan]) -> set[Member]:
@@ -232,7 +232,7 @@ def _nothing_was_committed(situation: Situation) -> bool:
         return True
     placed = {assignment.member for assignment in situation.previous.placement}
     only_started = all(
-        plan.state_source is StateSource.INITIALIZE and not plan.goes_back
+        plan.state_source is StateSource.INITIALIZE and not plan.rolls_back
         for plan in situation.history.values()
     )
     return only_started and not placed.isdisjoint(situation.answers.by_member)
@@ -246,7 +246,7 @@ def _without_layout(layout: int, situation: Situation) -> set[Member]:
     return {
         answer.member
         for group in situation.answers.groups
-        if (held := group[0].standing) is not None
+        if (held := group[0].step_progress) is not None
         and layout not in (held.layout_generation, held.pending_generation)
         for answer in group
     }
@@ -288,14 +288,14 @@ def _leaving(
 
 def _with_layout_alone(layout: int, answer: Quiesced) -> Quiesced:
     """The answer that the worker would give if it held its shards of this layout alone."""
-    held = answer.standing
+    held = answer.step_progress
     if held is None or held.layout_generation == layout:
         return answer
     if held.pending_generation == layout:
         held = replace(held, layout_generation=layout, pending_generation=0)
     else:
         held = None
-    return msgspec.structs.replace(answer, standing=held)
+    return msgspec.structs.replace(answer, step_progress=held)
 
 
 def _missing_in_stage(source: Plan, held: Collection[Coordinate], stage: int) -> str:

@@ -12,7 +12,7 @@ from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.shard_moves import Recut, parts_by_replica, share_of
 from everstep.ntp.layout.atoms import AtomSizes
 from everstep.ntp.layout.geometry import SlotRef
-from everstep.ntp.layout.optimizer_shards import Part
+from everstep.ntp.layout.optimizer_shards import OptimizerShard
 from everstep.ntp.layout.ranges import common
 
 
@@ -24,7 +24,7 @@ def recut_transfers(
         return
     recut, places, count = Recut(plan, stage), plan.survivors(stage), len(plan.source_holders) or 1
     for rank, (_, _, _, part) in recut.after.items():
-        new = part or Part(0, 1)
+        new = part or OptimizerShard(0, 1)
         near = range(new.number * count // new.count, -(-(new.number + 1) * count // new.count))
         for source, _, atoms in recut.moves_to(rank, near):
             cut = sum(sizes.of(axis) * len(run) for axis, runs in atoms.items() for run in runs)
@@ -64,9 +64,9 @@ def recut_elements(plan: Plan, sizes: Sequence[AtomSizes]) -> int:
     return round(moved)
 
 
-def _overlap(first: Part | None, second: Part | None) -> float:
+def _overlap(first: OptimizerShard | None, second: OptimizerShard | None) -> float:
     """The share of all elements that is in both shards."""
-    one, other = first or Part(0, 1), second or Part(0, 1)
+    one, other = first or OptimizerShard(0, 1), second or OptimizerShard(0, 1)
     start = max(one.number / one.count, other.number / other.count)
     stop = min(1, (one.number + 1) / one.count, (other.number + 1) / other.count)
     return max(0, stop - start)

@@ -49,7 +49,7 @@ class ReplicaSpeeds:
         if plan is None or report.step <= plan.resume_step:
             return
         share = self._shares_of(plan).get(report.replica)
-        if share is None or plan.teams or plan.snapshots:
+        if share is None or plan.ep_groups or plan.snapshots:
             return
         layout, samples = share
         steps = self._seconds.setdefault(report.replica, {})

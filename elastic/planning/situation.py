@@ -25,13 +25,13 @@ from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.planning.replica_speed import ReplicaSpeed
 from everstep.elastic.protocol.messages import Quiesced
 from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.protocol.session import Standing
+from everstep.elastic.protocol.session import StepProgress
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.ranges import Range
 
-_HELD = attrgetter(*(each.name for each in fields(Standing) if each.name != "slot"))
+_HELD = attrgetter(*(each.name for each in fields(StepProgress) if each.name != "slot"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,9 +145,9 @@ class Answers:
         self.by_member[member] = answer
         self.last_at = max(self.last_at, answer.at)
         held = None
-        if answer.standing is not None:
-            held = _HELD(answer.standing)
-            self.committed[member] = answer.standing.committed
+        if answer.step_progress is not None:
+            held = _HELD(answer.step_progress)
+            self.committed[member] = answer.step_progress.committed
         content = (held, answer.replica_groups_intact)
         self._groups.setdefault(content, []).append(answer)
 

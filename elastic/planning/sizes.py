@@ -66,7 +66,7 @@ def smallest_as_fast(shape: JobShape, replicas: int) -> int:
     """The smallest size whose steps are as short as those of so many replicas."""
     if not replicas:
         return 0
-    context, pieces = shape.teams.context if shape.teams else 1, shape.global_batch_size
+    context, pieces = shape.ep_groups.context if shape.ep_groups else 1, shape.global_batch_size
     if shape.megatron is not None:
         context, pieces = shape.megatron.context, pieces // shape.micro_batch_size
     each = -(-pieces // (replicas // context))
@@ -90,7 +90,7 @@ def nodes_to_keep(usable: Mapping[int, int], devices: int) -> Sequence[int]:
 def _together(shape: JobShape) -> int:
     if shape.megatron is not None:
         return shape.megatron.replicas_together
-    return shape.teams.size if shape.teams else 1
+    return shape.ep_groups.size if shape.ep_groups else 1
 
 
 def _memory_problem(shape: JobShape) -> str:

@@ -55,20 +55,22 @@ def kinds_of_work(shape: JobShape, plan: Plan) -> dict[DeviceId, Hashable]:
 def _roles(shape: JobShape, plan: Plan) -> Sequence[Hashable]:
     """What decides the work of each replica, beside its layout: its samples, and in a team the
     whole team, and which of its experts are here."""
-    teams = plan.teams
+    ep_groups = plan.ep_groups
     if (rules := shape.megatron) is not None:
         if rules.modules:
             return [next(m for m in rules.modules if rank in m.ranks) for rank in plan.rows]
         # All run as many microbatches, but some experts get more tokens than others.
         kinds = rules.replicas_together if rules.replicas_together > rules.context else 1
         return [replica % kinds for replica in plan.rows]
-    if teams is None:
+    if ep_groups is None:
         return plan.batch_split
     roles: list[Hashable] = []
     shares = iter(plan.batch_split)
-    for replicas in plan.by_team.values():
-        team = tuple((each.replica % teams.size, each.active, next(shares)) for each in replicas)
-        roles += [(team, number if teams.atoms else None) for number, _, _ in team]
+    for replicas in plan.by_ep_group.values():
+        ep_group = tuple(
+            (each.replica % ep_groups.size, each.active, next(shares)) for each in replicas
+        )
+        roles += [(ep_group, number if ep_groups.atoms else None) for number, _, _ in ep_group]
     return roles
 
 
@@ -134,7 +136,7 @@ def _step(
     speeds = speeds_by_devices(shape, layout, rows, slowness)
     costs = [each.seconds_per_sample for each in speeds.values()]
     shares = shares or split_batch(shape, layout, speeds)
-    if shape.teams:
+    if shape.ep_groups:
         usual = paces(shape)
         own = zip(layout.replicas, costs, strict=True)
         costs = group_costs(shape, ((r.replica, r.degree, c / usual[r.degree]) for r, c in own))

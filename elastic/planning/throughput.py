@@ -62,7 +62,7 @@ class ThroughputModel:
     def kind(self, replica: int, degree: int) -> ReplicaKind:
         """That of a replica at some degree."""
         slowness = self.slowness.get(replica, TYPICAL_SLOWNESS)
-        return ReplicaKind(degree, slowness, replica if self.shape.teams else -1)
+        return ReplicaKind(degree, slowness, replica if self.shape.ep_groups else -1)
 
     def count(self, degrees: Mapping[int, int]) -> Counter[ReplicaKind]:
         """How many of these replicas are of each kind."""
@@ -83,7 +83,7 @@ class ThroughputModel:
     def _costs(self, counts: Mapping[ReplicaKind, int]) -> Counter[float]:
         """How many replicas, or context groups, have each cost."""
         active = [kind for kind, count in counts.items() if kind.degree and count]
-        if self.shape.teams:
+        if self.shape.ep_groups:
             return Counter(self.costs_in_order(active))
         costs = Counter[float]()
         for kind in active:
@@ -92,7 +92,7 @@ class ThroughputModel:
 
     def costs_in_order(self, kinds: Iterable[ReplicaKind]) -> list[float]:
         """Those of these replicas, or of their context groups."""
-        if self.shape.teams is None:
+        if self.shape.ep_groups is None:
             return list(map(self.cost, kinds))
         return group_costs(self.shape, ((k.replica, k.degree, k.slowness) for k in kinds))
 
@@ -110,13 +110,13 @@ class ThroughputModel:
             return 0, 0.0, 0.0
         endless = sum(n / cost for cost, n in sorted(self._costs(counts).items()))
         active = (kind.replica for kind in counts if kind.degree)
-        held = min(2, self.shape.copies_in(active)) if self.shape.teams else copies(counts)
+        held = min(2, self.shape.copies_in(active)) if self.shape.ep_groups else copies(counts)
         return held, round(throughput, 12), round(endless / self.full_rate, 9)
 
     def planned(self, layout: ParallelLayout, split: Sequence[int]) -> float:
         """The throughput of replicas with these shares of the batch."""
         costs = self.costs_in_order(self.kind(e.replica, e.degree) for e in layout.replicas)
-        if self.shape.teams:
+        if self.shape.ep_groups:
             split = list(by_group(self.shape, layout, split))
         return step_of(split, costs, self.pipeline).rate / self.full_rate
 
@@ -124,7 +124,7 @@ class ThroughputModel:
 def throughput_model(shape: JobShape, slowness: Mapping[int, int]) -> ThroughputModel:
     """The model of a job; `slowness` is that of `relative_slowness`."""
     model = ThroughputModel(shape, slowness, paces(shape), Pipeline.of(shape))
-    known = range(shape.replicas) if shape.teams else list(slowness)[: shape.replicas]
+    known = range(shape.replicas) if shape.ep_groups else list(slowness)[: shape.replicas]
     whole = model.count(dict.fromkeys(known, shape.tensor))
     whole[ReplicaKind(shape.tensor)] += shape.replicas - len(known)
     step = model.step(whole)

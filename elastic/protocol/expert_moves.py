@@ -30,7 +30,7 @@ def expert_moves(plan: Plan, stage: int) -> tuple[Move, ...]:
     """Those of a stage, between holders; each lies inside one range at both ends."""
     if plan.experts is None or plan.state_source is StateSource.INITIALIZE:
         return ()
-    if stage in plan.experts.teams.dense_stages:
+    if stage in plan.experts.ep_groups.dense_stages:
         return ()
     placed = {rank: p.slot_ref for rank, (p, _) in enumerate(plan.placement) if p.stage == stage}
     wanted = _holdings(plan.experts, placed)
@@ -65,20 +65,20 @@ def moved_atoms(plan: Plan, stage: int) -> Iterator[tuple[int, int, int]]:
 def lost_experts(source: Plan, lost: Collection[Coordinate], stage: int) -> tuple[Range, ...]:
     """The atoms of a stage that nobody holds without the places `lost` of `source`."""
     experts, gone = source.experts, {place.slot_ref for place in lost if place.stage == stage}
-    if experts is None or stage in experts.teams.dense_stages:
+    if experts is None or stage in experts.ep_groups.dense_stages:
         return ()
-    if len({source.team_of(r) for r, _ in gone}) < len(source.by_team):
+    if len({source.ep_group_of(r) for r, _ in gone}) < len(source.by_ep_group):
         return ()
     left = {each for ref, held in experts.held.items() if ref not in gone for each in held}
-    everything = Range(0, experts.teams.atoms)
+    everything = Range(0, experts.ep_groups.atoms)
     return subtract(everything, chain.from_iterable(map(experts.atoms, left)))
 
 
 def _holdings(experts: ExpertMap, slots: Mapping[int, SlotRef]) -> Holdings:
     return {
-        SlotRef(rank, copy): experts.atoms(team_slot)
+        SlotRef(rank, copy): experts.atoms(ep_rank)
         for rank, ref in slots.items()
-        for copy, team_slot in enumerate(experts.held[ref])
+        for copy, ep_rank in enumerate(experts.held[ref])
     }
 
 

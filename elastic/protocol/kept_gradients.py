@@ -28,7 +28,7 @@ class Kept:
 
 
 @dataclass(frozen=True, slots=True)
-class Salvage:
+class KeptGradients:
     """How the first step of a generation continues from what is `kept` of it.
 
     `shares` are the numbers of samples that each replica computes besides, in the layout's order; 0
@@ -66,29 +66,29 @@ class Salvage:
 
 
 @dataclass(frozen=True, slots=True)
-class StepShare:
+class LocalBatch:
     """The samples of one replica's gradient of a step: `kept`, and `fresh` ones to compute."""
 
     kept: tuple[Range, ...]
     fresh: tuple[Range, ...]
 
     @classmethod
-    def of_all(cls, shares: Sequence[StepShare]) -> StepShare:
+    def of_all(cls, shares: Sequence[LocalBatch]) -> LocalBatch:
         """The samples of several together."""
         kept = merged(run for each in shares for run in each.kept)
         return cls(kept, merged(run for each in shares for run in each.fresh))
 
     @property
-    def anew(self) -> StepShare:
+    def anew(self) -> LocalBatch:
         """The same samples, all of them to compute."""
-        return StepShare((), tuple(sorted((*self.kept, *self.fresh))))
+        return LocalBatch((), tuple(sorted((*self.kept, *self.fresh))))
 
 
-def dealt(samples: Iterable[Range], parts: int) -> list[StepShare]:
+def dealt(samples: Iterable[Range], parts: int) -> list[LocalBatch]:
     """`samples` to compute, in even shares."""
     samples = tuple(samples)
     sizes = EvenParts(count(samples), parts).sizes()
-    return [StepShare((), each) for each in deal(samples, sizes)]
+    return [LocalBatch((), each) for each in deal(samples, sizes)]
 
 
 def count(samples: Iterable[Range]) -> int:

@@ -22,13 +22,13 @@ from enum import StrEnum
 
 import msgspec
 
-from everstep.elastic.checkpoint.manifest import CheckpointId, Tier, Unsettled
-from everstep.elastic.checkpoint.node_local import Part
+from everstep.elastic.checkpoint.manifest import CheckpointId, PendingRerunRecord, Tier
+from everstep.elastic.checkpoint.node_local import LocalCheckpoint
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.profiles import ProfileProgress, ProfileRequested
-from everstep.elastic.protocol.session import Standing
+from everstep.elastic.protocol.session import StepProgress
 from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import CheckUpdate, UpdateChecked, UpdateRequested
@@ -56,7 +56,7 @@ class Quiesce(msgspec.Struct, frozen=True, tag="Quiesce", array_like=True):
 
     `urgent`: a member is lost, so abort the step in flight; otherwise finish it first. `lost` are
     the members that are gone, so that a survivor knows which of its groups cannot complete.
-    `ask_agents`: each agent answers at once with NodeAlive. `sever_all`: keep no group, as each may
+    `ask_agents`: each agent answers at once with NodeAlive. `abort_all`: keep no group, as each may
     be the one in which all wait.
     """
 
@@ -65,7 +65,7 @@ class Quiesce(msgspec.Struct, frozen=True, tag="Quiesce", array_like=True):
     lost: tuple[Member, ...]
     reason: str
     ask_agents: bool = False
-    sever_all: bool = False
+    abort_all: bool = False
 
 
 class Adopt(msgspec.Struct, frozen=True, tag="Adopt", array_like=True):
@@ -133,7 +133,7 @@ class SaveRequested(msgspec.Struct, frozen=True, tag="SaveRequested", array_like
     outcome: str = "interrupted"
 
 
-class Seal(msgspec.Struct, frozen=True, tag="Seal", array_like=True):
+class Finalize(msgspec.Struct, frozen=True, tag="Seal", array_like=True):
     """Controller: all shares of `checkpoint` are written, so the first rank writes its manifest; on
     the nodes' disks, the first one of each node. Key ``commands/seal/<tier>``.
 
@@ -146,7 +146,7 @@ class Seal(msgspec.Struct, frozen=True, tag="Seal", array_like=True):
     weights_digest: int
     tier: Tier = Tier.SHARED
     left_out: tuple[Range, ...] = ()
-    unsettled: Unsettled | None = None
+    unsettled: PendingRerunRecord | None = None
     next_sample: int | None = None
 
 
@@ -228,7 +228,7 @@ class Ready(msgspec.Struct, frozen=True, tag="Ready", array_like=True):
 
 
 class Quiesced(msgspec.Struct, frozen=True, tag="Quiesced", array_like=True):
-    """Worker: stopped for `generation`; `standing` is None where it holds no state.
+    """Worker: stopped for `generation`; `step_progress` is None where it holds no state.
 
     `replica_groups_intact`: it severed none of the groups inside its replica. `at` is a time of the
     job's clock, as in all messages (`elastic.store.job_clock`).
@@ -236,7 +236,7 @@ class Quiesced(msgspec.Struct, frozen=True, tag="Quiesced", array_like=True):
 
     generation: int
     member: Member
-    standing: Standing | None
+    step_progress: StepProgress | None
     replica_groups_intact: bool
     at: float
 
@@ -354,7 +354,7 @@ NodeNotice = (
 """What an agent reports that no worker does."""
 
 
-class StepFigures(msgspec.Struct, frozen=True, array_like=True):
+class StepMetrics(msgspec.Struct, frozen=True, array_like=True):
     """Figures of a committed step that follow from its vote, and so are equal on all ranks.
 
     Every field becomes a field of steps.jsonl, in this order. A new figure is one field here,
@@ -412,7 +412,7 @@ class StepDone(msgspec.Struct, frozen=True, tag="StepDone", array_like=True):
     member: Member
     replica: int
     step: int
-    figures: StepFigures
+    figures: StepMetrics
     sharded_digest: int | None
     replicated_digest: int | None
     started_at: float
@@ -431,10 +431,10 @@ class StepDone(msgspec.Struct, frozen=True, tag="StepDone", array_like=True):
     peak_memory_bytes: int | None = None
 
     @property
-    def sealed(self) -> Sealed | None:
+    def finalized(self) -> Finalized | None:
         """What stands for the report of its checkpoint, if a failure keeps that from coming."""
         checkpoint = CheckpointId(self.step, self.generation)
-        return Sealed(checkpoint, self.member, 0) if self.is_saved and self.awaited else None
+        return Finalized(checkpoint, self.member, 0) if self.is_saved and self.awaited else None
 
     def is_of_guest(self, plan: Plan | None) -> bool:
         """Whether a guest of `plan` sent it. Its times are then not those of the step.
@@ -510,7 +510,7 @@ ScriptReport = ScriptEnded | ScriptRaised | SnapshotInterval | GuestsRefused | U
 """What only workers of Megatron's loop report."""
 
 
-class ShareWritten(msgspec.Struct, frozen=True, tag="ShareWritten", array_like=True):
+class ShardWritten(msgspec.Struct, frozen=True, tag="ShareWritten", array_like=True):
     """Worker: its share of `checkpoint` is on the disk.
 
     `size` in bytes; `weights_digest` is that of the master parameters in the share, such that the
@@ -527,7 +527,7 @@ class ShareWritten(msgspec.Struct, frozen=True, tag="ShareWritten", array_like=T
     tier: Tier = Tier.SHARED
 
 
-class Sealed(msgspec.Struct, frozen=True, tag="Sealed", array_like=True):
+class Finalized(msgspec.Struct, frozen=True, tag="Sealed", array_like=True):
     """Worker: the manifest is on the disk, so `checkpoint` is complete; on the nodes' disks, what
     this node has of it. `size` is that of all files there, in bytes."""
 
@@ -610,11 +610,11 @@ class Anomaly(msgspec.Struct, frozen=True, tag="Anomaly", array_like=True):
         return self.diagnosis is Diagnosis.UNDECIDED and self.remedy is Remedy.REDO
 
 
-SaveReport = ShareWritten | Sealed | SaveFailed | SaveSkipped | CheckpointRefused
+SaveReport = ShardWritten | Finalized | SaveFailed | SaveSkipped | CheckpointRefused
 """What workers report of checkpoints."""
 
 
-class Struck(msgspec.Struct, frozen=True, tag="Struck", array_like=True):
+class FaultFiredNotice(msgspec.Struct, frozen=True, tag="Struck", array_like=True):
     """Agent, to all agents and workers: an injected fault struck. Key ``commands/struck/<fault>``.
 
     Sent before the failure that the fault causes, so all know of it before the next plan comes.
@@ -666,7 +666,7 @@ class AgentRecord(msgspec.Struct, frozen=True, tag="AgentRecord", array_like=Tru
     draining: bool = False
     starting: bool = False
     files: str = ""
-    parts: tuple[Part, ...] = ()
+    parts: tuple[LocalCheckpoint, ...] = ()
     degraded: tuple[DeviceId, ...] = ()
     kube_node: str = ""
     snapshots: str = ""
@@ -730,7 +730,8 @@ class WorkerStatus(msgspec.Struct, frozen=True, array_like=True):
     a connection in that generation. `committed` is the last step that it reported (-1: none), of
     generation `committed_in`; `written` its newest share in each tier of checkpoints, `refused` the
     checkpoint that it could not go on from last, and `anomaly` what it gave a step up for last.
-    Under Megatron's loop, `script` is how its script ended last, and `sealed` its last checkpoint.
+    Under Megatron's loop, `script` is how its script ended last, and `finalized` its last
+    checkpoint.
     """
 
     member: Member
@@ -739,11 +740,11 @@ class WorkerStatus(msgspec.Struct, frozen=True, array_like=True):
     broken: bool
     committed: int
     committed_in: int = 0
-    written: tuple[ShareWritten, ...] = ()
+    written: tuple[ShardWritten, ...] = ()
     refused: CheckpointRefused | None = None
     anomaly: Anomaly | None = None
     script: ScriptEnded | ScriptRaised | None = None
-    sealed: Sealed | None = None
+    finalized: Finalized | None = None
     guests_refused: GuestsRefused | None = None
 
 
@@ -752,7 +753,7 @@ class NodeProgress(msgspec.Struct, frozen=True, tag="NodeProgress", array_like=T
     ``progress/<node>``.
 
     `statuses` sum up all reports, also for a controller that missed some. `stall`: no worker of the
-    node can continue; None: at least one can. `brakes` are why its devices may be slow.
+    node can continue; None: at least one can. `throttle_reasons` are why its devices may be slow.
     """
 
     node: int
@@ -771,7 +772,7 @@ class NodeProgress(msgspec.Struct, frozen=True, tag="NodeProgress", array_like=T
     ]
     statuses: tuple[WorkerStatus, ...] = ()
     stall: Stalled | None = None
-    brakes: tuple[tuple[DeviceId, str], ...] = ()
+    throttle_reasons: tuple[tuple[DeviceId, str], ...] = ()
 
 
 class WorkerHeartbeat(msgspec.Struct, frozen=True, tag="WorkerHeartbeat", array_like=True):
@@ -799,9 +800,9 @@ AgentMessage = (
     | Adopt
     | PlanChange
     | SaveRequested
-    | Seal
+    | Finalize
     | Stop
-    | Struck
+    | FaultFiredNotice
     | NewFault
     | CheckUpdate
     | HealRequested
@@ -815,7 +816,7 @@ Order = (
     | Fence
     | Leave
     | SaveRequested
-    | Seal
+    | Finalize
     | RemoveOld
     | WriteSnapshot
     | CheckUpdate
@@ -829,4 +830,4 @@ Requested = StopRequested | DrainRequested | ScaleRequested | UpdateRequested | 
 """What others ask of the controller."""
 HandedIn = Requested | ProfileRequested
 """What a command may leave in the run's directory, for the leader to put into the store."""
-StoreMessage = Order | Struck | NewFault | HandedIn | Reported
+StoreMessage = Order | FaultFiredNotice | NewFault | HandedIn | Reported

@@ -24,16 +24,16 @@ import msgspec
 from msgspec.structs import astuple
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
-from everstep.elastic.checkpoint.node_local import Source
+from everstep.elastic.checkpoint.node_local import CheckpointSource
 from everstep.elastic.protocol.anomalies import AnomalyKind
-from everstep.elastic.protocol.kept_gradients import Salvage, StepShare
+from everstep.elastic.protocol.kept_gradients import KeptGradients, LocalBatch
 from everstep.elastic.protocol.snapshots import Guest, SnapshotPlan
 from everstep.elastic.protocol.topology import Assignment, Member
 from everstep.elastic.protocol.updates import Update
-from everstep.ntp.layout.expert_parallel import ExpertMap, Teams, together
+from everstep.ntp.layout.expert_parallel import EpGroups, ExpertMap, together
 from everstep.ntp.layout.geometry import AxisShards, ParallelLayout, ReplicaLayout, SlotRef
 from everstep.ntp.layout.groups import Coordinate, GroupSpec, groups_of
-from everstep.ntp.layout.optimizer_shards import Part
+from everstep.ntp.layout.optimizer_shards import OptimizerShard
 from everstep.ntp.layout.ranges import Range
 from everstep.ntp.layout.roles import Holders, part_of
 from everstep.ntp.reshard.plan import ReshardPlan
@@ -61,7 +61,7 @@ class StateSource(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Doubt:
+class PendingRerun:
     """The result of `step` is not believed, for that `kind` of reason, and no other replica could
     repeat it.
 
@@ -106,8 +106,8 @@ class Decision(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     considered beside this. `checkpoint` is the one from which the state comes, where it comes from
     one; workers to which nothing moves then read it. It is on the nodes' disks if there are
     `sources`, which have its shares, and else at the location of checkpoints.
-    `left_out` are the data steps that no step takes (`elastic.protocol.data_order`). `doubt` is
-    about one of its steps, mostly the first, if there is any.
+    `left_out` are the data steps that no step takes (`elastic.protocol.data_order`).
+    `pending_rerun` is about one of its steps, mostly the first, if there is any.
 
     `holders` are the replicas that hold each shard of the distributed optimizer, its owner first
     (`ntp.layout.roles`); without any, every replica holds all of the state. A plan that `recuts`
@@ -132,9 +132,9 @@ class Decision(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     reason: str
     unbroken: bool = False  # Nothing reads it: see `Plan`.
     checkpoint: CheckpointId | None = None
-    sources: tuple[Source, ...] = ()
+    sources: tuple[CheckpointSource, ...] = ()
     left_out: tuple[Range, ...] = ()
-    doubt: Doubt | None = None
+    pending_rerun: PendingRerun | None = msgspec.field(default=None, name="doubt")
     holders: Holders = ()
     part_moves: tuple[tuple[int, tuple[int, ...]], ...] = ()  # Nothing reads it: see `Plan`.
 
@@ -148,7 +148,7 @@ class Decision(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         return Tier.LOCAL if self.sources else Tier.SHARED
 
     @property
-    def goes_back(self) -> bool:
+    def rolls_back(self) -> bool:
         """Whether the job goes back to a checkpoint, or to its start, and takes steps again."""
         return self.action is Action.RESTORE
 
@@ -163,18 +163,19 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
     `placement` lists the workers by rank. All `stages` pipeline stages have the same layout.
     `source_layout` is that of `source_generation` (None where no worker's state is used).
     `kept_replicas` are those whose tensor-parallel and pipeline communicators go on. `batch_split`
-    is samples per replica, in the layout's order. `salvage` is what is kept of `resume_step` (None:
-    nothing). `draws_by_counters`: how initial weights are drawn (`trainer.step.initial_weights`).
-    `first_sample` is the number of the first sample of `resume_step` in the order of all; None as
-    long as no step leaves any to the next one (`elastic.protocol.data_order`). `teams` are those of
-    the job, if it has any: a context group then computes the shares of all its replicas together.
-    Only plans for Megatron's own loop have `snapshots`. Nothing moves between their workers.
-    `full_replicas` is the job's present size; 0 if that is both its first and its largest.
-    `source_holders` are the `holders` of the source's plan. `most_replicas` is the size of the grid
-    in a plan that `recuts`, and 0 in others. `keeps_kernels`: the run began when deterministic
-    kernels and megatron-core's local layers were the defaults, and they stay so for it.
-    On everstep's own loop, `update` has the training stages after all updates so far, and `trial`
-    those that this generation tries instead (`elastic.controller.updates`).
+    is samples per replica, in the layout's order. `kept_gradients` is what is kept of `resume_step`
+    (None: nothing). `draws_by_counters`: how initial weights are drawn
+    (`trainer.step.initial_weights`). `first_sample` is the number of the first sample of
+    `resume_step` in the order of all; None as long as no step leaves any to the next one
+    (`elastic.protocol.data_order`). `ep_groups` are those of the job, if it has any: a context
+    group then computes the shares of all its replicas together. Only plans for Megatron's own loop
+    have `snapshots`. Nothing moves between their workers. `full_replicas` is the job's present
+    size; 0 if that is both its first and its largest. `source_holders` are the `holders` of the
+    source's plan. `most_replicas` is the size of the grid in a plan that `recuts`, and 0 in others.
+    `keeps_kernels`: the run began when deterministic kernels and megatron-core's local layers were
+    the defaults, and they stay so for it. On everstep's own loop, `update` has the training stages
+    after all updates so far, and `trial` those that this generation tries instead
+    (`elastic.controller.updates`).
 
     Processes of two versions work together while a new one is rolled out, and fields are known by
     their places. So none is removed; a new one comes last, here and in
@@ -190,10 +191,10 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
     source_layout: ParallelLayout | None
     kept_replicas: tuple[int, ...]
     batch_split: tuple[int, ...]
-    salvage: Salvage | None = None
+    kept_gradients: KeptGradients | None = msgspec.field(default=None, name="salvage")
     draws_by_counters: bool = False
     first_sample: int | None = None
-    teams: Teams | None = None
+    ep_groups: EpGroups | None = msgspec.field(default=None, name="teams")
     snapshots: SnapshotPlan | None = None
     full_replicas: int = 0
     most_replicas: int = 0
@@ -232,7 +233,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
                 ref.slot in replicas.get(ref.replica, ()) for ref in left
             ),
             "each replica has a share of the batch": len(self.batch_split) == len(replicas)
-            and min(self.batch_split) >= (self.teams is None and self.snapshots is None),
+            and min(self.batch_split) >= (self.ep_groups is None and self.snapshots is None),
             "state has a source exactly if it is not initialised": (self.source_layout is None)
             == (self.source_generation == 0),
             "a checkpoint is named exactly if the state comes from one": (
@@ -242,17 +243,19 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
             and self.generation >= 1,
             "kept groups belong to replicas": replicas.keys() >= set(self.kept_replicas),
             "something is computed": self.throughput > 0,
-            "each sample of the resumed step is kept or computed, once": self.salvage is None
+            "each sample of the resumed step is kept or computed, once": self.kept_gradients is None
             or (
-                self.salvage.is_whole(
-                    sum(self.batch_split) if self.first_sample is None else self.salvage.samples
+                self.kept_gradients.is_whole(
+                    sum(self.batch_split)
+                    if self.first_sample is None
+                    else self.kept_gradients.samples
                 )
-                and len(self.salvage.shares) == len(replicas)
+                and len(self.kept_gradients.shares) == len(replicas)
             ),
-            "replicas keep gradients of earlier generations": self.salvage is None
+            "replicas keep gradients of earlier generations": self.kept_gradients is None
             or all(
                 each.replica in replicas and 0 < each.generation < self.generation
-                for each in self.salvage.kept
+                for each in self.kept_gradients.kept
             ),
         }
         broken = [condition for condition, holds in conditions.items() if not holds]
@@ -269,7 +272,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         del encoded["draws_by_counters"], encoded["keeps_kernels"]
         if self.first_sample is None:
             del encoded["first_sample"]
-        if self.teams is None:
+        if self.ep_groups is None:
             del encoded["teams"]
         if self.snapshots is None:
             del encoded["snapshots"]
@@ -295,7 +298,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         """All workers that take part in the change to this generation, by rank in the meeting."""
         return self.placement + self.donors
 
-    def part_of(self, replica: int) -> Part | None:
+    def part_of(self, replica: int) -> OptimizerShard | None:
         """The optimizer shard of a replica; None if the optimizer is not sharded."""
         return part_of(self.holders, replica)
 
@@ -307,7 +310,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
     def survivors(self, stage: int) -> dict[int, SlotRef]:
         """By rank in the meeting: the slots of a stage whose state the participants hold. Only for
         plans that recut or have teams, as others do not know the size of the grid."""
-        grid = self.teams.replicas if self.teams else self.most_replicas
+        grid = self.ep_groups.replicas if self.ep_groups else self.most_replicas
         moved, new = {member: old for old, member in self.movers}, set(self.newcomers)
         return {
             # One whose place is filled by another is named beyond the grid.
@@ -385,7 +388,9 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
 
     def groups_of(self, rank: int) -> tuple[GroupSpec, ...]:
         """The communicators of rank `rank` of the meeting, in the order of their creation."""
-        return groups_of(rank, self.layout, self.stages, len(self.donors), self.teams, self.holders)
+        return groups_of(
+            rank, self.layout, self.stages, len(self.donors), self.ep_groups, self.holders
+        )
 
     def meeting_ranks(self, stage: int) -> dict[SlotRef, int]:
         """Rank in the meeting of every slot of `stage`, those that workers leave included."""
@@ -413,34 +418,40 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         return rows
 
     @property
-    def team_size(self) -> int:
+    def ep_group_size(self) -> int:
         """Replicas of a team at full strength. In a job without teams each is one."""
-        return self.teams.size if self.teams else 1
+        return self.ep_groups.size if self.ep_groups else 1
 
-    def team_of(self, replica: int) -> int:
+    def ep_group_of(self, replica: int) -> int:
         """The number of a replica's team."""
-        return replica // self.team_size
+        return replica // self.ep_group_size
 
     @cached_property
-    def by_team(self) -> Mapping[int, tuple[ReplicaLayout, ...]]:
+    def by_ep_group(self) -> Mapping[int, tuple[ReplicaLayout, ...]]:
         """The replicas of each team."""
-        return together(self.layout.replicas, self.team_size)
+        return together(self.layout.replicas, self.ep_group_size)
 
-    def team_row(self, team: int) -> tuple[Assignment, ...]:
+    def ep_group_row(self, ep_group: int) -> tuple[Assignment, ...]:
         """The assignments of a team; () if it takes no part."""
-        return tuple(a for each in self.by_team.get(team, ()) for a in self.rows[each.replica])
+        return tuple(
+            a for each in self.by_ep_group.get(ep_group, ()) for a in self.rows[each.replica]
+        )
 
-    def context_groups(self, team: int) -> list[tuple[ReplicaLayout, ...]]:
+    def context_groups(self, ep_group: int) -> list[tuple[ReplicaLayout, ...]]:
         """The replicas of a team, those together that share sequences."""
-        return list(together(self.by_team[team], self.teams.context if self.teams else 1).values())
+        return list(
+            together(
+                self.by_ep_group[ep_group], self.ep_groups.context if self.ep_groups else 1
+            ).values()
+        )
 
-    def team_shares(self, step: int, team: int) -> list[StepShare]:
+    def ep_group_shares(self, step: int, ep_group: int) -> list[LocalBatch]:
         """The samples of `step` of each of these groups."""
-        first = self.by_team[team][0].replica
+        first = self.by_ep_group[ep_group][0].replica
         shares = dropwhile(lambda each: each[0] < first, self.shares(step))
-        own = dict(islice(shares, len(self.by_team[team])))
-        groups = self.context_groups(team)
-        return [StepShare.of_all([own[each.replica] for each in group]) for group in groups]
+        own = dict(islice(shares, len(self.by_ep_group[ep_group])))
+        groups = self.context_groups(ep_group)
+        return [LocalBatch.of_all([own[each.replica] for each in group]) for group in groups]
 
     @cached_property
     def experts(self) -> ExpertMap | None:
@@ -453,13 +464,13 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         return self._experts_in(self.source_layout)
 
     def _experts_in(self, layout: ParallelLayout | None) -> ExpertMap | None:
-        teams = self.teams
-        return ExpertMap(teams, layout) if teams and teams.atoms and layout else None
+        ep_groups = self.ep_groups
+        return ExpertMap(ep_groups, layout) if ep_groups and ep_groups.atoms and layout else None
 
     def size_of(self, step: int) -> int:
         """How many samples a step has."""
-        if self.salvage is not None and step == self.resume_step:
-            return self.salvage.samples
+        if self.kept_gradients is not None and step == self.resume_step:
+            return self.kept_gradients.samples
         return sum(self.batch_split)
 
     def first_of(self, step: int) -> int | None:
@@ -469,27 +480,27 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         between = (step - self.resume_step - 1) * sum(self.batch_split)
         return self.first_sample + self.size_of(self.resume_step) + between
 
-    def shares(self, step: int) -> Iterator[tuple[int, StepShare]]:
+    def shares(self, step: int) -> Iterator[tuple[int, LocalBatch]]:
         """Each replica with the samples of `step` that its gradient is summed over."""
         numbers = [replica.replica for replica in self.layout.replicas]
-        if self.salvage is None or step != self.resume_step:
+        if self.kept_gradients is None or step != self.resume_step:
             stops = accumulate(self.batch_split)
             for number, size, stop in zip(numbers, self.batch_split, stops, strict=True):
-                yield number, StepShare((), (Range(stop - size, stop),) if size else ())
+                yield number, LocalBatch((), (Range(stop - size, stop),) if size else ())
             return
-        kept = {each.replica: each.samples for each in self.salvage.kept}
-        fresh = self.salvage.fresh(self.salvage.samples)
+        kept = {each.replica: each.samples for each in self.kept_gradients.kept}
+        fresh = self.kept_gradients.fresh(self.kept_gradients.samples)
         for number, samples in zip(numbers, fresh, strict=True):
-            yield number, StepShare(kept.get(number, ()), samples)
+            yield number, LocalBatch(kept.get(number, ()), samples)
 
     def is_continued(self, step: int) -> bool:
         """Whether gradients that were kept of an interrupted attempt are part of `step`."""
-        salvage = self.salvage if step == self.resume_step else None
-        return salvage is not None and salvage.kept_samples > 0
+        kept_gradients = self.kept_gradients if step == self.resume_step else None
+        return kept_gradients is not None and kept_gradients.kept_samples > 0
 
     def kept_from(self, replica: int) -> int:
         """The generation whose gradients of `resume_step` a replica keeps; 0: it keeps none."""
-        kept = self.salvage.kept if self.salvage else ()
+        kept = self.kept_gradients.kept if self.kept_gradients else ()
         return next((each.generation for each in kept if each.replica == replica), 0)
 
     def stage_ranks(self) -> dict[SlotRef, int]:

@@ -18,7 +18,7 @@ from itertools import chain
 
 import msgspec
 
-from everstep.elastic.protocol.kept_gradients import Kept, Salvage
+from everstep.elastic.protocol.kept_gradients import Kept, KeptGradients
 from everstep.elastic.protocol.plan import Decision, Plan
 from everstep.elastic.protocol.snapshots import SnapshotPlan
 from everstep.elastic.protocol.topology import Assignment
@@ -28,7 +28,7 @@ from everstep.ntp.layout.ranges import merged
 from everstep.ntp.layout.roles import Holders
 
 
-class SalvageChange(msgspec.Struct, frozen=True, array_like=True):
+class KeptGradientsChange(msgspec.Struct, frozen=True, array_like=True):
     """The salvage of a step, relative to the shares of it that the base gave its replicas.
 
     A replica keeps its share of the base, computed in the base's generation, unless it keeps
@@ -59,7 +59,7 @@ class PlanChange(Decision, frozen=True, tag="PlanChange", array_like=True, kw_on
     layouts: tuple[ReplicaLayout, ...]
     shares: tuple[tuple[int, int], ...]
     rebuilt: tuple[int, ...]
-    salvage: SalvageChange | None
+    kept_gradients: KeptGradientsChange | None
     draws_by_counters: bool = False
     first_sample: int | None = None
     snapshots: SnapshotPlan | None = None
@@ -73,7 +73,7 @@ class PlanChange(Decision, frozen=True, tag="PlanChange", array_like=True, kw_on
 
 def difference(base: Plan, plan: Plan) -> PlanChange | None:
     """What `plan` changes in `base`; None if it cannot be rebuilt from the base."""
-    old, new = ((each.stages, each.layout.tp_base, each.teams) for each in (base, plan))
+    old, new = ((each.stages, each.layout.tp_base, each.ep_groups) for each in (base, plan))
     if old != new or _source_layout(base, plan.source_generation) != plan.source_layout:
         return None
     rows, old_rows = plan.rows, base.rows
@@ -89,7 +89,7 @@ def difference(base: Plan, plan: Plan) -> PlanChange | None:
         layouts=tuple(each for each in plan.layout.replicas if layouts.get(each.replica) != each),
         shares=tuple((n, share) for n, share in shares.items() if old_shares.get(n) != share),
         rebuilt=tuple(number for number in rows if number not in kept),
-        salvage=_salvage_change(base, plan),
+        kept_gradients=_kept_gradients_change(base, plan),
         draws_by_counters=plan.draws_by_counters,
         first_sample=plan.first_sample,
         snapshots=plan.snapshots,
@@ -122,10 +122,10 @@ def changed(base: Plan, change: PlanChange) -> Plan:
         source_layout=_source_layout(base, change.source_generation),
         kept_replicas=tuple(number for number in numbers if number not in rebuilt),
         batch_split=tuple(shares.get(number, 0) for number in numbers),
-        salvage=_salvage(base, change, numbers),
+        kept_gradients=_kept_gradients(base, change, numbers),
         draws_by_counters=change.draws_by_counters,
         first_sample=change.first_sample,
-        teams=base.teams,
+        ep_groups=base.ep_groups,
         snapshots=change.snapshots,
         full_replicas=change.full_replicas,
         most_replicas=change.most_replicas,
@@ -148,30 +148,30 @@ def _source_layout(base: Plan, generation: int) -> ParallelLayout | None:
     return known.get(generation)
 
 
-def _salvage_change(base: Plan, plan: Plan) -> SalvageChange | None:
-    if plan.salvage is None:
+def _kept_gradients_change(base: Plan, plan: Plan) -> KeptGradientsChange | None:
+    if plan.kept_gradients is None:
         return None
     usual = _kept_of_base(base, plan.resume_step)
-    kept = {each.replica: each for each in plan.salvage.kept}
+    kept = {each.replica: each for each in plan.kept_gradients.kept}
     numbers = [replica.replica for replica in plan.layout.replicas]
-    shares = zip(numbers, plan.salvage.shares, strict=True)
-    return SalvageChange(
+    shares = zip(numbers, plan.kept_gradients.shares, strict=True)
+    return KeptGradientsChange(
         nothing=tuple(number for number in numbers if number not in kept),
         other=tuple(each for number, each in kept.items() if usual.get(number) != each),
         shares=tuple((number, share) for number, share in shares if share),
     )
 
 
-def _salvage(base: Plan, change: PlanChange, numbers: Sequence[int]) -> Salvage | None:
+def _kept_gradients(base: Plan, change: PlanChange, numbers: Sequence[int]) -> KeptGradients | None:
     """The salvage of the rebuilt plan, whose replicas are `numbers`."""
-    if change.salvage is None:
+    if change.kept_gradients is None:
         return None
     kept = _kept_of_base(base, change.resume_step)
-    kept |= {each.replica: each for each in change.salvage.other}
-    nothing = set(change.salvage.nothing)
+    kept |= {each.replica: each for each in change.kept_gradients.other}
+    nothing = set(change.kept_gradients.nothing)
     keeping = [number for number in numbers if number not in nothing]
-    shares = dict(change.salvage.shares)
-    return Salvage(
+    shares = dict(change.kept_gradients.shares)
+    return KeptGradients(
         tuple(kept[number] for number in keeping),
         tuple(shares.get(number, 0) for number in numbers),
     )

@@ -53,7 +53,7 @@ def newest_return(plans: Mapping[int, Plan]) -> int:
 
     Steps, shards and reports of earlier generations belong to a history that was given up.
     """
-    return max((generation for generation, plan in plans.items() if plan.goes_back), default=0)
+    return max((generation for generation, plan in plans.items() if plan.rolls_back), default=0)
 
 
 def generation_of(published: Adopt | PlanChange) -> int:

@@ -5,10 +5,10 @@ Pure. A step passes through three points. *Prepared*: this rank holds its reduce
 after it is prepared. *Committed*: it has updated its parameters.
 
 A rank that holds a vote therefore knows that every rank is prepared. If a failure interrupts the
-step, each survivor reports its `Standing`: how far it came. `decide_resume` decides from these. If
-any survivor holds the vote of step s or has committed s, all survivors are prepared for s and apply
-it with that vote; if none does, no rank has updated its parameters, and s is redone. No committed
-step is lost either way.
+step, each survivor reports its `StepProgress`: how far it came. `decide_resume` decides from these.
+If any survivor holds the vote of step s or has committed s, all survivors are prepared for s and
+apply it with that vote; if none does, no rank has updated its parameters, and s is redone. No
+committed step is lost either way.
 
 Where the result of a vote is not believed, no rank holds it: all go back to computing, or leave the
 step to the controller (`trainer.rerun`), and so it is redone if a failure comes in between.
@@ -110,7 +110,7 @@ class Session:
 
 
 @dataclass(frozen=True, slots=True)
-class Standing:
+class StepProgress:
     """What a survivor reports: how far it came, and which layout its state has.
 
     `begun` is the newest step it started, `prepared` the newest whose reduced gradients it held,
@@ -137,12 +137,12 @@ class Standing:
         return max(self.layout_generation, self.pending_generation)
 
 
-def standing(
+def step_progress(
     slot: SlotRef, session: Session, layout_generation: int, pending_generation: int
-) -> Standing:
+) -> StepProgress:
     """The report of a session."""
     holds_gradients = session.point in (StepPoint.PREPARED, StepPoint.VOTED)
-    return Standing(
+    return StepProgress(
         slot=slot,
         committed=session.committed,
         begun=session.committed if session.point is StepPoint.IDLE else session.step,
@@ -175,13 +175,14 @@ class UnrecoverableStep(ValueError):
     """The survivors' standings contradict the protocol: no common step or layout exists."""
 
 
-def decide_resume(standings: Sequence[Standing], counts: Sequence[int] = ()) -> Resume:
-    """The rules of the module's docstring; `standings` are those of all survivors (at least one).
+def decide_resume(step_progresses: Sequence[StepProgress], counts: Sequence[int] = ()) -> Resume:
+    """The rules of the module's docstring; `step_progresses` are those of all survivors (at least
+    one).
 
     Standings that differ in the slot alone may be given once; `counts` is how many survivors each
     stands for. Raises UnrecoverableStep, which only a bug or a lost state can cause.
     """
-    survivors = list(zip(standings, counts or [1] * len(standings), strict=True))
+    survivors = list(zip(step_progresses, counts or [1] * len(step_progresses), strict=True))
     layout = max(s.layout_generation for s, _ in survivors)
     if layout == 0:
         # Only newcomers are left, none of which switched: what they received is the state.
@@ -219,5 +220,5 @@ def decide_resume(standings: Sequence[Standing], counts: Sequence[int] = ()) -> 
     )
 
 
-def _count(survivors: Iterable[tuple[Standing, int]]) -> int:
+def _count(survivors: Iterable[tuple[StepProgress, int]]) -> int:
     return sum(number for _, number in survivors)

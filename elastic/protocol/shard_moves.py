@@ -20,7 +20,7 @@ from typing import NamedTuple
 from everstep.elastic.protocol.plan import Plan
 from everstep.ntp.layout.atoms import Axis
 from everstep.ntp.layout.geometry import ParallelLayout, ShardMap, SlotRef
-from everstep.ntp.layout.optimizer_shards import Part
+from everstep.ntp.layout.optimizer_shards import OptimizerShard
 from everstep.ntp.layout.ranges import Range, common, subtract
 from everstep.ntp.layout.roles import Holders
 from everstep.ntp.reshard.senders import NoHolder
@@ -35,7 +35,7 @@ class Holding(NamedTuple):
     rank: int
     shards: ShardMap
     slot: int
-    part: Part | None
+    part: OptimizerShard | None
 
 
 class ShardMove(NamedTuple):
@@ -55,15 +55,17 @@ def shard_moves(plan: Plan, stage: int, rank: int) -> list[ShardMove]:
     return list(Recut(plan, stage).moves_of(rank)) if plan.recuts else []
 
 
-def parts_by_replica(layout: ParallelLayout, holders: Holders) -> dict[int, Part | None]:
+def parts_by_replica(layout: ParallelLayout, holders: Holders) -> dict[int, OptimizerShard | None]:
     """`ntp.layout.roles.part_of` for all replicas at once."""
     count = len(holders)
-    parts = {replica: Part(n, count) for n, each in enumerate(holders) for replica in each}
-    other = Part(count, count) if holders else None
+    parts = {
+        replica: OptimizerShard(n, count) for n, each in enumerate(holders) for replica in each
+    }
+    other = OptimizerShard(count, count) if holders else None
     return {each.replica: parts.get(each.replica, other) for each in layout.replicas}
 
 
-def share_of(part: Part | None) -> float:
+def share_of(part: OptimizerShard | None) -> float:
     """The share of the optimizer's state that is in a shard: 0 for a guest, and 1 for None."""
     return 1 if part is None else (part.number < part.count) / part.count
 

@@ -16,7 +16,7 @@ class RendezvousStore(dist.Store):
     """A torch store for building process groups.
 
     A wait for a key ends with DistNetworkError when the timeout passes, the server goes away, or
-    another thread calls `sever`. `token` is that of the job, and empty without an agent.
+    another thread calls `abort`. `token` is that of the job, and empty without an agent.
     """
 
     def __init__(self, address: str, timeout_seconds: float, token: str = "") -> None:
@@ -55,9 +55,9 @@ class RendezvousStore(dist.Store):
         """How long a request may take from now on."""
         self._connection.set_timeout(timeout.total_seconds())
 
-    def sever(self) -> None:
+    def abort(self) -> None:
         """End a pending request with an error. May be called from any thread."""
-        self._connection.sever()
+        self._connection.abort()
 
     def close(self) -> None:
         """Close the connection."""

@@ -16,7 +16,7 @@ from typing import Any, get_args, get_origin
 import msgspec
 from xxhash import xxh3_64, xxh3_64_digest
 
-from everstep.elastic.run_files.job_stats import JobFigures
+from everstep.elastic.run_files.job_stats import JobStats
 from everstep.elastic.run_files.lines import replace_file
 from everstep.elastic.run_files.run_dir import FIGURES
 from everstep.elastic.run_files.run_reader import Position, RunReader
@@ -27,22 +27,22 @@ WORTH_BYTES = 5_000_000
 _CODE = xxh3_64(b"".join(map(Path.read_bytes, sorted(Path(__file__).parent.glob("*.py")))))
 
 
-class CachedFigures:
+class CachedStats:
     """Those of the run in a directory. `cached_bytes` of its files need not be read."""
 
     def __init__(self, run_dir: Path) -> None:
         self._path = run_dir / FIGURES
-        self._reader, self._figures = RunReader(run_dir), JobFigures()
+        self._reader, self._figures = RunReader(run_dir), JobStats()
         with suppress(OSError):
             content = memoryview(self._path.read_bytes())
             if content[:8] == xxh3_64_digest(content[8:], _CODE.intdigest()):
-                kind = tuple[Position, JobFigures]
+                kind = tuple[Position, JobStats]
                 start, figures = msgspec.msgpack.decode(content[8:], type=kind, dec_hook=_decoded)
                 if (reader := RunReader(run_dir, start)).position == start:
                     self._reader, self._figures = reader, figures
         self.cached_bytes = sum(offset for offset, _ in self._reader.position.ends)
 
-    def read(self, now: float) -> JobFigures:
+    def read(self, now: float) -> JobStats:
         """The figures with all that is new. Raises NewerJournal."""
         for event, batch in self._reader.batches():
             self._figures.add_batch(event, batch, now)

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from everstep.elastic.run_files.progress import RecentSteps
-from everstep.elastic.run_files.time_breakdown import FULL, Entry, Ledger, State
+from everstep.elastic.run_files.time_breakdown import FULL, Entry, State, TimeBreakdown
 
 FORMAT = 1
 """Version of the journal's entries: that which is written, and the newest that can be read."""
@@ -86,7 +86,7 @@ def of_size(members: Mapping[str, str | None], replicas: int) -> dict[str, str |
 
 
 @dataclass(slots=True)
-class JobFigures:
+class JobStats:
     """The figures of one run.
 
     `plan` is the newest one, `line` that of the newest committed step; None before the first.
@@ -105,7 +105,7 @@ class JobFigures:
     phase: str = PHASES[0]
     started_at: float = 0.0
     """When the job was started last."""
-    ledger: Ledger = field(default_factory=Ledger)
+    time_breakdown: TimeBreakdown = field(default_factory=TimeBreakdown)
     recent: RecentSteps = field(default_factory=RecentSteps)
     plan: Entry | None = None
     line: Entry | None = None
@@ -161,7 +161,7 @@ class JobFigures:
             return
         at: float = fields["at"]
         self.last_at = max(self.last_at, at)
-        self.ledger.add(event, fields)
+        self.time_breakdown.add(event, fields)
         if self.loop == "everstep" or event not in _AT_ITS_STEP:
             self.clock_skew = max(self.clock_skew, self._journal_at - at)
             self._journal_at = at
@@ -252,7 +252,9 @@ class JobFigures:
         begun = now - HOUR
         if self._hour and self._hour[0][0] <= begun + MINUTE:
             _, before = min(self._hour, key=lambda each: abs(each[0] - begun))
-        return {state: each - before[state] for state, each in self.ledger.seconds(now).items()}
+        return {
+            state: each - before[state] for state, each in self.time_breakdown.seconds(now).items()
+        }
 
     def _start(self, event: str, fields: Entry) -> None:
         """The job begins, or begins again with other processes."""
@@ -303,10 +305,10 @@ class JobFigures:
         """Take steps into account, and keep the accounts of each minute of the last hour."""
         self.line, at = lines[-1], lines[-1]["at"]
         self.last_at = max(self.last_at, at)
-        self.ledger.add_steps(lines)
+        self.time_breakdown.add_steps(lines)
         self.recent.add(lines)
         if self._hour and at - self._hour[-1][0] < MINUTE:
             return
-        self._hour.append((at, self.ledger.seconds(at)))
+        self._hour.append((at, self.time_breakdown.seconds(at)))
         while len(self._hour) > 1 and self._hour[1][0] <= at - HOUR:
             self._hour.popleft()

@@ -14,7 +14,7 @@ before its line, so that a successor, which continues after the last line, misse
 
 steps.jsonl has each step of the job's history once. A plan that goes back to a checkpoint begins a
 new history: the lines of the steps that it takes again are removed, behind all that was to be
-written before, and the journal says how many there were (`taken_back`). A successor can tell such
+written before, and the journal says how many there were (`discarded`). A successor can tell such
 lines by their generation, and removes those that are still there.
 """
 
@@ -41,7 +41,7 @@ from everstep.elastic.run_files.lines import (
     replace_file,
 )
 from everstep.elastic.run_files.run_dir import JOURNAL, STEPS, write_missing
-from everstep.elastic.run_files.steps import CommittedStep, StepAssembler, TakenBack, is_void
+from everstep.elastic.run_files.steps import CommittedStep, DiscardedSteps, StepAssembler, is_void
 from everstep.elastic.run_files.summary import SummarizedStep, summarize
 from everstep.elastic.run_files.writer import Dropped, LineWriter, WaitingCut, WaitingLine
 
@@ -89,7 +89,7 @@ class Recorder:
         self.entry_ids: set[EntryId] = set()
         self._injected: set[int] = set()
         self._resumed = 0
-        # Plans that went back, each with its first step, whose entry `taken_back` is not made yet.
+        # Plans that went back, each with its first step, whose entry `discarded` is not made yet.
         self._returns: dict[int, int] = {}
         self.is_new = True
         self.has_plan = self._is_restarted = False
@@ -162,7 +162,7 @@ class Recorder:
         for problem in self._damage:
             self._add_once(at, "damaged_file", {"problem": problem})
         for generation, step in list(self._returns.items()):
-            self._take_back(at, generation, step)
+            self._discard_steps(at, generation, step)
 
     def add_entry(self, at: float, event: str, fields: Mapping[str, Any]) -> None:
         """Make one entry of the journal, and pass it to the listener."""
@@ -171,7 +171,7 @@ class Recorder:
         self._add_line(self._journal_file, entry, self._revision)
         self._listener(event, entry)
         if event == "plan" and (generation := entry["generation"]) in self._returns:
-            self._take_back(at, generation, self._returns[generation])
+            self._discard_steps(at, generation, self._returns[generation])
 
     def notify(self, at: float, event: str, fields: Mapping[str, Any]) -> None:
         """Pass to the listener alone what the journal cannot take."""
@@ -252,7 +252,7 @@ class Recorder:
 
     def _go_on_with_steps(self, plans: Mapping[int, Plan]) -> StepAssembler:
         """The assembler of the steps whose lines the file lacks."""
-        taken_back = tuple(
+        discarded = tuple(
             (generation, step)
             for event, *fields in self.entry_ids
             if event == "taken_back"
@@ -260,22 +260,22 @@ class Recorder:
         )
         newest, has_void = -1, False
         for line in self._read(STEPS, WrittenStep):
-            if is_void(line.generation, line.step, taken_back):
+            if is_void(line.generation, line.step, discarded):
                 has_void = True
             else:
                 newest = max(newest, line.step)
         if has_void:
-            self._remove_void_lines(taken_back)
-        return StepAssembler(plans, newest, taken_back)
+            self._remove_void_lines(discarded)
+        return StepAssembler(plans, newest, discarded)
 
-    def _take_back(self, at: float, generation: int, step: int) -> None:
+    def _discard_steps(self, at: float, generation: int, step: int) -> None:
         """The plan of `generation` takes `step` and all after it again."""
-        earlier, void = self._steps.take_back(generation, step)
+        earlier, void = self._steps.discard_steps(generation, step)
         self._write_steps(earlier)
         self.add_entry(at, "taken_back", {"generation": generation, "step": step, "steps": void})
-        self._remove_void_lines(self._steps.taken_back)
+        self._remove_void_lines(self._steps.discarded)
 
-    def _remove_void_lines(self, taken_back: TakenBack) -> None:
+    def _remove_void_lines(self, discarded: DiscardedSteps) -> None:
         """Remove them from the file, behind all that waits to be written."""
 
         def is_first(line: bytes) -> bool:
@@ -283,7 +283,7 @@ class Recorder:
                 found = parse(line, WrittenStep, "")
             except DamagedFile:
                 return False
-            return is_void(found.generation, found.step, taken_back)
+            return is_void(found.generation, found.step, discarded)
 
         self._lines.add_cut(WaitingCut(self._steps_file, is_first))
 

@@ -14,7 +14,7 @@ from itertools import pairwise
 from statistics import median
 from typing import NamedTuple
 
-from everstep.elastic.run_files.time_breakdown import RECOVERING, Entry, Ledger, State
+from everstep.elastic.run_files.time_breakdown import RECOVERING, Entry, State, TimeBreakdown
 
 
 class Cost(NamedTuple):
@@ -49,17 +49,17 @@ class RestartCost:
 
 def restart_cost(
     seconds: Mapping[State, float],
-    ledger: Ledger,
+    time_breakdown: TimeBreakdown,
     journal: Sequence[Entry],
     stalls: Sequence[float],
 ) -> RestartCost | None:
     """The comparison; None if no failure has stopped the job.
 
-    `seconds` are those of the `ledger` now. Of the `journal`, the starts, plans and checkpoints are
-    read. `stalls` are the seconds for which each save stopped training.
+    `seconds` are those of the `time_breakdown` now. Of the `journal`, the starts, plans and
+    checkpoints are read. `stalls` are the seconds for which each save stopped training.
     """
     # Failures that one recovery answered need one restart.
-    failed = [each for each in ledger.recoveries if each.failures]
+    failed = [each for each in time_breakdown.recoveries if each.failures]
     productive, wall = seconds[State.PRODUCTIVE], sum(seconds.values())
     if not failed or productive <= 0:
         return None
@@ -70,7 +70,7 @@ def restart_cost(
     pairs = (pair for _, saved in starts for pair in pairwise(saved))
     # This run's recoveries and slow steps must not lengthen the other job's interval.
     gaps = [
-        min(after["at"] - before["at"], steps * ledger.usual_seconds or math.inf)
+        min(after["at"] - before["at"], steps * time_breakdown.usual_seconds or math.inf)
         for before, after in pairs
         if (steps := after["step"] - before["step"]) > 0
     ]
@@ -78,7 +78,7 @@ def restart_cost(
         interval = median(gaps)
     else:
         best = math.sqrt(2 * (stall or 0.0) * productive / len(failed))
-        interval = max(best, ledger.usual_seconds)
+        interval = max(best, time_breakdown.usual_seconds)
         saves += (stall or 0.0) * productive / interval if interval else 0.0
     detection = down = lost = 0.0
     training_since = starts[0][0] + startup

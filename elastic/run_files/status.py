@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from everstep.elastic.run_files.job_stats import ENDED, Condition, JobFigures
+from everstep.elastic.run_files.job_stats import ENDED, Condition, JobStats
 from everstep.elastic.run_files.progress import Progress
 from everstep.elastic.run_files.summary import summarize_failures
 from everstep.elastic.run_files.time_breakdown import goodput
@@ -40,10 +40,10 @@ class JobStatus(msgspec.Struct, frozen=True):
     are the last ones, as in summary.json. `goodput` is the time that the committed steps would have
     taken at full speed over wall time, since the start and of the last hour. `checkpoint` is the
     step of the newest one.
-    `ledger` has the seconds in each state. `pods` says what keeps nodes from having an agent.
-    `leader` and `standbys` are controllers by name. What is not known is None, or empty: the store
-    of a job has no history, and the files of a run do not name controllers. `slowest_nodes` are
-    those of the slowest replica of `progress`. Under Megatron's `loop`, snapshots are on
+    `time_breakdown` has the seconds in each state. `pods` says what keeps nodes from having an
+    agent. `leader` and `standbys` are controllers by name. What is not known is None, or empty: the
+    store of a job has no history, and the files of a run do not name controllers. `slowest_nodes`
+    are those of the slowest replica of `progress`. Under Megatron's `loop`, snapshots are on
     `snapshot_copies` nodes and are taken every `snapshot_interval` steps, and `script_error` is the
     last exception of the script. `guests` are as in the journal's entry of the plan, and
     `why_no_guests` says why damaged replicas are dropped instead. A job that takes no snapshots has
@@ -67,7 +67,7 @@ class JobStatus(msgspec.Struct, frozen=True):
     goodput_last_hour: float | None
     checkpoint: int | None
     checkpoint_age_seconds: float | None
-    ledger: dict[str, float]
+    time_breakdown: dict[str, float] = msgspec.field(name="ledger")
     pods: tuple[str, ...] = ()
     leader: str | None = None
     standbys: tuple[str, ...] = ()
@@ -76,7 +76,7 @@ class JobStatus(msgspec.Struct, frozen=True):
     slowest_devices: dict[str, float] = {}
     stragglers: tuple[str, ...] = ()
     hang: str | None = None
-    teams: tuple[int, ...] = ()
+    ep_groups: tuple[int, ...] = msgspec.field(default=(), name="teams")
     loop: str = "everstep"
     snapshot_copies: int | None = None
     snapshot_interval: float | None = None
@@ -89,12 +89,12 @@ class JobStatus(msgspec.Struct, frozen=True):
     wanted_reason: str | None = None
 
 
-def job_status(figures: JobFigures, now: float, steps: int | None = None) -> JobStatus:
+def job_status(figures: JobStats, now: float, steps: int | None = None) -> JobStatus:
     """The status at `now`, which is not before any entry, of a job of so many `steps`."""
     condition, since, reason = _condition(figures, now)
     plan, line = figures.plan, figures.line
     saved = max(figures.saved.values(), key=itemgetter("at"), default=None)
-    seconds = figures.ledger.seconds(now)
+    seconds = figures.time_breakdown.seconds(now)
     placed = set(figures.members.values())
     progress = figures.recent.progress(figures.updated.get("train.steps", steps))
     if progress is not None and condition in ENDED:
@@ -116,7 +116,7 @@ def job_status(figures: JobFigures, now: float, steps: int | None = None) -> Job
         generation=plan["generation"] if plan is not None else 0,
         last_commit_at=line["at"] if line is not None else None,
         degrees=tuple(map(tuple, plan["degrees"])) if plan is not None else (),
-        teams=tuple(plan.get("teams", ())) if plan is not None else (),
+        ep_groups=tuple(plan.get("teams", ())) if plan is not None else (),
         vacant=tuple(sorted(place for place, who in figures.members.items() if who is None)),
         spares=tuple(who for each in figures.ready.values() for who in each if who not in placed),
         quarantined=tuple(
@@ -130,7 +130,7 @@ def job_status(figures: JobFigures, now: float, steps: int | None = None) -> Job
         ),
         checkpoint=saved["step"] if saved is not None else None,
         checkpoint_age_seconds=now - saved["at"] if saved is not None else None,
-        ledger={state: round(each, 3) for state, each in seconds.items()},
+        time_breakdown={state: round(each, 3) for state, each in seconds.items()},
         pods=tuple(f"node{node}: {why}" for node, why in sorted(figures.pods.items())),
         progress=progress,
         slowest_nodes=tuple(dict.fromkeys(nodes)),
@@ -150,7 +150,7 @@ def job_status(figures: JobFigures, now: float, steps: int | None = None) -> Job
     )
 
 
-def _condition(figures: JobFigures, now: float) -> tuple[Condition, float, str]:
+def _condition(figures: JobStats, now: float) -> tuple[Condition, float, str]:
     """How the job is doing, since when, and why."""
     found = figures.condition, figures.since, figures.reason
     if figures.condition in ENDED:
@@ -159,7 +159,7 @@ def _condition(figures: JobFigures, now: float) -> tuple[Condition, float, str]:
         return Condition(slow["activity"]), slow["began_at"], slow["reason"]
     # Under Megatron's loop, steps are committed with their snapshots.
     steps = SILENT_STEPS * figures.snapshot_interval
-    limit = max(SILENT_SECONDS, steps * figures.ledger.usual_seconds)
+    limit = max(SILENT_SECONDS, steps * figures.time_breakdown.usual_seconds)
     if figures.condition in (Condition.STARTING, Condition.RECOVERING):
         limit = max(limit, LONGEST_RECOVERY)
     if now - max(figures.last_at, figures.waits_until) <= limit:

@@ -8,7 +8,7 @@ parts, so a step with digests needs the reports of all ranks. Otherwise a line i
 step's: a rank that died right after its commit leaves its replica's digest unknown for that step,
 and the others' digests stand.
 
-A figure that the trainer computes is a field of `StepFigures`, which is written as it is; one that
+A figure that the trainer computes is a field of `StepMetrics`, which is written as it is; one that
 follows from the reports of all ranks is a field of `StepLine`.
 
 Until its line is due, a report is in memory only. So each comes with its revision in the store, and
@@ -27,7 +27,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import asdict
 
-from everstep.elastic.protocol.messages import StepDone, StepFigures
+from everstep.elastic.protocol.messages import StepDone, StepMetrics
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.run_files.speed import speed_of
@@ -37,13 +37,13 @@ OPTIONAL = ("samples", "first_sample", "stage", "flops", "gpus", "peak_flops", "
 """Fields that a line has only if they are known."""
 
 
-TakenBack = tuple[tuple[int, int], ...]
+DiscardedSteps = tuple[tuple[int, int], ...]
 """The generations that went back to a checkpoint, each with the first step that it took again."""
 
 
-def is_void(generation: int, step: int, taken_back: TakenBack) -> bool:
+def is_void(generation: int, step: int, discarded: DiscardedSteps) -> bool:
     """Whether `step`, as `generation` committed it, was taken again later."""
-    return any(generation < later and step >= first for later, first in taken_back)
+    return any(generation < later and step >= first for later, first in discarded)
 
 
 class StepLine(msgspec.Struct, frozen=True):
@@ -65,7 +65,7 @@ class StepLine(msgspec.Struct, frozen=True):
 
     step: int
     generation: int
-    figures: StepFigures
+    figures: StepMetrics
     weights_digest: str | None
     seconds: float
     samples_per_second: float | None
@@ -81,7 +81,7 @@ class StepLine(msgspec.Struct, frozen=True):
         """The fields as they are written, in order: those of the figures stand in their place."""
         entry: dict[str, Any] = {}
         for name, value in asdict(self).items():
-            entry |= asdict(value) if isinstance(value, StepFigures) else {name: value}
+            entry |= asdict(value) if isinstance(value, StepMetrics) else {name: value}
         rates = speed_of([entry])._asdict()
         rare = {name: entry.pop(name) for name in OPTIONAL}
         rare |= {
@@ -119,9 +119,9 @@ class StepAssembler:
     """
 
     def __init__(
-        self, plans: Mapping[int, Plan], after: int = -1, taken_back: TakenBack = ()
+        self, plans: Mapping[int, Plan], after: int = -1, discarded: DiscardedSteps = ()
     ) -> None:
-        self.taken_back = taken_back
+        self.discarded = discarded
         self._plans = plans
         self._after = after
         self._reports: dict[int, dict[Member, StepDone]] = {}
@@ -147,7 +147,7 @@ class StepAssembler:
         self._fullest = max(self._fullest, (report.generation, report.peak_memory_bytes or 0))
         if report.step <= self._after or (plan := self._plan_of(report)) is None:
             return []
-        if report.is_of_guest(plan) or is_void(report.generation, report.step, self.taken_back):
+        if report.is_of_guest(plan) or is_void(report.generation, report.step, self.discarded):
             return []
         self._reports.setdefault(report.step, {})[report.member] = report
         plans = self._step_plans.setdefault(report.step, {})
@@ -155,12 +155,12 @@ class StepAssembler:
         self._since.setdefault(report.step, revision)
         return self._assemble(report.step) if self._is_due(report.step) else []
 
-    def take_back(self, generation: int, step: int) -> tuple[list[CommittedStep], int]:
+    def discard_steps(self, generation: int, step: int) -> tuple[list[CommittedStep], int]:
         """`generation` takes `step` and all after it again.
 
         Returns the earlier steps whose lines were not due yet, and how many steps are void.
         """
-        self.taken_back = (*self.taken_back, (generation, step))
+        self.discarded = (*self.discarded, (generation, step))
         void = max(0, max(self._after, *self._reports, step - 1) + 1 - step)
         earlier = self._assemble(step - 1) if any(each < step for each in self._reports) else []
         for each in list(self._reports):
@@ -294,14 +294,16 @@ def _with_experts(
     found: defaultdict[tuple[int, int, int], list[int]] = defaultdict(list)
     for place, member in plan.placement:
         held = zip(plan.experts.held[place.slot_ref], by_member.get(member, ()), strict=False)
-        for (team, slot), digest in held:
-            found[team, place.stage, slot].append(digest)
+        for (ep_group, slot), digest in held:
+            found[ep_group, place.stage, slot].append(digest)
     # Where a report is missing a mirror's stands for it; without one its team has no copy here.
     copies = [
         sum(each[copy % len(each)] for each in parts) % DIGEST_MODULUS
-        for team in plan.experts.layout.replicas
+        for ep_group in plan.experts.layout.replicas
         if all(
-            parts := [found[team.replica, s, n] for s in range(plan.stages) for n in team.active]
+            parts := [
+                found[ep_group.replica, s, n] for s in range(plan.stages) for n in ep_group.active
+            ]
         )
         for copy in range(max(map(len, parts)))
     ]

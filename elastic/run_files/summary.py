@@ -44,7 +44,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import asdict
 
-from everstep.elastic.run_files.time_breakdown import Entry, goodput, ledger_of
+from everstep.elastic.run_files.time_breakdown import Entry, goodput, time_breakdown_of
 from everstep.health.events import RANK
 from everstep.health.formatting import duration
 
@@ -76,7 +76,7 @@ def summarize(
     runs = [entry["difference"] for entry in journal if entry["event"] == "runs_compared"]
     differ = any(entry["event"] == "replicas_differ" for entry in journal)
     digests = [step.weights_digest for step in steps if step.weights_digest is not None]
-    spent, steadiness = ledger_of(journal, map(asdict, steps)).seconds(), _steadiness(steps)
+    spent, steadiness = time_breakdown_of(journal, map(asdict, steps)).seconds(), _steadiness(steps)
     return {
         "job": job,
         # Not the number of lines, of which some may have been dropped or damaged.

@@ -142,7 +142,7 @@ class Recovery:
 
 
 @dataclass(slots=True)
-class Ledger:
+class TimeBreakdown:
     """The accounts of one run. `add` takes the entries of the journal and the lines of steps, whose
     event is ``step``, in the order in which they were written. Lines may come `late_steps` after
     their steps, also after the entries of a recovery that followed these."""
@@ -228,7 +228,7 @@ class Ledger:
             case "update_applied":
                 self._version += 1
             case "taken_back":
-                self._take_back(fields["step"])
+                self._discard_steps(fields["step"])
             case "snapshot_interval":
                 self.late_steps = LATE_STEPS * fields["steps"]
             case "restart" if self._has_begun:
@@ -332,7 +332,7 @@ class Ledger:
         self._totals[target] += moved
         return float(moved)
 
-    def _take_back(self, step: int) -> None:
+    def _discard_steps(self, step: int) -> None:
         """Committed steps from `step` on are taken again."""
         self._settle_next(None)
         for state, worth in self._worth.items():
@@ -475,15 +475,15 @@ def goodput(seconds: Mapping[State, float]) -> float | None:
     return round(max(0.0, seconds[State.PRODUCTIVE]) / total, 4) if total > 0 else None
 
 
-def ledger_of(journal: Sequence[Entry], steps: Iterable[Entry]) -> Ledger:
+def time_breakdown_of(journal: Sequence[Entry], steps: Iterable[Entry]) -> TimeBreakdown:
     """The accounts of a run from its two files."""
-    ledger = Ledger()
+    time_breakdown = TimeBreakdown()
     entries = ((entry["at"], entry["event"], entry) for entry in journal)
     lines = ((line["at"], "step", line) for line in steps)
     # The last step is committed before the job ends, if both are at one moment.
     for _, event, fields in merge(lines, entries, key=itemgetter(0)):
-        ledger.add(event, fields)
-    return ledger
+        time_breakdown.add(event, fields)
+    return time_breakdown
 
 
 def _finished(spans: Sequence[tuple[State, float]]) -> list[tuple[State, float]]:

@@ -22,7 +22,7 @@ from everstep.elastic.planning.guest_costs import (
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron_choice import allowed_sizes, best_first
 from everstep.elastic.planning.megatron_step import plan_step
-from everstep.elastic.planning.memory import memory_fit, overfull_teams
+from everstep.elastic.planning.memory import memory_fit, overfull_ep_groups
 from everstep.elastic.planning.throughput import ReplicaKind, throughput_model
 from everstep.elastic.simulation.layouts import Layout, Layouts
 from everstep.elastic.simulation.scenario import Scenario
@@ -39,7 +39,7 @@ class EverstepEstimate:
         lowest_that_fits = next(filter(memory.fits, range(1, shape.tensor + 1)))
         self._lowest = max(scenario.lowest_degree, lowest_that_fits)
         # Whether workers change replicas. One that does holds its old and its new state at once.
-        self._moves = not shape.teams and memory.fits_both(shape.tensor, shape.tensor)
+        self._moves = not shape.ep_groups and memory.fits_both(shape.tensor, shape.tensor)
         self._empty_groups = -(scenario.spares // shape.tensor)  # negative while spares are left
         self._reduced: dict[int, dict[int, int]] = {}  # by replica and stage, the GPUs left
         # For each degree: the replicas that have it or less, and such groups in each stage.
@@ -86,9 +86,9 @@ class EverstepEstimate:
 
 def rank_of(shape: JobShape, gpu: int) -> tuple[int, int, int]:
     """The replica, pipeline stage and TP rank of a GPU on everstep's loop (`home_devices`)."""
-    packed = shape.teams.size if shape.teams and shape.rules.packs_teams else 1
-    team, group = divmod(gpu // shape.tensor, packed * shape.stages)
-    return team * packed + group % packed, group // packed, gpu % shape.tensor
+    packed = shape.ep_groups.size if shape.ep_groups and shape.rules.packs_ep_groups else 1
+    ep_group, group = divmod(gpu // shape.tensor, packed * shape.stages)
+    return ep_group * packed + group % packed, group // packed, gpu % shape.tensor
 
 
 @lru_cache(maxsize=4)
@@ -125,18 +125,18 @@ class _EverstepChoice:
 
     def _throughput(self, replicas: Counter[int]) -> float:
         shape, model = self._shape, self._model
-        if (teams := shape.teams) is None:
+        if (ep_groups := shape.ep_groups) is None:
             return model.throughput({ReplicaKind(d): count for d, count in replicas.items()})
         # The damaged replicas are spread evenly over the expert- or context-parallel groups.
-        count = shape.replicas // teams.size
+        count = shape.replicas // ep_groups.size
         damaged = [degree for degree in replicas.elements() if degree < shape.tensor]
         damaged += [0] * (shape.replicas - replicas.total())
         alike = Counter(tuple(damaged[n::count]) for n in range(min(count, len(damaged))))
         alike[()], costs = count - alike.total(), Counter[float]()
         for degrees, number in (+alike).items():
-            team = dict(enumerate(degrees + (shape.tensor,) * (teams.size - len(degrees))))
-            kinds = [model.kind(replica, degree) for replica, degree in team.items() if degree]
-            for cost in model.costs_in_order(() if overfull_teams(shape, team) else kinds):
+            ep_group = dict(enumerate(degrees + (shape.tensor,) * (ep_groups.size - len(degrees))))
+            kinds = [model.kind(replica, degree) for replica, degree in ep_group.items() if degree]
+            for cost in model.costs_in_order(() if overfull_ep_groups(shape, ep_group) else kinds):
                 costs[cost] += number
         fewest = shape.fewest_samples(sum(degree * n for degree, n in replicas.items()))
         step = best_step(fewest, shape.global_batch_size, costs, model.pipeline)

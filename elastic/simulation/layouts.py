@@ -13,7 +13,7 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from everstep.elastic.planning.batch_split import split_batch
-from everstep.elastic.planning.consolidation import gather
+from everstep.elastic.planning.consolidation import consolidate
 from everstep.elastic.planning.job_shape import JobShape, home_devices
 from everstep.elastic.planning.megatron_choice import choose_replicas
 from everstep.elastic.planning.memory import whole_problem
@@ -104,7 +104,7 @@ class Planner:
             if isinstance(second, Choice) and idle & _placed(second):
                 final, idle = second, healthy - _placed(second)
                 available = survivors_in_place(shape, second.placement.rows, (), idle, homes)
-        if consolidated := gather(shape, available, {}):
+        if consolidated := consolidate(shape, available, {}):
             final = consolidated.choice
         at_once = self._layout(first)
         return Layouts(at_once, at_once if final is first else self._layout(final))

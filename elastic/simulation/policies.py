@@ -13,7 +13,7 @@ from everstep.elastic.planning.full_replicas import rules_of
 from everstep.elastic.planning.guest_costs import whole_memory_problem
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron_step import plan_step
-from everstep.elastic.planning.memory import full_team_problem, memory_fit, whole_problem
+from everstep.elastic.planning.memory import full_ep_group_problem, memory_fit, whole_problem
 from everstep.elastic.planning.shard_holders import shard_count
 from everstep.elastic.simulation.costs import FREE
 from everstep.elastic.simulation.damage import changes
@@ -73,14 +73,14 @@ class EverstepLoop(Strategy):
         return possible.degrees != present.degrees
 
     def loses_state(self, failures: Collection[Failure], present: Layout) -> bool:
-        shape, teams = self._shape, self._shape.teams
+        shape, ep_groups = self._shape, self._shape.ep_groups
         running = sum(count for _, count in present.degrees)
         copies, shards = running, 1
         if count := shard_count(running, shape.optimizer_copies):
             copies, shards = shape.optimizer_copies, count
-        elif teams and teams.atoms:
-            copies = -(-running // teams.size) + teams.mirrors
-            shards = max(1, teams.size // (1 + teams.mirrors))
+        elif ep_groups and ep_groups.atoms:
+            copies = -(-running // ep_groups.size) + ep_groups.mirrors
+            shards = max(1, ep_groups.size // (1 + ep_groups.mirrors))
         if len(failures) < copies and all(each.gpus <= shape.tensor for each in failures):
             return False
         ranks = (rank_of(shape, gpu) for gpu in _gpus(failures))
@@ -184,7 +184,7 @@ def why_not(scenario: Scenario, policy: Policy) -> str:
     if (shape := scenario.on_everstep) is None:
         return "the job file does not describe a model for everstep's loop"
     if not (memory := memory_fit(shape)).fits(shape.tensor):
-        return full_team_problem(shape) or memory.problem(shape.tensor)
+        return full_ep_group_problem(shape) or memory.problem(shape.tensor)
     return whole_problem(shape, shape.replicas) or ""
 
 

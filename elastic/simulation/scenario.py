@@ -130,11 +130,11 @@ class Scenario:
 
         def scaled(shape: JobShape) -> JobShape:
             batch = max(replicas, round(shape.global_batch_size * factor))
-            teams = shape.teams and replace(shape.teams, replicas=replicas)
+            ep_groups = shape.ep_groups and replace(shape.ep_groups, replicas=replicas)
             if (rules := shape.megatron) and rules.fewest_replicas > rules.replicas_together:
                 rules = replace(rules, fewest_replicas=ceil(rules.fewest_replicas * factor))
             grid = replace(shape, replicas=replicas, global_batch_size=batch, scaling=None)
-            return replace(grid, teams=teams, megatron=rules)
+            return replace(grid, ep_groups=ep_groups, megatron=rules)
 
         spares = ceil(self.spares * factor / self.domain) * self.domain
         shape, other, source = scaled(self.shape), self.other and scaled(self.other), self.failures
@@ -159,11 +159,13 @@ class Scenario:
 
 def megatron_twin(shape: JobShape) -> JobShape:
     """The job on Megatron's loop, if the sizes of its model are unknown. Any degree is allowed."""
-    together, context = (shape.teams.size, shape.teams.context) if shape.teams else (1, 1)
+    together, context = (
+        (shape.ep_groups.size, shape.ep_groups.context) if shape.ep_groups else (1, 1)
+    )
     rules = MegatronRules(
         replicas_together=together,
         context=context,
         microbatch_group=shape.stages if shape.chunks > 1 else 0,
         guests=GuestRules(tuple(range(1, shape.tensor + 1))),
     )
-    return replace(shape, teams=None, megatron=rules)
+    return replace(shape, ep_groups=None, megatron=rules)

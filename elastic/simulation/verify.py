@@ -12,7 +12,7 @@ from numpy.random import Generator, default_rng
 
 from everstep.elastic.planning.forecast import stopped
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.planner import gain_of_gathering, newcomers, plan_generation
+from everstep.elastic.planning.planner import gain_of_consolidation, newcomers, plan_generation
 from everstep.elastic.planning.situation import Answers, Situation
 from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.elastic.simulation.layouts import Layout, Planner
@@ -77,7 +77,7 @@ def _last_plan(shape: JobShape, planner: Planner, lost: frozenset[int]) -> Layou
     plan = plan_generation(shape, replace(stopped(full, everyone, homes), leaving=leaving))
     if isinstance(plan, NoPlan) or any(member.device in leaving for _, member in plan.placement):
         return Layout()
-    for gathers, is_wanted in ((False, newcomers), (True, gain_of_gathering)):
+    for gathers, is_wanted in ((False, newcomers), (True, gain_of_consolidation)):
         situation = replace(stopped(plan, workers, homes), gathers=gathers)
         if is_wanted(shape, situation, plan):
             plan = plan_generation(shape, situation)

@@ -48,7 +48,7 @@ class OpenSlot(Message, frozen=True, tag="OpenSlot"):
     size: BufferSize
 
 
-class SealSlot(Message, frozen=True, tag="SealSlot"):
+class FinalizeSlot(Message, frozen=True, tag="SealSlot"):
     """Rank: the slot is filled; copy it to the address `buddy`, if any. The index follows."""
 
     slot: SlotId
@@ -117,7 +117,7 @@ class Failure(Message, frozen=True, tag="Failure"):
     reason: str
 
 
-Request = OpenSlot | SealSlot | CopySlot | Release | Describe | ReadBlocks | Verify
+Request = OpenSlot | FinalizeSlot | CopySlot | Release | Describe | ReadBlocks | Verify
 
 
 def local_name(address: str) -> bytes:
@@ -245,7 +245,7 @@ class Channel:
             raise OSError(errno.EMFILE, "too many open files for a snapshot; raise `ulimit -n`")
         return descriptors[0]
 
-    def sever(self) -> None:
+    def abort(self) -> None:
         """End whatever waits on the connection with an error. Any thread may call it."""
         with suppress(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)

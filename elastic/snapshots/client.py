@@ -21,10 +21,10 @@ from everstep.elastic.snapshots.channel import (
     Describe,
     Described,
     Done,
+    FinalizeSlot,
     OpenSlot,
     ReadBlocks,
     Release,
-    SealSlot,
     Verify,
 )
 from everstep.elastic.snapshots.checksums import (
@@ -66,7 +66,7 @@ class SnapshotWriter:
         self._world_size = world_size
         self._buddy = plan.servers[plan.buddies[node]] if node in plan.buddies else ""
         self._opening = _AgentConnection(plan.servers[node], token)
-        self._sealing = _AgentConnection(plan.servers[node], token)
+        self._finalizing = _AgentConnection(plan.servers[node], token)
         self._releasing = _AgentConnection(plan.servers[node], token)
         self._mapped: dict[int, tuple[int, mmap.mmap]] = {}
 
@@ -92,15 +92,15 @@ class SnapshotWriter:
             self._mapped[slot] = known
             return known[1]
 
-    def seal(self, slot: int, step: int, index: bytes) -> None:
+    def finalize(self, slot: int, step: int, index: bytes) -> None:
         """Declare a slot filled with the state after `step`. Returns when the agent and its buddy,
         if it has one, both hold the buffer and the `index`."""
         if len(index) > MOST_INDEX_BYTES:
             raise ValueError(
                 f"an index may have {MOST_INDEX_BYTES:,} bytes, but has {len(index):,}"
             )
-        request = SealSlot(self._slot(slot), step, self._world_size, len(index), self._buddy)
-        with self._sealing.use() as agent:
+        request = FinalizeSlot(self._slot(slot), step, self._world_size, len(index), self._buddy)
+        with self._finalizing.use() as agent:
             agent.send(request)
             agent.send_bytes(index)
             agent.answer(Done)
@@ -113,7 +113,7 @@ class SnapshotWriter:
 
     def close(self) -> None:
         """Close the connections, once no call is under way. The agents keep the snapshots."""
-        for connection in (self._opening, self._sealing, self._releasing):
+        for connection in (self._opening, self._finalizing, self._releasing):
             connection.close()
         self._mapped.clear()
 

@@ -38,7 +38,7 @@ class _Share(Generic[Content]):
     content: Content
 
 
-class Shares(Generic[Content]):
+class HeldShards(Generic[Content]):
     """The complete shares on one node, during one life of its agent.
 
     Writers call `clear`, `add` and `release`, which raise Refused for a generation that is fenced.

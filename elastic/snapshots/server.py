@@ -4,7 +4,7 @@ A slot is a file without a name (memfd) that the agent owns, so it outlives the 
 and does not count against /dev/shm. Ranks get its descriptor over a Unix socket. Buddies and
 readers use TCP.
 
-Each connection has a thread, which hashes, sends and receives without the GIL. `Shares` decides
+Each connection has a thread, which hashes, sends and receives without the GIL. `HeldShards` decides
 what is held, under a lock that nobody keeps while waiting. So the methods that the agent calls from
 its event loop return at once.
 """
@@ -41,11 +41,11 @@ from everstep.elastic.snapshots.channel import (
     Described,
     Done,
     Failure,
+    FinalizeSlot,
     OpenSlot,
     ReadBlocks,
     Release,
     Request,
-    SealSlot,
     Verify,
     local_name,
 )
@@ -58,7 +58,7 @@ from everstep.elastic.snapshots.checksums import (
     digest,
 )
 from everstep.elastic.snapshots.commits import SLOTS
-from everstep.elastic.snapshots.held_shards import Refused, Shares, SlotId
+from everstep.elastic.snapshots.held_shards import HeldShards, Refused, SlotId
 from everstep.elastic.wire.server import MOST_TOKEN_BYTES
 
 TOKEN_SECONDS = 30
@@ -119,7 +119,7 @@ class SnapshotServer:
         self._token = token
         self._notify = notify
         self._lock = threading.Lock()
-        self._shares: Shares[_Share] = Shares()
+        self._shares: HeldShards[_Share] = HeldShards()
         self._memory: dict[SlotId, _Memory] = {}
         self._slot_locks: dict[SlotId, threading.Lock] = defaultdict(threading.Lock)
         self._clients: set[_Client] = set()
@@ -140,14 +140,14 @@ class SnapshotServer:
         return address
 
     def fence(self, generation: int) -> tuple[HeldSnapshot, ...]:
-        """See `Shares.fence`."""
+        """See `HeldShards.fence`."""
         with self._lock:
             held = self._shares.fence(generation)
             self._clean_up()
         return held
 
     def keep(self, generation: int, *kept: SnapshotId | None) -> None:
-        """See `Shares.keep`."""
+        """See `HeldShards.keep`."""
         with self._lock:
             self._shares.keep(generation, *kept)
             self._clean_up()
@@ -165,7 +165,7 @@ class SnapshotServer:
                 with suppress(OSError):
                     listener.shutdown(socket.SHUT_RDWR)
             for client in self._clients:
-                client.channel.sever()
+                client.channel.abort()
             self._shares.keep(2**63, None)
             self._clean_up()
 
@@ -176,9 +176,9 @@ class SnapshotServer:
             if client.generation is not None and client.generation < current:
                 # A copy from or to a node that hangs would keep its memory until it times out.
                 if client.buddy is not None:
-                    client.buddy.sever()
+                    client.buddy.abort()
                 if not client.channel.is_local:
-                    client.channel.sever()
+                    client.channel.abort()
         for slot in [slot for slot in self._slot_locks if slot.generation < current]:
             del self._slot_locks[slot]
         freed = [
@@ -246,8 +246,8 @@ class SnapshotServer:
             match request:
                 case OpenSlot():
                     self._open(client, request)
-                case SealSlot():
-                    self._seal(client, request)
+                case FinalizeSlot():
+                    self._finalize(client, request)
                 case CopySlot():
                     self._take_copy(client, request)
                 case Release():
@@ -271,7 +271,7 @@ class SnapshotServer:
         client.channel.send(Done())
         client.channel.send_descriptor(memory.descriptor)
 
-    def _seal(self, client: _Client, request: SealSlot) -> None:
+    def _finalize(self, client: _Client, request: FinalizeSlot) -> None:
         slot = request.slot
         index = client.channel.receive_bytes(request.index_size)
         with self._using(client, slot):
@@ -286,7 +286,7 @@ class SnapshotServer:
         client.channel.send(Done())
 
     def _hold_and_copy(
-        self, client: _Client, seal: SealSlot, memory: _Memory, index: bytes
+        self, client: _Client, finalize: FinalizeSlot, memory: _Memory, index: bytes
     ) -> None:
         hashed: list[Checksums] = []
 
@@ -294,23 +294,25 @@ class SnapshotServer:
             hashed.append(checksums_of(memory.view, index))
             # The share counts here however slow the buddy is. A fence is raised below.
             with suppress(Refused):
-                self._hold(seal, _Share(memory, index, hashed[0]))
+                self._hold(finalize, _Share(memory, index, hashed[0]))
 
         hashing = _start_thread(hash_and_hold)
         try:
-            buddy = self._buddy(client, seal.buddy)
-            buddy.send(CopySlot(seal.slot, seal.step, seal.world_size, memory.size, len(index)))
+            buddy = self._buddy(client, finalize.buddy)
+            buddy.send(
+                CopySlot(finalize.slot, finalize.step, finalize.world_size, memory.size, len(index))
+            )
             buddy.answer(Done)
             buddy.send_bytes(index)
             buddy.send_file(memory.descriptor, 0, memory.size)
         finally:
             hashing.join()
         with self._lock:
-            self._shares.admit(seal.slot.generation)
+            self._shares.admit(finalize.slot.generation)
         buddy.send(Described(hashed[0]))
         buddy.answer(Done)
 
-    def _hold(self, request: SealSlot | CopySlot, share: _Share) -> None:
+    def _hold(self, request: FinalizeSlot | CopySlot, share: _Share) -> None:
         with self._lock:
             self._shares.add(request.slot, request.step, request.world_size, share)
 

@@ -42,7 +42,7 @@ class MessageConnection:
         """How long the server may be silent from now on."""
         self._socket.settimeout(seconds)
 
-    def sever(self) -> None:
+    def abort(self) -> None:
         """End a pending request with an error. May be called from any thread."""
         try:
             self._socket.shutdown(socket.SHUT_RDWR)

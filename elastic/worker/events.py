@@ -13,10 +13,10 @@ from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.protocol.messages import (
     Adopt,
     Anomaly,
+    FaultFiredNotice,
+    Finalize,
     Quiesce,
     SaveRequested,
-    Seal,
-    Struck,
     WorkerMessage,
 )
 from everstep.elastic.protocol.plan import Plan
@@ -97,7 +97,7 @@ class CheckpointUnusable:
     reason: str
 
 
-Message = Quiesce | Adopt | SaveRequested | Seal | Struck
+Message = Quiesce | Adopt | SaveRequested | Finalize | FaultFiredNotice
 Event = (
     Message
     | Progress
@@ -142,7 +142,7 @@ class SendLater:
 
 
 @dataclass(frozen=True, slots=True)
-class SeverGroups:
+class AbortGroups:
     """End every operation on the groups that are not in `keep`, and a rebuild under way."""
 
     keep: frozenset[GroupKey]
@@ -205,9 +205,9 @@ class WriteManifest:
     """Seal a checkpoint that was saved under `plan`: all of its shares are written."""
 
     plan: Plan
-    seal: Seal
+    finalize: Finalize
 
 
-Effect = Order | Send | SendLater | SeverGroups | Abort | BuildGroups | Exchange | Apply | Save
-EffectAtOnce = SeverGroups | WriteManifest
+Effect = Order | Send | SendLater | AbortGroups | Abort | BuildGroups | Exchange | Apply | Save
+EffectAtOnce = AbortGroups | WriteManifest
 """What follows from a message when it arrives, whatever the training thread does then."""

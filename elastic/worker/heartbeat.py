@@ -23,13 +23,14 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from everstep.elastic.protocol.messages import UserCodeSlow, WorkerHeartbeat
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.store.job_clock import JobClock
 from everstep.elastic.worker.link import AgentLink
-from everstep.health.hangs import Whereabouts
+from everstep.health.hangs import StackSnapshot
 from everstep.health.heartbeat import USER_CODE, Activity, ActivityLog
 
 
@@ -53,11 +54,11 @@ class HeartbeatSender:
         self._interval_seconds = interval_seconds
         self._slow_seconds = slow_seconds
 
-    def start(self, locate: Callable[[], Whereabouts], clock: JobClock) -> None:
+    def start(self, locate: Callable[[], StackSnapshot], clock: JobClock) -> None:
         """Begin to send."""
         threading.Thread(None, self._send, "heartbeat", (locate, clock), daemon=True).start()
 
-    def _send(self, locate: Callable[[], Whereabouts], clock: JobClock) -> None:
+    def _send(self, locate: Callable[[], StackSnapshot], clock: JobClock) -> None:
         had_descriptor = True
         while True:
             heartbeat = self.log.heartbeat(time.monotonic())
@@ -70,7 +71,7 @@ class HeartbeatSender:
                 )
             if not heartbeat.finished and span.activity is not Activity.AWAITING_PLAN:
                 with suppress(Exception):  # It must not cost the worker its life.
-                    heartbeat = replace(heartbeat, whereabouts=locate())
+                    heartbeat = replace(heartbeat, stack_snapshot=locate())
             self._link.send(WorkerHeartbeat(heartbeat))
             try:
                 os.close(os.dup(1))

@@ -27,13 +27,13 @@ import msgspec
 from everstep.elastic.protocol.messages import (
     Adopt,
     AgentMessage,
+    FaultFiredNotice,
+    Finalize,
     HealRequested,
     NewFault,
     Quiesce,
     SaveRequested,
-    Seal,
     Stop,
-    Struck,
     WorkerMessage,
 )
 from everstep.elastic.protocol.plan_delta import PlanChange
@@ -41,7 +41,9 @@ from everstep.elastic.protocol.plan_history import PlanHistory
 from everstep.elastic.protocol.profiles import ProfileRequested
 from everstep.elastic.protocol.updates import CheckUpdate
 
-Received = Quiesce | Adopt | SaveRequested | Seal | Stop | Struck | NewFault | HealRequested
+Received = (
+    Quiesce | Adopt | SaveRequested | Finalize | Stop | FaultFiredNotice | NewFault | HealRequested
+)
 """What the agent sends, with changes of plans made whole."""
 
 

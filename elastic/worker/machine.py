@@ -56,18 +56,18 @@ from everstep.elastic.protocol.messages import (
     Adopt,
     CheckpointRefused,
     ConnectionLost,
+    FaultFiredNotice,
+    Finalize,
     PhaseDone,
     Quiesce,
     Quiesced,
     RecoveryPhase,
     SaveRequested,
     SaveSkipped,
-    Seal,
     StepDone,
-    Struck,
 )
 from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.protocol.session import Session, StepPoint, standing
+from everstep.elastic.protocol.session import Session, StepPoint, step_progress
 from everstep.elastic.protocol.topology import Assignment, Member
 from everstep.elastic.worker import events
 from everstep.elastic.worker.events import Effect, EffectAtOnce, Event, Order, Progress
@@ -198,27 +198,27 @@ class WorkerMachine:
         The message is then handled once the training thread awaits a plan.
         """
         match message:
-            case Struck(fault):
+            case FaultFiredNotice(fault):
                 self.struck.add(fault)
             case SaveRequested() as request:
                 self.save_requests[request.tier] = request
-            case Seal(checkpoint) as seal:
+            case Finalize(checkpoint) as finalize:
                 # Both threads use the plan, so it is read once.
                 plan = self.plan
                 if (
                     plan is not None
                     and plan.generation == checkpoint.generation
-                    and self._seals(plan, seal.tier)
+                    and self._finalizes(plan, finalize.tier)
                 ):
-                    return [events.WriteManifest(plan, seal)]
+                    return [events.WriteManifest(plan, finalize)]
             case Quiesce() as quiesce:
                 self.announcement = quiesce
                 if quiesce.urgent:
-                    keep = frozenset() if quiesce.sever_all else self._replica_groups(quiesce.lost)
-                    return [events.SeverGroups(keep)]
+                    keep = frozenset() if quiesce.abort_all else self._replica_groups(quiesce.lost)
+                    return [events.AbortGroups(keep)]
         return []
 
-    def _seals(self, plan: Plan, tier: Tier) -> bool:
+    def _finalizes(self, plan: Plan, tier: Tier) -> bool:
         """Whether this worker writes the manifest of a checkpoint: the first one of all does, and
         on the nodes' disks the first one of each node."""
         if tier is Tier.SHARED:
@@ -247,7 +247,7 @@ class WorkerMachine:
         self._answered = quiesce.generation
         held = None
         if self.layout_generation or self.pending_generation:
-            held = standing(
+            held = step_progress(
                 self.coordinate.slot_ref,
                 self.session,
                 self.layout_generation,
@@ -483,7 +483,7 @@ class WorkerMachine:
 
     def _interrupt(self, event: events.Interrupted, now: float) -> list[Effect]:
         keep = self._replica_groups() if self.may_keep_groups() else frozenset()
-        effects: list[Effect] = [events.SeverGroups(keep)]
+        effects: list[Effect] = [events.AbortGroups(keep)]
         if not self.pause_requested:
             effects.append(events.Send(ConnectionLost(self.generation, self.member, event.detail)))
         self._await_plan()
@@ -521,13 +521,13 @@ class WorkerMachine:
 def replica_mates(plan: Plan, member: Member) -> tuple[Assignment, ...]:
     """Assignments of the team that `member` works for, its own included; () if it has none."""
     place = next((a.coordinate for a in plan.placement if a.member == member), None)
-    return () if place is None else plan.team_row(plan.team_of(place.replica))
+    return () if place is None else plan.ep_group_row(plan.ep_group_of(place.replica))
 
 
 def replica_groups(plan: Plan, member: Member) -> dict[GroupKey, tuple[str, ...]]:
     """The groups of `member` in forward and backward, with the names of their members."""
-    team = replica_mates(plan, member)
-    place = next((a.coordinate for a in team if a.member == member), None)
+    ep_group = replica_mates(plan, member)
+    place = next((a.coordinate for a in ep_group if a.member == member), None)
     if place is None:
         return {}
     mates = plan.rows[place.replica]
@@ -540,9 +540,9 @@ def replica_groups(plan: Plan, member: Member) -> dict[GroupKey, tuple[str, ...]
         groups[GroupAxis.PIPELINE, (place.replica, place.slot)] = tuple(
             str(a.member) for a in mates if a.coordinate.slot == place.slot
         )
-    if plan.teams is not None:
-        groups[GroupAxis.TEAM, (plan.team_of(place.replica), place.stage)] = tuple(
-            str(a.member) for a in team if a.coordinate.stage == place.stage
+    if plan.ep_groups is not None:
+        groups[GroupAxis.EP_GROUP, (plan.ep_group_of(place.replica), place.stage)] = tuple(
+            str(a.member) for a in ep_group if a.coordinate.stage == place.stage
         )
     return groups
 
@@ -553,8 +553,8 @@ _TABLE: Mapping[tuple[Activity, object], _Handler] = {
     (Activity.AWAITING_PLAN, Quiesce): WorkerMachine._answer,
     (Activity.AWAITING_PLAN, Adopt): WorkerMachine._consider,
     (Activity.AWAITING_PLAN, SaveRequested): WorkerMachine._save_last,
-    (Activity.AWAITING_PLAN, Seal): WorkerMachine._ignore,
-    (Activity.AWAITING_PLAN, Struck): WorkerMachine._ignore,
+    (Activity.AWAITING_PLAN, Finalize): WorkerMachine._ignore,
+    (Activity.AWAITING_PLAN, FaultFiredNotice): WorkerMachine._ignore,
     (Activity.REBUILD, Progress.GROUPS_BUILT): WorkerMachine._built,
     (Activity.RESHARD, Progress.SHARDS_EXCHANGED): WorkerMachine._exchanged,
     (Activity.RESHARD, events.CheckpointUnusable): WorkerMachine._refuse,

@@ -40,7 +40,7 @@ from everstep.elastic.worker.events import Effect, Event, Order, Progress
 from everstep.elastic.worker.heartbeat import HeartbeatSender
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.elastic.worker.machine import WorkerMachine
-from everstep.elastic.worker.stack_snapshot import FlightRecorder, whereabouts
+from everstep.elastic.worker.stack_snapshot import FlightRecorder, stack_snapshot
 from everstep.elastic.worker.trainable import CheckpointUnusable, Trainable
 from everstep.health.heartbeat import Activity
 from everstep.ntp.comm.process_groups import ProcessGroups, connection_error
@@ -103,7 +103,7 @@ class Worker:
         """Begin to listen, and say that this worker is ready, or that its device has a `defect`."""
         self._link.start(self._receive)
         self._heartbeats.start(
-            partial(whereabouts, self.member.device, self.groups, FlightRecorder()), self._clock
+            partial(stack_snapshot, self.member.device, self.groups, FlightRecorder()), self._clock
         )
         self._link.send(Ready(self.member, accelerator, defect))
 
@@ -147,14 +147,14 @@ class Worker:
         self._valid_seconds = valid_seconds
         self._check()
         self._show(self.machine.activity)
-        self.groups.trail.begin_step()
+        self.groups.collective_log.begin_step()
         self._compute_began, self._user_seconds = time.perf_counter(), 0.0
 
     @contextmanager
     def in_user_code(self, activity: Activity) -> Iterator[None]:
         """Wait for data, or run a callback. That has its own deadline, and does not count as
         compute time, which would make this GPU look like a straggler."""
-        before, began, clock = self._shown, time.perf_counter(), self.groups.trail.clock
+        before, began, clock = self._shown, time.perf_counter(), self.groups.collective_log.clock
         clock.pause()
         self._show(activity)
         try:
@@ -170,10 +170,10 @@ class Worker:
         `unmixed`: no other replica's gradients may have come into this rank's.
         """
         groups = self.groups
-        groups.trail.reach_boundary()
+        groups.collective_log.reach_boundary()
         runs_ahead = not self.stop_requested() and self.run_ahead(groups.tensor)
         if not runs_ahead:
-            self._wait_for(groups.tensor, groups.pipeline, groups.team)
+            self._wait_for(groups.tensor, groups.pipeline, groups.ep_group)
         seconds = time.perf_counter() - self._compute_began - self._user_seconds
         self._launch_seconds = seconds if runs_ahead else None
         # A stop may be announced just now, and a backward pass that is aborted later leaves any
@@ -188,7 +188,7 @@ class Worker:
     def run_ahead(self, of: StableGroup) -> bool:
         """Continue without a wait for this group, if it queues; returns whether it does."""
         if of.queues:
-            self.groups.trail.run_ahead(of.newest, self.groups.communicators)
+            self.groups.collective_log.run_ahead(of.newest, self.groups.communicators)
         return of.queues
 
     def _wait_for(self, *groups: StableGroup | None) -> None:
@@ -199,11 +199,11 @@ class Worker:
 
     def hold_gradients(self) -> None:
         """The reduced gradients are held. Waits for the GPU, unless a later result was read."""
-        trail = self.groups.trail
-        if trail.ahead:
+        collective_log = self.groups.collective_log
+        if collective_log.ahead:
             self._wait_for(self.groups.stage)
         if self._launch_seconds is not None:
-            on_gpu = trail.clock.elapsed() - self._user_seconds
+            on_gpu = collective_log.clock.elapsed() - self._user_seconds
             self.machine.compute_seconds = max(self._launch_seconds, on_gpu)
         self._decide(Progress.GRADIENTS_REDUCED)
 
@@ -239,7 +239,7 @@ class Worker:
 
     def interrupted(self, error: Exception) -> None:
         """The step or the adoption ended with `error`: wake whoever waits for this worker."""
-        self.groups.trail.clock.end()
+        self.groups.collective_log.clock.end()
         # The replica's groups count as intact only once backward has left them.
         self.groups.tensor.catch_up()
         # torch's own error of a broken group describes the group; its root says what happened.
@@ -271,26 +271,26 @@ class Worker:
             self.add_fault(fault)
         for effect in self.machine.receive(message):
             match effect:
-                case events.SeverGroups():
-                    self._sever(effect)
+                case events.AbortGroups():
+                    self._abort(effect)
                     if effect.keep and self.groups.replica_queues:
-                        self._sever_all_if_late()
-                case events.WriteManifest(plan, seal):
-                    self._trainable.seal(plan, seal)
+                        self._abort_all_if_late()
+                case events.WriteManifest(plan, finalize):
+                    self._trainable.finalize(plan, finalize)
 
-    def _sever(self, effect: events.SeverGroups) -> None:
+    def _abort(self, effect: events.AbortGroups) -> None:
         rendezvous = self._rendezvous
         if rendezvous is not None:
-            rendezvous.sever()
-        self.groups.sever(keep=effect.keep)
+            rendezvous.abort()
+        self.groups.abort(keep=effect.keep)
 
-    def _sever_all_if_late(self) -> None:
+    def _abort_all_if_late(self) -> None:
         """Sever the kept groups too, unless this worker stops in time. The machine says why."""
         machine, generation = self.machine, self.machine.generation
 
         def check() -> None:
             if machine.generation == generation and not machine.awaits_plan:
-                self.groups.sever()
+                self.groups.abort()
 
         timer = Timer(machine.seconds_to_stop(self._most_seconds_to_stop), check)
         timer.daemon = True
@@ -323,8 +323,8 @@ class Worker:
                 self._link.send(message)
             case events.SendLater(message):
                 self._link.send_later(message)
-            case events.SeverGroups():
-                self._sever(effect)
+            case events.AbortGroups():
+                self._abort(effect)
             case Order.CLOSE_GROUPS:
                 self.groups.close()
             case Order.PROMOTE:
@@ -363,7 +363,7 @@ class Worker:
                 return Progress.BARRIER_PASSED
             case events.Apply(step, vote):
                 trainable.apply(step, vote)
-                own = self.groups.trail.clock.seconds()
+                own = self.groups.collective_log.clock.seconds()
                 return events.StepApplied(trainable.describe(step, vote), self._valid_seconds, own)
         return None
 

@@ -13,7 +13,7 @@ from contextlib import suppress
 import torch
 
 from everstep.health.events import DeviceId
-from everstep.health.hangs import Wait, Whereabouts
+from everstep.health.hangs import StackSnapshot, Wait
 from everstep.ntp.comm.collective_log import Channel
 from everstep.ntp.comm.communicator import Communicator
 from everstep.ntp.comm.process_groups import ProcessGroups
@@ -26,12 +26,19 @@ RARE = re.compile(
 """Files in which kernels are compiled, or state is saved."""
 
 
-def whereabouts(device: DeviceId, groups: ProcessGroups, recorder: FlightRecorder) -> Whereabouts:
+def stack_snapshot(
+    device: DeviceId, groups: ProcessGroups, recorder: FlightRecorder
+) -> StackSnapshot:
     """Those of the worker on `device`."""
     frames = training_frames()
     wait = None
-    operation, begun = groups.trail.waits_in, {e: e.begun.copy() for e in groups.communicators}
-    if behind := next((each for each in groups.trail.awaited if not each.is_reached()), None):
+    operation, begun = (
+        groups.collective_log.waits_in,
+        {e: e.begun.copy() for e in groups.communicators},
+    )
+    if behind := next(
+        (each for each in groups.collective_log.awaited if not each.is_reached()), None
+    ):
         operation, begun = behind.operation, behind.begun
     if operation is not None:
         within, channel, number, name, elements = operation
@@ -39,7 +46,7 @@ def whereabouts(device: DeviceId, groups: ProcessGroups, recorder: FlightRecorde
         limit = within.wait_timeout.total_seconds() if within.wait_timeout else None
         name += f" of {elements} elements" if elements else ""
         wait = Wait(_name(within, channel), number, name, "".join(ends), limit)
-    return Whereabouts(
+    return StackSnapshot(
         device,
         stack=tuple("/".join(f.split("/")[-2:]) for f in frames if not PLUMBING.search(f))[:FRAMES],
         wait=wait,
@@ -48,7 +55,7 @@ def whereabouts(device: DeviceId, groups: ProcessGroups, recorder: FlightRecorde
             for each, numbers in begun.items()
             for channel, number in numbers.items()
         },
-        strays=groups.trail.strays,
+        strays=groups.collective_log.strays,
         is_rare=any(map(RARE.search, frames)),
         recorded=recorder.says(wait),
     )

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
-from everstep.elastic.protocol.messages import Seal, StepFigures
+from everstep.elastic.protocol.messages import Finalize, StepMetrics
 from everstep.elastic.protocol.plan import Plan
 from everstep.ntp.layout.groups import Coordinate
 
@@ -15,7 +15,7 @@ from everstep.ntp.layout.groups import Coordinate
 class StepOutcome:
     """A committed step as the trainer describes it; the other fields are those of `StepDone`."""
 
-    figures: StepFigures
+    figures: StepMetrics
     sharded_digest: int | None
     replicated_digest: int | None
     difference: float | None = None
@@ -65,6 +65,6 @@ class Trainable(Protocol):
     def drop_save(self) -> None:
         """Give up what `save` has begun, if anything. When this returns, shards may change."""
 
-    def seal(self, plan: Plan, seal: Seal) -> None:
+    def finalize(self, plan: Plan, finalize: Finalize) -> None:
         """Make the checkpoint complete that was saved under `plan`. Another thread may call this at
         any time; returns at once."""

@@ -33,7 +33,7 @@ from everstep.ntp.comm.stable_group import StableGroup
 MARK_TAG = 1 << 18
 """Added to the tag of a message for its mark; tags are below."""
 
-RECEIPT_TAG = 1 << 19
+ACK_TAG = 1 << 19
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +48,7 @@ class _Batch:
     grouped: list[Any] = field(default_factory=list)
 
 
-class ConfirmedExchange:
+class AckedExchange:
     """Batches of messages of one rank, finished in the order in which they were posted.
 
     Messages are matched as in `ntp.comm.exchange`. A batch is finished receives first, each kind in
@@ -62,7 +62,7 @@ class ConfirmedExchange:
         self._timeout = timeout
         self._byte = torch.zeros(1, dtype=torch.uint8)
         self._batches: deque[_Batch] = deque()
-        self._receipts: list[Any] = []
+        self._acks: list[Any] = []
 
     def post(self, sends: Sequence[Message], receives: Sequence[Message]) -> None:
         """Start a batch. Raises RuntimeError when a peer's connection is broken."""
@@ -77,10 +77,10 @@ class ConfirmedExchange:
             batch.arrivals.append((message.peer, mark, arriving))
         for message in sends:
             # Posted first, so that the receiver knows of it when it has the message.
-            receipt = self._receive(Message(message.peer, self._byte), RECEIPT_TAG)
+            ack = self._receive(Message(message.peer, self._byte), ACK_TAG)
             leaving = self._send(message)
             mark = self._send(Message(message.peer, self._byte), MARK_TAG)
-            batch.departures.extend((receipt, leaving, mark))
+            batch.departures.extend((ack, leaving, mark))
 
     def finish(self) -> None:
         """Wait for the oldest batch: all its messages are then received, at both ends.
@@ -91,7 +91,7 @@ class ConfirmedExchange:
         for peer, mark, message in batch.arrivals:
             mark.wait(self._timeout)
             message.wait(self._timeout)
-            self._receipts.append(self._send(Message(peer, self._byte), RECEIPT_TAG))
+            self._acks.append(self._send(Message(peer, self._byte), ACK_TAG))
         for work in batch.departures:
             work.wait(self._timeout)
         for work in batch.grouped:
@@ -101,8 +101,8 @@ class ConfirmedExchange:
     def settle(self) -> None:
         """Wait until the receipts of finished batches are sent. Raises RuntimeError as `finish`."""
         assert not self._batches, "finish all batches first"
-        while self._receipts:
-            self._receipts.pop(0).wait(self._timeout)
+        while self._acks:
+            self._acks.pop(0).wait(self._timeout)
 
     def abandon(self) -> None:
         """Drop all that is not finished; gloo then reads and writes no tensor any more."""
@@ -111,7 +111,7 @@ class ConfirmedExchange:
             batch.departures.clear()
             batch.grouped.clear()
         self._batches.clear()
-        self._receipts.clear()
+        self._acks.clear()
 
     def _receive(self, message: Message, offset: int = 0) -> Any:
         return self._group.recv([message.tensor], message.peer, self._tag + offset)

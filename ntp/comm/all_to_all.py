@@ -16,11 +16,11 @@ from torch import Tensor
 
 from everstep.ntp.comm.exchange import Message
 from everstep.ntp.comm.partial_sums import PartialSums
-from everstep.ntp.comm.sentinel_exchange import MarkedExchange
+from everstep.ntp.comm.sentinel_exchange import SentinelExchange
 from everstep.ntp.comm.stable_group import StableGroup
 
 
-class Partners:
+class AllToAll:
     """Exchanges of this rank with `peers` in `group`, ascending, of which it is one; each of them
     has this rank among its own. `sums` sees the numbers that travel.
 
@@ -32,7 +32,7 @@ class Partners:
     ) -> None:
         self.group, self.peers, self._tag, self._sums = group, peers, tag, sums
         self.midway: Callable[[], None] = lambda: None
-        self._last: MarkedExchange | None = None
+        self._last: SentinelExchange | None = None
 
     def start(self, rows: Tensor, sent: Sequence[int], got: Sequence[int]) -> Callable[[], Tensor]:
         """Send each peer so many of the `rows`, in their order, and receive so many from each.
@@ -55,7 +55,7 @@ class Partners:
                 receives.append(Message(peer, _something(into)))
         if sums is not None:
             sums.gave(given)
-        exchange = MarkedExchange(self.group, sends, receives, self._tag)
+        exchange = SentinelExchange(self.group, sends, receives, self._tag)
 
         def wait() -> Tensor:
             if given.is_floating_point():

@@ -39,7 +39,7 @@ class Milestone(NamedTuple):
         return bool(self.event.query())
 
 
-class Trail:
+class CollectiveLog:
     """`waits_in` is None outside of waits. `skips`: an injected fault has this rank leave out its
     next all-reduce within its replica. The milestones `ahead` were left since the host last waited
     for the GPU, and become `awaited` while it does."""

@@ -36,7 +36,7 @@ from torch._C._distributed_c10d import AllgatherOptions, ReduceScatterOptions
 
 from everstep.ntp.comm import gloo
 from everstep.ntp.comm.exchange import Message
-from everstep.ntp.comm.sentinel_exchange import MarkedExchange
+from everstep.ntp.comm.sentinel_exchange import SentinelExchange
 from everstep.ntp.comm.stable_group import StableGroup
 
 PART_TAG = 4
@@ -46,7 +46,7 @@ GATHER_TAG = 8
 
 
 def reduce_scatter(
-    group: StableGroup | None, tensor: Tensor, sent: list[MarkedExchange]
+    group: StableGroup | None, tensor: Tensor, sent: list[SentinelExchange]
 ) -> Iterator[None]:
     """Sum this rank's equal run of `tensor` over `group`, if any, in place and in two steps."""
     if group is None:
@@ -58,7 +58,7 @@ def reduce_scatter(
         work.wait()
         return
     parts = [Message(each.peer, torch.empty_like(own)) for each in others]
-    sent.append(exchange := MarkedExchange(group, others, parts, SCATTER_TAG))
+    sent.append(exchange := SentinelExchange(group, others, parts, SCATTER_TAG))
     yield
     exchange.receive()
     for part in parts:
@@ -66,14 +66,14 @@ def reduce_scatter(
 
 
 def all_gather(
-    group: StableGroup, tensor: Tensor, sent: list[MarkedExchange]
+    group: StableGroup, tensor: Tensor, sent: list[SentinelExchange]
 ) -> Callable[[], object]:
     """Start to fill `tensor` with each rank's equal run of it; returns how to wait for that."""
     own, others = _runs(group, tensor)
     if group.queues:
         return group.all_gather_single(tensor, own, AllgatherOptions()).wait  # type: ignore[no-any-return]
     sends = [Message(each.peer, own) for each in others]
-    sent.append(exchange := MarkedExchange(group, sends, others, GATHER_TAG))
+    sent.append(exchange := SentinelExchange(group, sends, others, GATHER_TAG))
     return exchange.receive
 
 
@@ -85,7 +85,7 @@ def _runs(group: StableGroup, tensor: Tensor) -> tuple[Tensor, list[Message]]:
 
 
 def all_reduce(
-    group: StableGroup | None, tensor: Tensor, sent: list[MarkedExchange]
+    group: StableGroup | None, tensor: Tensor, sent: list[SentinelExchange]
 ) -> Iterator[None]:
     """Sum `tensor` over `group`, if any, in place and in three steps. All get the same bits."""
     if group is None:
@@ -103,14 +103,14 @@ def all_reduce(
     own = shares[me] if me < len(shares) else tensor[:0]
 
     parts = [Message(rank, torch.empty_like(own)) for rank in others if me < len(shares)]
-    given = MarkedExchange(group, of_others, parts, PART_TAG)
+    given = SentinelExchange(group, of_others, parts, PART_TAG)
     yield
     given.receive()
     for part in parts:
         own += part.tensor
     # A sum comes back only after all of the part has left, so it may take its place.
     sums = [Message(part.peer, own) for part in parts]
-    answer = MarkedExchange(group, sums, of_others, SUM_TAG)
+    answer = SentinelExchange(group, sums, of_others, SUM_TAG)
     sent.append(answer)
     yield
     answer.receive()

@@ -26,7 +26,7 @@ import torch
 from torch import Tensor
 
 
-class GroupSevered(RuntimeError):
+class GroupAborted(RuntimeError):
     """An operation was called on a group that has no communicator at present, or its result was
     read after the group had been severed."""
 
@@ -66,7 +66,7 @@ class Communicator(ABC):
     """One live process `group` of `members`, named in the order of their ranks.
 
     `wait_timeout` bounds the wait for a message; None leaves it to the backend. `queues`: see the
-    module. `severed` is set before the group is ended, so that who reads a result can tell.
+    module. `aborted` is set before the group is ended, so that who reads a result can tell.
     `confirmed` counts the results that were read together; `name` and `begun` are for
     `ntp.comm.collective_log`.
     """
@@ -79,7 +79,7 @@ class Communicator(ABC):
         self.group = group
         self.members = members
         self.wait_timeout = wait_timeout
-        self.severed = False
+        self.aborted = False
         self.confirmed = 0
         self.name = ""
         self.begun: dict[tuple[int, int] | None, int] = {None: 0}
@@ -95,7 +95,7 @@ class Communicator(ABC):
     @abstractmethod
     def end(self) -> None:
         """End all operations, here and, sooner or later, on peers that wait for this rank.
-        Idempotent; raises nothing. To be called by `sever`."""
+        Idempotent; raises nothing. To be called by `abort`."""
 
     def close(self) -> None:
         """Release the group's sockets, threads and buffers, whoever still holds its operations."""
@@ -116,7 +116,7 @@ class Communicator(ABC):
         raise NotImplementedError
 
 
-def sever(communicators: Sequence[Communicator]) -> None:
+def abort(communicators: Sequence[Communicator]) -> None:
     """End every operation of these communicators. May be called from any thread.
 
     All are marked first. Then those that queue are ended side by side: an abort of NCCL may wait
@@ -124,7 +124,7 @@ def sever(communicators: Sequence[Communicator]) -> None:
     here: it may hang in a group that only the next failure severs.
     """
     for each in communicators:
-        each.severed = True
+        each.aborted = True
     for each in communicators:
         if each.queues:
             Thread(target=each.end, daemon=True).start()

@@ -64,7 +64,7 @@ class GlooCommunicator(Communicator):
                 continue
 
     def _close_group(self) -> None:
-        self.severed = True
+        self.aborted = True
         self.end()
         self.group = None
         self._unanswered.clear()

@@ -83,11 +83,11 @@ class NcclCommunicator(Communicator):
                 traceback.print_exc()
 
     def _close_group(self) -> None:
-        if self.severed:
+        if self.aborted:
             self.end()
         with self._ending:
             group, self.group = self.group, None
-            self.severed = True
+            self.aborted = True
             if self._has_ended:
                 return
             self._has_ended = True

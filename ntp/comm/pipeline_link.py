@@ -26,7 +26,7 @@ from torch import Tensor
 
 from everstep.ntp.comm.exchange import Message
 from everstep.ntp.comm.partial_sums import PartialSums
-from everstep.ntp.comm.sentinel_exchange import MarkedExchange
+from everstep.ntp.comm.sentinel_exchange import SentinelExchange
 from everstep.ntp.comm.stable_group import StableGroup
 
 FORWARD_TAG = 8
@@ -52,7 +52,7 @@ class Neighbours:
         group: StableGroup,
         dtype: torch.dtype,
         arrivals: tuple[Sequence[int], Sequence[int]],
-        sent: list[MarkedExchange],
+        sent: list[SentinelExchange],
         sums: PartialSums | None,
         order: int,
     ) -> None:
@@ -90,7 +90,7 @@ class Neighbours:
         """Have the GPU wait for all exchanges: a schedule does not wait for its last sends."""
         self._wait(self._sent, [])
 
-    def _wait(self, exchanges: Sequence[MarkedExchange], coming: list[Tensor]) -> None:
+    def _wait(self, exchanges: Sequence[SentinelExchange], coming: list[Tensor]) -> None:
         for exchange in exchanges:
             exchange.receive()
         # A schedule may wait more than once for the same exchange.
@@ -104,7 +104,7 @@ class Neighbours:
 
     def _swap(self, sends: Pair, receives: Pair) -> None:
         self._sent += [
-            MarkedExchange(
+            SentinelExchange(
                 self.group,
                 _messages(to, sent),
                 _messages(source, received),

@@ -19,8 +19,8 @@ import torch
 import torch.distributed as dist
 
 from everstep.ntp.comm import communicator, gloo, nccl, staged
-from everstep.ntp.comm.collective_log import Trail
-from everstep.ntp.comm.communicator import Communicator, GroupSettings, GroupSevered
+from everstep.ntp.comm.collective_log import CollectiveLog
+from everstep.ntp.comm.communicator import Communicator, GroupAborted, GroupSettings
 from everstep.ntp.comm.stable_group import NoObserver, StableGroup, WaitObserver
 from everstep.ntp.comm.work_clock import CudaWorkClock
 from everstep.ntp.layout.groups import GroupAxis, GroupKey, GroupSpec
@@ -40,8 +40,8 @@ class ProcessGroups:
     `meeting` is `world` unless a generation has donors; a donor is in no other group. `stage` is
     `world` where there is one pipeline stage, and `pipeline` is None there; `instance` (the
     replicas that divide an optimizer), `home` (those that hold the same state) and `expert_home`
-    are None where they would have one rank. `team` is None in a job without teams. `observer` sees
-    every wait for other ranks. `gathers`: the forward pass waits for parameters from other
+    are None where they would have one rank. `ep_group` is None in a job without teams. `observer`
+    sees every wait for other ranks. `gathers`: the forward pass waits for parameters from other
     replicas.
     """
 
@@ -49,15 +49,17 @@ class ProcessGroups:
         self._settings = settings
         self.observer = observer or NoObserver()
         self._live: dict[GroupKey, Communicator] = {}
-        self.trail = Trail(CudaWorkClock() if settings.device.type == "cuda" else None)
-        self.world = StableGroup(GroupAxis.WORLD, observer, self.trail)
-        self.tensor = StableGroup(GroupAxis.TENSOR, observer, self.trail)
+        self.collective_log = CollectiveLog(
+            CudaWorkClock() if settings.device.type == "cuda" else None
+        )
+        self.world = StableGroup(GroupAxis.WORLD, observer, self.collective_log)
+        self.tensor = StableGroup(GroupAxis.TENSOR, observer, self.collective_log)
         self.meeting = self.world
         self.stage = self.world
         self.pipeline: StableGroup | None = None
         self.instance: StableGroup | None = None
         self.home: StableGroup | None = None
-        self.team: StableGroup | None = None
+        self.ep_group: StableGroup | None = None
         self.expert_home: StableGroup | None = None
         self.gathers = False
 
@@ -72,7 +74,7 @@ class ProcessGroups:
         tensor = self.tensor.communicator
         if tensor is None or not tensor.queues:
             return False
-        return len(tensor.members) > 1 or any((self.pipeline, self.team, self.gathers))
+        return len(tensor.members) > 1 or any((self.pipeline, self.ep_group, self.gathers))
 
     @property
     def communicators(self) -> list[Communicator]:
@@ -82,7 +84,7 @@ class ProcessGroups:
     def intact(self, key: GroupKey, members: tuple[str, ...]) -> bool:
         """Whether `key` is served by an unsevered communicator of exactly `members`."""
         live = self._live.get(key)
-        return live is not None and not live.severed and live.members == members
+        return live is not None and not live.aborted and live.members == members
 
     @contextmanager
     def launching(self) -> Iterator[None]:
@@ -96,7 +98,7 @@ class ProcessGroups:
             yield
             return
         between = self.stage, self.instance, self.home, self.expert_home
-        groups = list(filter(None, (self.tensor, self.pipeline, self.team, *between)))
+        groups = list(filter(None, (self.tensor, self.pipeline, self.ep_group, *between)))
         for group in groups:
             group.observer = NoObserver()
         self.observer.wait(monotonic())
@@ -107,9 +109,9 @@ class ProcessGroups:
             for group in groups:
                 group.observer = self.observer
 
-    def sever(self, *, keep: frozenset[GroupKey] = frozenset()) -> None:
+    def abort(self, *, keep: frozenset[GroupKey] = frozenset()) -> None:
         """End every operation on the groups not in `keep`. May be called from any thread."""
-        communicator.sever([live for key, live in list(self._live.items()) if key not in keep])
+        communicator.abort([live for key, live in list(self._live.items()) if key not in keep])
 
     def adopt(
         self,
@@ -127,7 +129,7 @@ class ProcessGroups:
         within the build timeout, and GroupSevered when a communicator that is to be kept broke
         meanwhile.
         """
-        self.trail.forget()
+        self.collective_log.forget()
         mine = [spec for spec in specs if rank in spec.ranks]
         # In one order on all ranks, as NCCL's groups part together.
         for key in [key for key in self._live if key not in kept]:
@@ -140,7 +142,7 @@ class ProcessGroups:
             names = tuple(members[other] for other in spec.ranks)
             if key in kept:
                 if not self.intact(key, names):
-                    raise GroupSevered(f"the plan keeps the {key[0]} group, which broke meanwhile")
+                    raise GroupAborted(f"the plan keeps the {key[0]} group, which broke meanwhile")
             else:
                 place = "-".join(str(number) for number in spec.index)
                 prefix = dist.PrefixStore(f"{generation}/{spec.axis}/{place}", store)
@@ -174,30 +176,34 @@ class ProcessGroups:
             case GroupAxis.WORLD:
                 self.world.communicator = serving
             case GroupAxis.MEETING:
-                self.meeting = StableGroup(GroupAxis.MEETING, self.observer, self.trail)
+                self.meeting = StableGroup(GroupAxis.MEETING, self.observer, self.collective_log)
                 self.meeting.communicator = serving
             case GroupAxis.STAGE:
                 if self.stage is self.world:
-                    self.stage = StableGroup(GroupAxis.STAGE, self.observer, self.trail)
+                    self.stage = StableGroup(GroupAxis.STAGE, self.observer, self.collective_log)
                 self.stage.communicator = serving
             case GroupAxis.TENSOR:
                 self.tensor.communicator = serving
             case GroupAxis.PIPELINE:
                 self.pipeline = self.pipeline or StableGroup(
-                    GroupAxis.PIPELINE, self.observer, self.trail
+                    GroupAxis.PIPELINE, self.observer, self.collective_log
                 )
                 self.pipeline.communicator = serving
             case GroupAxis.INSTANCE:
-                self.instance = StableGroup(axis, self.observer, self.trail)
+                self.instance = StableGroup(axis, self.observer, self.collective_log)
                 self.instance.communicator = serving
             case GroupAxis.HOME:
-                self.home = self.home or StableGroup(GroupAxis.HOME, self.observer, self.trail)
+                self.home = self.home or StableGroup(
+                    GroupAxis.HOME, self.observer, self.collective_log
+                )
                 self.home.communicator = serving
-            case GroupAxis.TEAM:
-                self.team = self.team or StableGroup(axis, self.observer, self.trail)
-                self.team.communicator = serving
+            case GroupAxis.EP_GROUP:
+                self.ep_group = self.ep_group or StableGroup(
+                    axis, self.observer, self.collective_log
+                )
+                self.ep_group.communicator = serving
             case GroupAxis.EXPERT_HOME:
-                self.expert_home = StableGroup(axis, self.observer, self.trail)
+                self.expert_home = StableGroup(axis, self.observer, self.collective_log)
                 self.expert_home.communicator = serving
 
 
@@ -213,7 +219,7 @@ def connection_error(error: BaseException | None) -> BaseException | None:
         return None
     signs = ("gloo", "NCCL", "Connection closed", "Connection reset", "timed out", "Timed out")
     while error is not None:
-        if isinstance(error, (GroupSevered, dist.DistError)):
+        if isinstance(error, (GroupAborted, dist.DistError)):
             return error
         if isinstance(error, RuntimeError) and any(sign in str(error) for sign in signs):
             return error

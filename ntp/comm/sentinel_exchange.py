@@ -35,7 +35,7 @@ each short message too would make a sync a third dearer where messages are small
 ranks on 2 cores: 36 instead of 28 ms of processor time)."""
 
 
-class MarkedExchange:
+class SentinelExchange:
     """Messages under way, matched as in `ntp.comm.exchange`.
 
     Both ends must make an exchange of the messages between them, with the same tag. All its

@@ -20,8 +20,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from everstep.ntp.comm.collective_log import Operation, Trail
-from everstep.ntp.comm.communicator import Communicator, GroupSevered
+from everstep.ntp.comm.collective_log import CollectiveLog, Operation
+from everstep.ntp.comm.communicator import Communicator, GroupAborted
 from everstep.ntp.comm.partial_sums import PartialSums
 from everstep.ntp.layout.groups import GroupAxis
 
@@ -79,7 +79,7 @@ class _ObservedWork:
     @property
     def _work(self) -> Any:
         if self._handle.work is None:
-            raise GroupSevered(f"the {self._group.axis} group of this operation was closed")
+            raise GroupAborted(f"the {self._group.axis} group of this operation was closed")
         return self._handle.work
 
     def wait(self, timeout: timedelta | None = None) -> bool:
@@ -107,13 +107,16 @@ class StableGroup(dist.ProcessGroup):
     """
 
     def __init__(
-        self, axis: GroupAxis, observer: WaitObserver | None = None, trail: Trail | None = None
+        self,
+        axis: GroupAxis,
+        observer: WaitObserver | None = None,
+        collective_log: CollectiveLog | None = None,
     ) -> None:
         super().__init__(0, 1)  # type: ignore[call-arg]  # torch also has this form
         self.axis = axis
         self.observer = observer or NoObserver()
         self.communicator: Communicator | None = None
-        self.trail = trail or Trail()
+        self.collective_log = collective_log or CollectiveLog()
         self.newest: Operation | None = None
         self.sums: PartialSums | None = None
 
@@ -126,7 +129,7 @@ class StableGroup(dist.ProcessGroup):
     def _serving(self) -> Communicator:
         communicator = self.communicator
         if communicator is None or communicator.group is None:
-            raise GroupSevered(f"the {self.axis} group has no communicator: its generation ended")
+            raise GroupAborted(f"the {self.axis} group has no communicator: its generation ended")
         return communicator
 
     def rank(self) -> int:
@@ -147,9 +150,9 @@ class StableGroup(dist.ProcessGroup):
         return self.communicator is not None and self.communicator.queues
 
     @property
-    def is_severed(self) -> bool:
+    def is_aborted(self) -> bool:
         """Whether its operations were aborted, or are about to be."""
-        return self.communicator is None or self.communicator.severed
+        return self.communicator is None or self.communicator.aborted
 
     def read(self, tensor: Tensor) -> Tensor:
         """A result of this group's operations, on the host; waits for it.
@@ -159,11 +162,11 @@ class StableGroup(dist.ProcessGroup):
         communicator = self._serving
         if not communicator.queues:
             return tensor.cpu()
-        self.trail.awaited, self.trail.ahead = self.trail.ahead, []
+        self.collective_log.awaited, self.collective_log.ahead = self.collective_log.ahead, []
         values: Tensor = self._waiting(tensor.cpu)
-        self.trail.awaited = []
-        if communicator.severed:
-            raise GroupSevered(f"the {self.axis} group was severed before its result was there")
+        self.collective_log.awaited = []
+        if communicator.aborted:
+            raise GroupAborted(f"the {self.axis} group was severed before its result was there")
         return values
 
     def read_together(self, tensor: Tensor) -> Tensor:
@@ -181,10 +184,10 @@ class StableGroup(dist.ProcessGroup):
         if communicator.queues:
             communicator.confirmed += 1
             number = communicator.confirmed * 2654435761 % 2**32
-            receipt = torch.full((1,), number, device=device)
-            dist.all_reduce(receipt, group=self)
-            if self.read(receipt) != number * len(communicator.members):
-                raise GroupSevered(f"a peer severed the {self.axis} group before it had the result")
+            ack = torch.full((1,), number, device=device)
+            dist.all_reduce(ack, group=self)
+            if self.read(ack) != number * len(communicator.members):
+                raise GroupAborted(f"a peer severed the {self.axis} group before it had the result")
 
     def settle(self, device: torch.device) -> None:
         """Wait until all operations of this group have a result. Raises GroupSevered as `read`.
@@ -196,8 +199,8 @@ class StableGroup(dist.ProcessGroup):
 
     def catch_up(self) -> None:
         """Wait until the GPU has reached the first milestone that the host has run ahead of."""
-        if self.trail.ahead:
-            self._waiting(self.trail.ahead[0].event.synchronize)
+        if self.collective_log.ahead:
+            self._waiting(self.collective_log.ahead[0].event.synchronize)
 
     def allreduce(self, tensors: Any, opts: Any = None) -> Any:  # type: ignore[override]
         """Reduce in place over the group."""
@@ -205,10 +208,10 @@ class StableGroup(dist.ProcessGroup):
         opts = opts if opts is not None else dist.AllreduceOptions()
         tensor = tensors[0] if isinstance(tensors, (list, tuple)) else tensors
         self._gives(tensor)
-        if self.trail.skips and self.axis is GroupAxis.TENSOR:
-            self.trail.skips = False
+        if self.collective_log.skips and self.axis is GroupAxis.TENSOR:
+            self.collective_log.skips = False
             return _Done()
-        self.newest = self.trail.add(communicator, None, "allreduce", tensor.numel())
+        self.newest = self.collective_log.add(communicator, None, "allreduce", tensor.numel())
         if communicator.takes_at_once(tensor):
             # One wait for all of its messages: a step has a dozen of these and more.
             self._waiting(communicator.reduce_at_once, tensor, opts.reduceOp)
@@ -251,12 +254,12 @@ class StableGroup(dist.ProcessGroup):
 
     def send(self, tensors: Any, rank: int, tag: int) -> Any:
         """Delegate."""
-        self.newest = self.trail.add(self._serving, (self.rank(), rank), "send")
+        self.newest = self.collective_log.add(self._serving, (self.rank(), rank), "send")
         return self._message(self.inner.send(tensors, rank, tag))
 
     def recv(self, tensors: Any, rank: int, tag: int) -> Any:
         """Delegate."""
-        self.newest = self.trail.add(self._serving, (rank, self.rank()), "recv")
+        self.newest = self.collective_log.add(self._serving, (rank, self.rank()), "recv")
         return self._message(self.inner.recv(tensors, rank, tag))
 
     def _gives(self, tensor: torch.Tensor) -> None:
@@ -264,7 +267,7 @@ class StableGroup(dist.ProcessGroup):
             self.sums.gave(tensor)
 
     def _collective(self, name: str, *arguments: Any) -> Any:
-        self.newest = self.trail.add(self._serving, None, name.lstrip("_"))
+        self.newest = self.collective_log.add(self._serving, None, name.lstrip("_"))
         return self._observed(self._waiting(getattr(self.inner, name), *arguments))
 
     def _waiting(
@@ -272,16 +275,16 @@ class StableGroup(dist.ProcessGroup):
     ) -> Any:
         """Make a call that may wait for peers, `within` an operation or else the newest one; NCCL's
         do where they first connect to one."""
-        trail = self.trail
-        trail.clock.pause()
-        trail.waits_in = within or self.newest
+        collective_log = self.collective_log
+        collective_log.clock.pause()
+        collective_log.waits_in = within or self.newest
         self.observer.wait(monotonic())
         try:
             return call(*arguments)
         finally:
             self.observer.resume(monotonic())
-            trail.waits_in = None
-            trail.clock.resume()
+            collective_log.waits_in = None
+            collective_log.clock.resume()
 
     def _observed(self, work: Any) -> Any:
         # NCCL returns nothing for an operation that the caller does not wait for itself.

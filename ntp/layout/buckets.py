@@ -4,10 +4,10 @@ Replicas at different degrees exchange gradients bucket by bucket, so all must p
 together. A bucket is therefore closed by the size that its tensors have at full degree, and never
 by the size of a local one.
 
-With the distributed optimizer, each of the `Part.count` replicas of an optimizer instance has an
-equal run of each bucket, which may begin and end within a row. `part_elements` computes these runs
-for any rank, with DDP's padding; `ntp.sync.ddp` checks them against the real buffers. Replicated
-tensors are small, and every rank has all of their state.
+With the distributed optimizer, each of the `OptimizerShard.count` replicas of an optimizer instance
+has an equal run of each bucket, which may begin and end within a row. `part_elements` computes
+these runs for any rank, with DDP's padding; `ntp.sync.ddp` checks them against the real buffers.
+Replicated tensors are small, and every rank has all of their state.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from everstep.ntp.layout.atoms import Axis, TensorSpec, Update
 from everstep.ntp.layout.geometry import ShardMap
 from everstep.ntp.layout.guest_routes import Box, boxes_of
 from everstep.ntp.layout.model_metadata import EMBEDDING
-from everstep.ntp.layout.optimizer_shards import Part
+from everstep.ntp.layout.optimizer_shards import OptimizerShard
 from everstep.ntp.layout.ranges import Range
 
 PARAMETER_ALIGNMENT: Final = 64
@@ -96,7 +96,9 @@ def bucket_places(bucket: Bucket, shards: ShardMap, slot: int) -> Mapping[str, r
     return places
 
 
-def part_elements(bucket: Bucket, shards: ShardMap, slot: int, part: Part) -> Mapping[str, range]:
+def part_elements(
+    bucket: Bucket, shards: ShardMap, slot: int, part: OptimizerShard
+) -> Mapping[str, range]:
     """The elements of each of the slot's flattened tensors that are in a part of a bucket."""
     places = bucket_places(bucket, shards, slot)
     size = max(each.stop for each in places.values())
@@ -133,11 +135,13 @@ def local_boxes(spec: TensorSpec, owned: Sequence[Range], elements: range) -> It
             before += len(atoms)
 
 
-def part_boxes(buckets: Iterable[Bucket], shards: ShardMap, slot: int, part: Part | None) -> Boxes:
+def part_boxes(
+    buckets: Iterable[Bucket], shards: ShardMap, slot: int, part: OptimizerShard | None
+) -> Boxes:
     """The boxes of the whole tensors that a slot has in a part of these buckets; None: in all."""
     found = {}
     for bucket in buckets:
-        cut = part if part is not None and bucket[0].axis is not None else Part(0, 1)
+        cut = part if part is not None and bucket[0].axis is not None else OptimizerShard(0, 1)
         held = part_elements(bucket, shards, slot, cut)
         for spec in bucket:
             boxes = local_boxes(spec, owned_atoms(spec, shards, slot), held[spec.name])

@@ -15,7 +15,7 @@ from everstep.ntp.layout.atoms import TensorSpec
 from everstep.ntp.layout.buckets import atom_box
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
 from everstep.ntp.layout.guest_routes import Box
-from everstep.ntp.layout.optimizer_shards import Part, atoms_of_part
+from everstep.ntp.layout.optimizer_shards import OptimizerShard, atoms_of_part
 from everstep.ntp.layout.ranges import merged
 
 
@@ -28,7 +28,7 @@ def share(
     replica is not in the layout.
     """
     place = layout.replicas.index(layout.replica(writer.replica))
-    within = atoms_of_part(specs, layout.homes, Part(place, len(layout.replicas)))
+    within = atoms_of_part(specs, layout.homes, OptimizerShard(place, len(layout.replicas)))
     boxes = {e.name: [atom_box(e, run) for run in merged(within.get(e.name, ()))] for e in specs}
     slots = layout.slots()
     replicated = [spec for spec in specs if spec.axis is None]

@@ -1,8 +1,8 @@
 """Teams: replicas that exchange tokens within a step. Without them each replica is on its own.
 
 *Sequences.* Consecutive replicas of a team form a *context group*. They compute the same samples,
-each some positions of them (`Teams.positions`). Nothing of that is state: after a loss the others
-cut the sequence anew.
+each some positions of them (`EpGroups.positions`). Nothing of that is state: after a loss the
+others cut the sequence anew.
 
 *Experts* leave the replicas' layout, and have one of their own in which teams take the place of
 replicas, and *team slots* that of slots. So they are adopted, summed over teams and saved by the
@@ -34,7 +34,7 @@ from everstep.ntp.layout.ranges import Range, merged
 
 
 @dataclass(frozen=True, slots=True)
-class Teams:
+class EpGroups:
     """How a job's `replicas` work together: `size` are a team, and `context` share sequences.
 
     A team owns `atoms` of `axis`; 0: experts, if there are any, stay with their replica. Each has
@@ -80,39 +80,41 @@ def together(replicas: Sequence[ReplicaLayout], size: int) -> dict[int, tuple[Re
 
 
 class ExpertMap:
-    """Where the experts of `teams` are, in each stage, if the replicas have the layout `dense`.
+    """Where the experts of `ep_groups` are, in each stage, if the replicas have the layout `dense`.
 
     `layout` is that of teams and team slots. `held` has, for each slot of a replica, the team slots
     whose state it holds: its own, and then those that it mirrors.
     """
 
-    def __init__(self, teams: Teams, dense: ParallelLayout) -> None:
-        self.teams, self.axis, base = teams, teams.axis, dense.tp_base
-        counts = AtomCounts.by_axis({teams.axis: teams.atoms})
-        (full,) = full_layout(counts, teams.size * base, 1).replicas
+    def __init__(self, ep_groups: EpGroups, dense: ParallelLayout) -> None:
+        self.ep_groups, self.axis, base = ep_groups, ep_groups.axis, dense.tp_base
+        counts = AtomCounts.by_axis({ep_groups.axis: ep_groups.atoms})
+        (full,) = full_layout(counts, ep_groups.size * base, 1).replicas
         shards: dict[tuple[int, ...], ShardMap] = {}
         layouts = []
         held: dict[SlotRef, tuple[SlotRef, ...]] = {}
-        for team, replicas in together(dense.replicas, teams.size).items():
+        for ep_group, replicas in together(dense.replicas, ep_groups.size).items():
             own = {
-                SlotRef(each.replica, slot): SlotRef(team, each.replica % teams.size * base + slot)
+                SlotRef(each.replica, slot): SlotRef(
+                    ep_group, each.replica % ep_groups.size * base + slot
+                )
                 for each in replicas
                 for slot in each.active
             }
             active = tuple(each.slot for each in own.values())
             if active not in shards:
                 shards[active] = with_active(full, active).shards
-            layouts.append(ReplicaLayout(team, active, shards[active]))
-            ring = teams.ring(own)
-            copies = range(min(1 + teams.mirrors, len(ring)))
+            layouts.append(ReplicaLayout(ep_group, active, shards[active]))
+            ring = ep_groups.ring(own)
+            copies = range(min(1 + ep_groups.mirrors, len(ring)))
             held |= {ref: tuple(own[ring[n - k]] for k in copies) for n, ref in enumerate(ring)}
-        self.layout = ParallelLayout(teams.size * base, tuple(layouts))
+        self.layout = ParallelLayout(ep_groups.size * base, tuple(layouts))
         self.held: Mapping[SlotRef, tuple[SlotRef, ...]] = held
         self._shards = {each.replica: each.shards.axes[0] for each in layouts}
 
-    def atoms(self, team_slot: SlotRef) -> tuple[Range, ...]:
+    def atoms(self, ep_rank: SlotRef) -> tuple[Range, ...]:
         """Those of a team slot, in storage order."""
-        return self._shards[team_slot.replica].owned[team_slot.slot]
+        return self._shards[ep_rank.replica].owned[ep_rank.slot]
 
     def is_first(self, ref: SlotRef) -> bool:
         """Whether a slot is in the first team, which counts where one copy is wanted."""

@@ -27,7 +27,7 @@ from enum import StrEnum
 from operator import itemgetter
 from typing import NamedTuple
 
-from everstep.ntp.layout.expert_parallel import ExpertMap, Teams, together
+from everstep.ntp.layout.expert_parallel import EpGroups, ExpertMap, together
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
 from everstep.ntp.layout.roles import Holders, Roles
 
@@ -42,7 +42,7 @@ class GroupAxis(StrEnum):
     PIPELINE = "pipeline"
     INSTANCE = "instance"
     HOME = "home"
-    TEAM = "team"
+    EP_GROUP = "team"
     EXPERT_HOME = "expert home"
 
 
@@ -93,7 +93,7 @@ def groups_of(
     layout: ParallelLayout,
     stages: int,
     donors: int = 0,
-    teams: Teams | None = None,
+    ep_groups: EpGroups | None = None,
     holders: Holders = (),
 ) -> tuple[GroupSpec, ...]:
     """The groups that `rank` is in, in creation order; see the module's docstring.
@@ -138,11 +138,11 @@ def groups_of(
             for each in (layout.replica(number),)
         )
 
-    if teams is not None:
-        team = number // teams.size
-        mates = together(layout.replicas, teams.size)[team]
+    if ep_groups is not None:
+        ep_group = number // ep_groups.size
+        mates = together(layout.replicas, ep_groups.size)[ep_group]
         ranks = ranks_of(SlotRef(each.replica, slot) for each in mates for slot in each.active)
-        groups.append(GroupSpec(GroupAxis.TEAM, (team, stage), ranks))
+        groups.append(GroupSpec(GroupAxis.EP_GROUP, (ep_group, stage), ranks))
     roles = Roles.of(layout, holders)
     for axis, replicas in (
         (GroupAxis.INSTANCE, roles.instance_of(number)),
@@ -151,8 +151,8 @@ def groups_of(
         if len(replicas) > 1:
             ranks = ranks_of(SlotRef(each, slot) for each in replicas)
             groups.append(GroupSpec(axis, (stage, slot, replicas[0]), ranks))
-    if teams is not None and teams.atoms:
-        experts = ExpertMap(teams, layout)
+    if ep_groups is not None and ep_groups.atoms:
+        experts = ExpertMap(ep_groups, layout)
         own = experts.held[SlotRef(number, slot)][0]
         alike = Roles.of(experts.layout).copies_of(own.replica)
         if len(alike) > 1:

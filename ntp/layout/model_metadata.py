@@ -41,7 +41,7 @@ def is_named(name: str, patterns: Sequence[str]) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class Description:
+class ModelMetadata:
     """The `tensors` of a model of so many `layers`, in the model's order.
 
     `fields` are those of the configuration that count the atoms of each axis. `shares_embedding`:
@@ -69,7 +69,7 @@ class Description:
     other_mixers: tuple[str, ...] = ()
     own_modules: tuple[str, ...] = ()
 
-    def freezing(self, patterns: Sequence[str]) -> Description:
+    def freezing(self, patterns: Sequence[str]) -> ModelMetadata:
         """The same model with the parameters frozen that these patterns name."""
         tensors = (
             replace(each, update=Update.NONE, partial_gradient=False)
@@ -86,11 +86,11 @@ class Description:
         routers = sum(prod(each.shape) for each in self.tensors if each.name.endswith(_ROUTERS))
         return 6.0 * (self.multiplied - routers + self.attention_channels * seq_length)
 
-    def by_heads(self) -> Description:
+    def by_heads(self) -> ModelMetadata:
         """The same model with query heads as atoms, if its KV groups can be cut."""
         return self if self.pieces == 1 else replace(self._cut(QUERY_HEAD, self.pieces), pieces=1)
 
-    def by_blocks(self, blocks: int) -> Description:
+    def by_blocks(self, blocks: int) -> ModelMetadata:
         """The same model with each expert in so many atoms, a divisor of `most_blocks`."""
         return self if blocks == 1 else self._cut(EXPERT_BLOCK, blocks)
 
@@ -100,7 +100,7 @@ class Description:
         experts = (each for each in self.tensors if each.axis == EXPERT)
         return gcd(*(t.shape[t.in_pieces(EXPERT_BLOCK, 1).cut_dim] for t in experts))
 
-    def _cut(self, axis: Axis, pieces: int) -> Description:
+    def _cut(self, axis: Axis, pieces: int) -> ModelMetadata:
         tensors = (t.in_pieces(axis, pieces) if t.axis == WHOLE[axis] else t for t in self.tensors)
         fields = {axis if a == WHOLE[axis] else a: names for a, names in self.fields.items()}
         return replace(self, tensors=tuple(tensors), fields=fields)

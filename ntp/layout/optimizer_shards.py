@@ -1,7 +1,8 @@
 """Equal parts of a model's state, which replicas divide among themselves.
 
-A `Part` names a shard of the distributed optimizer (`ntp.layout.buckets`), or what one replica
-writes of a checkpoint when every replica holds all of the state (`ntp.layout.checkpoint_shards`).
+A `OptimizerShard` names a shard of the distributed optimizer (`ntp.layout.buckets`), or what one
+replica writes of a checkpoint when every replica holds all of the state
+(`ntp.layout.checkpoint_shards`).
 
 `atoms_of_part` cuts the latter. Tensors of one shape, such as those of all layers, form one line:
 for each home slot, its atoms of the first tensor, then those of the next one. Each line is cut
@@ -20,7 +21,7 @@ from everstep.ntp.layout.ranges import EvenParts, Range, intersect
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class OptimizerShard:
     """Part `number`, from 0, of `count`."""
 
     number: int
@@ -28,7 +29,7 @@ class Part:
 
 
 def atoms_of_part(
-    specs: Iterable[TensorSpec], homes: Iterable[AxisHomes], part: Part
+    specs: Iterable[TensorSpec], homes: Iterable[AxisHomes], part: OptimizerShard
 ) -> Mapping[str, tuple[Range, ...]]:
     """The atoms of a part, ascending, for each tensor that is cut.
 

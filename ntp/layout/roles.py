@@ -21,7 +21,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from everstep.ntp.layout.geometry import ParallelLayout, ShardMap
-from everstep.ntp.layout.optimizer_shards import Part
+from everstep.ntp.layout.optimizer_shards import OptimizerShard
 
 Holders = tuple[tuple[int, ...], ...]
 """For each optimizer shard, the replicas that hold it: the owner, then its mirrors. Without any
@@ -67,10 +67,10 @@ def alike_replicas(layout: ParallelLayout) -> tuple[int, ...]:
     return tuple(most)
 
 
-def part_of(holders: Sequence[Sequence[int]], replica: int) -> Part | None:
+def part_of(holders: Sequence[Sequence[int]], replica: int) -> OptimizerShard | None:
     """The optimizer shard of a replica; None if the optimizer is not sharded. That of a guest is
     the one after the last, which has no elements."""
     if not holders:
         return None
     held = (number for number, each in enumerate(holders) if replica in each)
-    return Part(next(held, len(holders)), len(holders))
+    return OptimizerShard(next(held, len(holders)), len(holders))

@@ -24,7 +24,7 @@ from everstep.ntp.layout.atoms import (
     Update,
     summed,
 )
-from everstep.ntp.layout.model_metadata import EMBEDDING, OUTPUT, Description
+from everstep.ntp.layout.model_metadata import EMBEDDING, OUTPUT, ModelMetadata
 
 # Transformer Engine fuses a norm with the linear layer behind it, which then owns its weights.
 FUSED_NORMS = {
@@ -84,7 +84,7 @@ def stage_chunks(layers: int, stages: int, stage: int, chunks: int) -> tuple[Chu
 
 
 def stage_specs(
-    model: Description, chunks: tuple[Chunk, ...], sequence_parallel: bool
+    model: ModelMetadata, chunks: tuple[Chunk, ...], sequence_parallel: bool
 ) -> tuple[TensorSpec, ...]:
     """The tensors of a stage, in the model's order; a tied weight once, even with both uses.
 
@@ -102,7 +102,7 @@ def stage_specs(
     )
 
 
-def stage_work(model: Description, chunks: tuple[Chunk, ...], length: int) -> AtomSizes:
+def stage_work(model: ModelMetadata, chunks: tuple[Chunk, ...], length: int) -> AtomSizes:
     """The multiplications of a stage for a token of a sequence of `length`, by atom.
 
     Looking an embedding up is none. Experts get equal shares of the tokens. Causal attention sees
@@ -128,7 +128,7 @@ def stage_work(model: Description, chunks: tuple[Chunk, ...], length: int) -> At
     return summed(works)
 
 
-def copied_names(model: Description, chunks: tuple[Chunk, ...]) -> frozenset[str]:
+def copied_names(model: ModelMetadata, chunks: tuple[Chunk, ...]) -> frozenset[str]:
     """Tensors of a stage that an earlier stage holds too: a tied weight behind the first stage."""
     first = any(chunk.has_embedding for chunk in chunks)
     last = any(chunk.has_output for chunk in chunks)

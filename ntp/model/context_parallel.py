@@ -22,7 +22,7 @@ import torch
 import torch.nn.functional as functional
 from torch import Tensor
 
-from everstep.ntp.comm.all_to_all import Partners
+from everstep.ntp.comm.all_to_all import AllToAll
 from everstep.ntp.comm.partial_sums import PartialSums
 from everstep.ntp.comm.stable_group import StableGroup
 from everstep.ntp.layout.ranges import Range
@@ -31,7 +31,7 @@ from everstep.ntp.model.rows import take_rows
 KEYS_TAG = 11
 
 
-class Sharer(NamedTuple):
+class CpRank(NamedTuple):
     """A slot of a context group: its `replica`, the `positions` of that, and the KV group of each
     of its heads of keys and values, in storage order."""
 
@@ -40,8 +40,9 @@ class Sharer(NamedTuple):
     groups: Sequence[int]
 
 
-class Context:
-    """What one slot does with the others of its context group: `sharers`, by their ranks in `team`.
+class ContextParallel:
+    """What one slot does with the others of its context group: `cp_ranks`, by their ranks in
+    `ep_group`.
 
     It has `length` of the `whole_length` positions, in `runs`, and `padded` with the padding up to
     a `multiple`.
@@ -49,40 +50,40 @@ class Context:
 
     def __init__(
         self,
-        sharers: Mapping[int, Sharer],
-        team: StableGroup,
+        cp_ranks: Mapping[int, CpRank],
+        ep_group: StableGroup,
         multiple: int,
         device: torch.device,
         sums: PartialSums | None = None,
     ) -> None:
-        rank = team.rank()
-        me, cuts = sharers[rank], {each.replica: each.positions for each in sharers.values()}
+        rank = ep_group.rank()
+        me, cuts = cp_ranks[rank], {each.replica: each.positions for each in cp_ranks.values()}
         places = {replica: _indexes(runs) for replica, runs in cuts.items()}
         self.runs, self.length = me.positions, len(places[me.replica])
         self.whole_length = sum(map(len, places.values()))
         self.padded = -(-self.length // multiple) * multiple
         last = places[me.replica][-1:].expand(self.padded - self.length)
         self.positions = torch.cat([places[me.replica], last]).to(device)
-        got = _wanted(sharers, rank)
-        given = {peer: _wanted(sharers, peer).get(rank, []) for peer in sharers}
-        peers = sorted(peer for peer in sharers if got.get(peer) or given[peer])
-        self.partners = Partners(team, peers, KEYS_TAG, sums)
+        got = _wanted(cp_ranks, rank)
+        given = {peer: _wanted(cp_ranks, peer).get(rank, []) for peer in cp_ranks}
+        peers = sorted(peer for peer in cp_ranks if got.get(peer) or given[peer])
+        self.partners = AllToAll(ep_group, peers, KEYS_TAG, sums)
         self._heads = len(me.groups)
         self._given = torch.tensor([there for p in peers for _, there in given[p]], device=device)
         # Several heads of a slot have the same keys where KV groups are cut.
-        is_single = all(len(set(each.groups)) == len(each.groups) for each in sharers.values())
+        is_single = all(len(set(each.groups)) == len(each.groups) for each in cp_ranks.values())
         self._runs = [len(given[p]) for p in peers] if is_single else [1] * len(self._given)
         self._sent = [len(given[peer]) * self.length for peer in peers]
-        self._got = [len(got.get(peer, ())) * len(places[sharers[peer].replica]) for peer in peers]
+        self._got = [len(got.get(peer, ())) * len(places[cp_ranks[peer].replica]) for peer in peers]
         # Rows arrive by peer, head and position, and are wanted by head and position.
         arriving = [
-            here * self.whole_length + places[sharers[peer].replica]
+            here * self.whole_length + places[cp_ranks[peer].replica]
             for peer in peers
             for here, _ in got.get(peer, ())
         ]
         self._order = torch.cat(arriving).argsort().to(device)
         self._one_of_each = list(
-            {sharers[peer].replica: n for n, peer in enumerate(peers)}.values()
+            {cp_ranks[peer].replica: n for n, peer in enumerate(peers)}.values()
         )
 
     def own(self, whole: Tensor) -> Tensor:
@@ -124,16 +125,16 @@ def _indexes(runs: Sequence[Range]) -> Tensor:
     return torch.cat([torch.arange(run.start, run.stop) for run in runs])
 
 
-def _wanted(sharers: Mapping[int, Sharer], rank: int) -> dict[int, list[tuple[int, int]]]:
+def _wanted(cp_ranks: Mapping[int, CpRank], rank: int) -> dict[int, list[tuple[int, int]]]:
     """From whom a slot gets keys and values: the number of each head here, and there."""
-    me = sharers[rank]
+    me = cp_ranks[rank]
     owners = {
         (each.replica, group): (peer, head)
-        for peer, each in sharers.items()
+        for peer, each in cp_ranks.items()
         for head, group in enumerate(each.groups)
     }
     wanted = {rank: [(head, head) for head in range(len(me.groups))]}
-    for replica in sorted({each.replica for each in sharers.values()} - {me.replica}):
+    for replica in sorted({each.replica for each in cp_ranks.values()} - {me.replica}):
         for head, group in enumerate(me.groups):
             peer, there = owners[replica, group]
             wanted.setdefault(peer, []).append((head, there))

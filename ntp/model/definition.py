@@ -32,7 +32,7 @@ from everstep.ntp.layout.atoms import (
 from everstep.ntp.layout.model_metadata import NOT_IN_FLOAT64, ModelRefused
 from everstep.ntp.model.recurrent import DELTA_NET
 from everstep.ntp.model.slot import Slot
-from everstep.ntp.model.split_kv_groups import Fragments
+from everstep.ntp.model.split_kv_groups import SplitKvGroups
 
 GPT_OPTIONS: Final[Mapping[str, Any]] = {
     "max_sequence_length": 4096,
@@ -227,7 +227,7 @@ def slot_config(model: Definition, numerics: ModelNumerics, slot: Slot) -> Any:
     cut = [axis for axis in slot.owned if axis not in (EXPERT, EXPERT_BLOCK, QUERY_HEAD)]
     local = model.resized({axis: slot.atoms(axis) * degree for axis in cut})
     if slot.all_heads:
-        local = local.changed(Fragments.of(model.config, slot).fields)
+        local = local.changed(SplitKvGroups.of(model.config, slot).fields)
     ours = {
         "tensor_model_parallel_size": degree,
         **UNDIVIDED,

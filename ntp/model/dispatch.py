@@ -16,7 +16,7 @@ from itertools import chain
 import torch
 from torch import Tensor
 
-from everstep.ntp.comm.all_to_all import Partners
+from everstep.ntp.comm.all_to_all import AllToAll
 from everstep.ntp.comm.partial_sums import PartialSums
 from everstep.ntp.comm.stable_group import StableGroup
 from everstep.ntp.layout.ranges import Range, runs_of
@@ -30,20 +30,20 @@ def experts_of(owned: Sequence[Range], blocks: int) -> list[int]:
 
 
 class Dispatch:
-    """The exchange of one slot; `experts` are those of each rank of `team`, by `experts_of`."""
+    """The exchange of one slot; `experts` are those of each rank of `ep_group`, by `experts_of`."""
 
     def __init__(
         self,
         experts: Sequence[Sequence[int]],
-        team: StableGroup,
+        ep_group: StableGroup,
         device: torch.device,
         sums: PartialSums | None = None,
     ) -> None:
-        self.partners = Partners(team, range(len(experts)), ROWS_TAG, sums)
+        self.partners = AllToAll(ep_group, range(len(experts)), ROWS_TAG, sums)
         self._lengths = list(map(len, experts))
         self._all = list(chain.from_iterable(experts))
         self._on_device = torch.tensor(self._all, device=device)
-        self._own = self._lengths[team.rank()]
+        self._own = self._lengths[ep_group.rank()]
 
     def plan(self, chosen: Tensor, experts: int) -> tuple[Tensor, list[int], Tensor]:
         """Tell all what is to come, for the `chosen` ones ``[n]`` of so many `experts`.

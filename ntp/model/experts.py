@@ -84,7 +84,7 @@ class ExpertShard(nn.Module):
         hidden ``[sequence, batch, h]``; with sequence parallelism this slot's part of the sequence.
         """
         entered = self._enter(hidden)
-        routed = self._own_experts if self._slot.dispatch is None else self._team_experts
+        routed = self._own_experts if self._slot.dispatch is None else self._ep_group_experts
         arrived = routed(entered.flatten(0, 1), *self.router(entered))
         shared = None if self.shared_experts is None else self.shared_experts(entered)
         output = arrived().view_as(entered)
@@ -104,7 +104,9 @@ class ExpertShard(nn.Module):
 
         return self._gated(tokens, gates, pairs[elsewhere:], counts, compute)
 
-    def _team_experts(self, tokens: Tensor, gates: Tensor, experts: Tensor) -> Callable[[], Tensor]:
+    def _ep_group_experts(
+        self, tokens: Tensor, gates: Tensor, experts: Tensor
+    ) -> Callable[[], Tensor]:
         """The same for all that the team's experts add, to this slot's part of the tokens."""
         dispatch, parts = self._slot.dispatch, EvenParts(len(tokens), self._group.size())
         assert dispatch is not None

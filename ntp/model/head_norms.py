@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from everstep.ntp.layout.atoms import KV_GROUP, QUERY_HEAD
 from everstep.ntp.model.slot import Slot
-from everstep.ntp.model.split_kv_groups import Fragments
+from everstep.ntp.model.split_kv_groups import SplitKvGroups
 
 
 def normalize_across_heads(attention: nn.Module, whole: Any, slot: Slot) -> None:
@@ -27,7 +27,7 @@ def normalize_across_heads(attention: nn.Module, whole: Any, slot: Slot) -> None
     atoms = [atom for run in owned for atom in range(run.start, run.stop)]
     width, keys, share = heads // groups, atoms, 1.0
     if slot.all_heads:
-        cut = Fragments.of(whole, slot)
+        cut = SplitKvGroups.of(whole, slot)
         # Attention repeats a key head for every few atoms. All its copies together count once.
         keys = [atom // cut.pieces for atom in atoms[:: cut.together]]
         width, share = cut.heads, cut.together / cut.pieces

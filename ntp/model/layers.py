@@ -35,10 +35,10 @@ from everstep.ntp.model.megatron_layers import (
     builder,
     layer_specs,
     with_context,
-    with_fragments,
+    with_split_kv_groups,
     without_pre_norms,
 )
-from everstep.ntp.model.mtp import FurtherTokens
+from everstep.ntp.model.mtp import MultiTokenPrediction
 from everstep.ntp.model.rotary import (
     fuse_where_possible,
     layer_config,
@@ -47,7 +47,7 @@ from everstep.ntp.model.rotary import (
     scale_band,
 )
 from everstep.ntp.model.slot import Slot
-from everstep.ntp.model.split_kv_groups import Fragments
+from everstep.ntp.model.split_kv_groups import SplitKvGroups
 from everstep.ntp.model.vocabulary import (
     VocabularyCrossEntropy,
     VocabularyShard,
@@ -78,7 +78,7 @@ def build_chunk(
     if not config.pre_layernorm:
         specs = [without_pre_norms(each) for each in specs]
     if slot.all_heads:
-        specs = [with_fragments(each, Fragments.of(model.config, slot)) for each in specs]
+        specs = [with_split_kv_groups(each, SplitKvGroups.of(model.config, slot)) for each in specs]
     if numerics.shares_sequences:
         specs = [with_context(each, slot) for each in specs]
     layer = partial(_layer, specs, model.config, config, groups, slot, numerics.recompute)
@@ -100,7 +100,7 @@ def build_chunk(
         _own_rows(built.embedding, rows, slot)
     if chunk.has_output and (depth := model.config.mtp_num_layers):
         last = [layer(config.num_layers - 1, further) for further in range(1, depth + 1)]
-        built.further = FurtherTokens(config, last, _embedding_at_end(built), slot)
+        built.further = MultiTokenPrediction(config, last, _embedding_at_end(built), slot)
     if chunk.has_output and (cap := config.final_logit_softcapping):
         built.output_layer.register_forward_hook(
             lambda _, _inputs, output: ((output[0] / cap).tanh() * cap, None)
@@ -219,7 +219,7 @@ def _gpt_model_class() -> Any:
         local_rows: Tensor
         padding_rows: Tensor | None
         # Not `mtp`, where schedules expect megatron-core's own block.
-        further: FurtherTokens | None
+        further: MultiTokenPrediction | None
 
         @cached_property
         def _engine_modules(self) -> tuple[list[Any], list[Any]]:

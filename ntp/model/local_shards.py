@@ -31,7 +31,7 @@ from everstep.ntp.layout.atoms import TensorSpec
 from everstep.ntp.layout.buckets import Boxes, local_boxes, owned_atoms, part_elements, plan_buckets
 from everstep.ntp.layout.geometry import ShardMap
 from everstep.ntp.layout.guest_routes import Box
-from everstep.ntp.layout.optimizer_shards import Part
+from everstep.ntp.layout.optimizer_shards import OptimizerShard
 from everstep.ntp.layout.ranges import Range
 
 ALIGNMENT = 8
@@ -39,7 +39,7 @@ ALIGNMENT = 8
 
 
 @dataclass(frozen=True, slots=True)
-class Placement:
+class BufferPlacement:
     """Where one tensor lies in a flat buffer. `shape` is that of the slot's local tensor, of whose
     flattened elements the buffer has `elements`, from `offset` on."""
 
@@ -66,7 +66,7 @@ BlockPlace = tuple[TensorSpec, Box, list[int], int]
 """A box of a whole tensor, with its strides and its offset in a flat buffer."""
 
 
-def block_places(placement: Placement, owned: Sequence[Range]) -> Iterator[BlockPlace]:
+def block_places(placement: BufferPlacement, owned: Sequence[Range]) -> Iterator[BlockPlace]:
     """Where a buffer has its part of a tensor, of which the slot owns the atoms `owned`."""
     shape = placement.shape
     strides = [prod(shape[dim + 1 :]) for dim in range(len(shape))]
@@ -121,7 +121,7 @@ class LocalShards:
         specs: Sequence[TensorSpec],
         shards: ShardMap,
         slot: int,
-        part: Part | None = None,
+        part: OptimizerShard | None = None,
         bucket_elements: int = 1,
     ) -> None:
         self.slot = slot
@@ -132,7 +132,7 @@ class LocalShards:
             cut = [spec for spec in specs if spec.axis is not None]
             for bucket in plan_buckets(cut, shards.tp_base, bucket_elements):
                 held |= part_elements(bucket, shards, slot, part)
-        self.placements: list[Placement] = []
+        self.placements: list[BufferPlacement] = []
         offset = 0
         for spec in sorted(specs, key=lambda spec: spec.axis is None):
             shape = spec.local_shape(sum(map(len, self.atoms(spec))))
@@ -140,7 +140,7 @@ class LocalShards:
             if not self.placements or self.placements[-1].spec.parameter != spec.parameter:
                 offset += -offset % ALIGNMENT
             elements = held.get(spec.name, range(prod(shape)))
-            self.placements.append(Placement(spec, offset, shape, elements))
+            self.placements.append(BufferPlacement(spec, offset, shape, elements))
             offset += len(elements)
         self.total, self.elements = offset, sum(len(p.elements) for p in self.placements)
         self.sharded = max((p.stop for p in self.placements if p.spec.axis is not None), default=0)
@@ -176,7 +176,7 @@ class LocalShards:
     def _places(self) -> list[BlockPlace]:
         return [each for p in self.placements for each in block_places(p, self.atoms(p.spec))]
 
-    def tensor(self, flat: torch.Tensor, placement: Placement) -> torch.Tensor:
+    def tensor(self, flat: torch.Tensor, placement: BufferPlacement) -> torch.Tensor:
         """View of one tensor in `flat`, in its split local shape."""
         return flat[placement.offset : placement.stop].view(placement.shape)
 

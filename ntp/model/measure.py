@@ -27,7 +27,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from everstep.ntp.layout.atoms import EXPERT, KV_GROUP, Axis, TensorSpec, Update
-from everstep.ntp.layout.model_metadata import EMBEDDING, OUTPUT, Description, ModelRefused
+from everstep.ntp.layout.model_metadata import EMBEDDING, OUTPUT, ModelMetadata, ModelRefused
 from everstep.ntp.layout.ranges import Range
 from everstep.ntp.model.attention import CausalAttention
 from everstep.ntp.model.binding import tensors_of
@@ -73,7 +73,7 @@ def whole_slot(model: Definition, ranks: int = 1) -> Slot:
     return Slot({axis: (Range(0, model.atoms(axis)),) for axis in model.axes}, Pretended(ranks))
 
 
-def measure(model: Definition) -> Description:
+def measure(model: Definition) -> ModelMetadata:
     """Describe a model. Raises ModelRefused, and what its modules raise as they are built."""
     prepare()
     config, whole = model.config, _on_meta(model, whole_slot(model))
@@ -101,7 +101,7 @@ def measure(model: Definition) -> Description:
     )
     used = {spec.axis for spec in specs}
     cores = (each for each in whole.modules() if isinstance(each, CausalAttention))
-    return Description(
+    return ModelMetadata(
         layers=config.num_layers,
         tensors=specs,
         fields={axis: fields for axis, fields in model.axes.items() if axis in used},

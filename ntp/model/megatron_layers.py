@@ -25,7 +25,7 @@ from everstep.ntp.model.attention import CausalAttention, engine_attention
 from everstep.ntp.model.experts import ExpertShard
 from everstep.ntp.model.latent import whole_linear
 from everstep.ntp.model.slot import Slot
-from everstep.ntp.model.split_kv_groups import Fragments
+from everstep.ntp.model.split_kv_groups import SplitKvGroups
 
 HYBRID_LAYERS: Final = {
     "*": "attention_layer",
@@ -61,11 +61,11 @@ def layer_specs(spec: Any, config: Any, slot: Slot) -> tuple[list[Any], Any]:
     return [ours[id(each)] for each in layers], norm
 
 
-def with_fragments(spec: Any, fragments: Fragments, place: str = "") -> Any:
+def with_split_kv_groups(spec: Any, split_kv_groups: SplitKvGroups, place: str = "") -> Any:
     """A copy of a layer's spec for a slot that owns query heads."""
     if place == "linear_qkv":
-        return builder(partial(fragments.projection, spec))
-    return _with_parts(spec, lambda part, name: with_fragments(part, fragments, name))
+        return builder(partial(split_kv_groups.projection, spec))
+    return _with_parts(spec, lambda part, name: with_split_kv_groups(part, split_kv_groups, name))
 
 
 def with_context(spec: Any, slot: Slot, place: str = "") -> Any:

@@ -20,7 +20,7 @@ from everstep.ntp.model.megatron_layers import Norm
 from everstep.ntp.model.slot import Slot
 
 
-class FurtherTokens(nn.Module):
+class MultiTokenPrediction(nn.Module):
     """Predicts one more token with each of the transformer `layers`."""
 
     def __init__(

@@ -26,10 +26,10 @@ from torch import Tensor, nn
 from everstep.ntp.comm.exchange import Message
 from everstep.ntp.comm.partial_sums import PartialSums
 from everstep.ntp.comm.pipeline_link import Neighbours, pipeline_link_class
-from everstep.ntp.comm.sentinel_exchange import MarkedExchange
+from everstep.ntp.comm.sentinel_exchange import SentinelExchange
 from everstep.ntp.comm.stable_group import StableGroup
 from everstep.ntp.layout.micro_batches import arrivals, group_size
-from everstep.ntp.model.context_parallel import Context
+from everstep.ntp.model.context_parallel import ContextParallel
 from everstep.ntp.model.sequences import Packing, Sequences
 from everstep.ntp.model.slot import Slot
 
@@ -74,7 +74,7 @@ class ForwardBackward:
         self._tensor_group = tensor_group
         self._pipeline = pipeline
         self._device = device
-        self._sent: list[MarkedExchange] = []
+        self._sent: list[SentinelExchange] = []
         self.position = 0, 0
         """The step, and the samples before it, for a loss function of the user's."""
         self.counts: Any = 0.0
@@ -82,7 +82,7 @@ class ForwardBackward:
         and the count of each metric, and last the ids that are outside the vocabulary."""
 
     @property
-    def _context(self) -> Context | None:
+    def _context(self) -> ContextParallel | None:
         # A training stage with another sequence length replaces it.
         return cast(Slot, self._chunks[0].slot).context
 
@@ -152,7 +152,7 @@ class ForwardBackward:
         peer = pipeline.size() - 1 - pipeline.rank()
         # The sum takes the gradient's place, which may still be on its way.
         mine, theirs = gradient.clone(), torch.empty_like(gradient)
-        exchange = MarkedExchange(
+        exchange = SentinelExchange(
             pipeline, [Message(peer, mine)], [Message(peer, theirs)], TIED_TAG
         )
         exchange.receive()

@@ -16,7 +16,7 @@ import torch
 import torch.nn.functional as functional
 from torch import Tensor
 
-from everstep.ntp.model.context_parallel import Context
+from everstep.ntp.model.context_parallel import ContextParallel
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +50,7 @@ class Sequences:
 
     packing: Packing | None = None
     keys: Sequence[int] = ()
-    context: Context | None = None
+    context: ContextParallel | None = None
     device: torch.device | None = None
 
     @cached_property

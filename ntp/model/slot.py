@@ -12,7 +12,7 @@ from torch import Tensor
 from everstep.ntp.layout.atoms import QUERY_HEAD, Axis
 from everstep.ntp.layout.geometry import ShardMap
 from everstep.ntp.layout.ranges import Range
-from everstep.ntp.model.context_parallel import Context
+from everstep.ntp.model.context_parallel import ContextParallel
 from everstep.ntp.model.dispatch import Dispatch
 from everstep.ntp.model.sequences import Sequences
 
@@ -35,7 +35,7 @@ class Slot:
     loss_scale: float = 1.0
     all_heads: Sequence[Range] = ()
     blocks: int = 1
-    context: Context | None = None
+    context: ContextParallel | None = None
     dispatch: Dispatch | None = None
     sequences: Sequences = field(default_factory=Sequences)
 

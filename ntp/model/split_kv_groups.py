@@ -32,7 +32,7 @@ Run = tuple[int, Range]
 
 
 @dataclass(frozen=True, slots=True)
-class Fragments:
+class SplitKvGroups:
     """The `runs` of a slot, in storage order. A group has `pieces` atoms of `heads` heads each, and
     those that are `cut` are whole on no slot of the tensor-parallel `group`."""
 
@@ -43,7 +43,7 @@ class Fragments:
     group: Any
 
     @classmethod
-    def of(cls, config: Any, slot: Slot) -> Fragments:
+    def of(cls, config: Any, slot: Slot) -> SplitKvGroups:
         """Those of a slot that owns query heads; `config` is that of the whole model."""
         atoms = sum(map(len, slot.all_heads))
         pieces = atoms // config.num_query_groups
@@ -114,7 +114,7 @@ class _Pooled(torch.autograd.Function):
     here also on a slot that has nothing of such a group."""
 
     @staticmethod
-    def forward(ctx: Any, computed: Tensor, own: Fragments) -> tuple[Tensor, Tensor]:
+    def forward(ctx: Any, computed: Tensor, own: SplitKvGroups) -> tuple[Tensor, Tensor]:
         ctx.own, rows = own, computed.shape[-1] // own.atoms
         pool = computed.new_zeros(*computed.shape[:2], len(own.cut), own.pieces, rows)
         for mine, pooled in own.places(computed, pool):

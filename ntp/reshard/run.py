@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 import torch
 
-from everstep.ntp.comm.acked_exchange import ConfirmedExchange
+from everstep.ntp.comm.acked_exchange import AckedExchange
 from everstep.ntp.comm.exchange import Message
 from everstep.ntp.comm.stable_group import StableGroup
 from everstep.ntp.layout.buckets import Boxes
@@ -81,7 +81,7 @@ def reshard(
     if not (streams := {route: cut(some, limits) for route, some in pieces.items() if some}):
         return
     timeout = timedelta(seconds=limits.timeout_seconds)
-    exchange = ConfirmedExchange(group, RESHARD_TAG, timeout)
+    exchange = AckedExchange(group, RESHARD_TAG, timeout)
     transfers = _Transfers(exchange, me, device)
     try:
         for step in windows(in_turn(streams, group.size()), limits.in_flight):
@@ -147,7 +147,7 @@ class _ChunkTransfer:
 class _Transfers:
     """The windows of one rank that are on their way, oldest first, and its staging buffers."""
 
-    def __init__(self, exchange: ConfirmedExchange, rank: int, device: torch.device) -> None:
+    def __init__(self, exchange: AckedExchange, rank: int, device: torch.device) -> None:
         self._exchange = exchange
         self._rank = rank
         self._device = device

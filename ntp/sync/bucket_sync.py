@@ -23,7 +23,7 @@ from torch import Tensor
 
 from everstep.ntp.comm.collectives import all_reduce, reduce_scatter
 from everstep.ntp.comm.exchange import Message
-from everstep.ntp.comm.sentinel_exchange import MarkedExchange
+from everstep.ntp.comm.sentinel_exchange import SentinelExchange
 from everstep.ntp.comm.stable_group import StableGroup
 from everstep.ntp.sync.bundles import Bundle
 from everstep.ntp.sync.ddp import DdpBucket
@@ -53,7 +53,7 @@ class BucketSync:
     zeroed: Sequence[Tensor] = ()
     """Gradients of replicated tensors that another slot of the replica contributes."""
 
-    def steps(self, sent: list[MarkedExchange]) -> Iterator[None]:
+    def steps(self, sent: list[SentinelExchange]) -> Iterator[None]:
         """The five steps. Each raises RuntimeError when a peer's connection breaks.
 
         After the last one this rank has its sums, but others may not have received all that it
@@ -63,7 +63,7 @@ class BucketSync:
             torch._foreach_zero_(list(self.zeroed))
         given = [each.packed() for each in self.hosts]
         taken = [each.empty() for each in self.guests]
-        sent.append(pieces := MarkedExchange(self.stage, given, taken, TO_HOST_TAG))
+        sent.append(pieces := SentinelExchange(self.stage, given, taken, TO_HOST_TAG))
         scatter = reduce_scatter(self.instance, self.bucket.gradients, sent)
         reduction = all_reduce(self.copies, self.bucket.own_gradients, sent)
         next(scatter, None)
@@ -90,11 +90,11 @@ class BucketSync:
             # The answer shows that all has arrived, so the buffers can go now.
             pieces.send()
 
-    def _share(self, given: list[Message], taken: list[Message]) -> MarkedExchange:
+    def _share(self, given: list[Message], taken: list[Message]) -> SentinelExchange:
         """Start to pass the sums on. That of a piece comes back only after all of the piece has
         left, so it may take its place."""
         sends, receives = list(self.mirrors), list(self.mirrored)
         if self.bucket.part is None:
             sends += [each.packed(buffer) for each, buffer in zip(self.guests, taken, strict=True)]
             receives += given
-        return MarkedExchange(self.stage, sends, receives, SUMS_TAG)
+        return SentinelExchange(self.stage, sends, receives, SUMS_TAG)

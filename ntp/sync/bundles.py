@@ -11,7 +11,7 @@ from torch import Tensor
 from everstep.ntp.comm.exchange import Message
 from everstep.ntp.layout.buckets import part_boxes
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
-from everstep.ntp.layout.optimizer_shards import Part
+from everstep.ntp.layout.optimizer_shards import OptimizerShard
 from everstep.ntp.layout.ranges import common
 from everstep.ntp.layout.roles import Roles
 from everstep.ntp.model.local_shards import common_views
@@ -88,10 +88,12 @@ class Peers:
                     found.append(Bundle(rank, common_views([own], boxes)))
         return [each for each in found if each.views]
 
-    def _others(self, turn: int) -> Iterator[tuple[int, Part | None]]:
+    def _others(self, turn: int) -> Iterator[tuple[int, OptimizerShard | None]]:
         roles, replica = self.roles, self.own.replica
         if self.is_guest:
             host = roles.host_of(replica, turn)
-            yield from ((each, Part(number, len(host))) for number, each in enumerate(host))
+            yield from (
+                (each, OptimizerShard(number, len(host))) for number, each in enumerate(host)
+            )
         else:
             yield from ((e, None) for e in roles.guests if replica in roles.host_of(e, turn))

@@ -29,8 +29,8 @@ from everstep.ntp.layout.buckets import (
     part_elements,
 )
 from everstep.ntp.layout.geometry import ShardMap
-from everstep.ntp.layout.optimizer_shards import Part
-from everstep.ntp.model.local_shards import Placement, StateBlock, block_places, blocks_at
+from everstep.ntp.layout.optimizer_shards import OptimizerShard
+from everstep.ntp.model.local_shards import BufferPlacement, StateBlock, block_places, blocks_at
 from everstep.ntp.reshard.layout_change import free
 
 
@@ -48,7 +48,7 @@ class DdpBucket:
         tensors: Mapping[str, Tensor],
         shards: ShardMap,
         slot: int,
-        part: Part | None,
+        part: OptimizerShard | None,
         dtype: torch.dtype,
         device: torch.device,
     ) -> None:
@@ -71,7 +71,7 @@ class DdpBucket:
             wrapped.append(tensor if tensor.requires_grad else nn.Parameter(zeros))
         # A guest's part is empty, and it has a whole bucket like a replica without peers.
         is_guest = part is not None and part.number == part.count
-        self._group = _DataParallelGroup(part if part and not is_guest else Part(0, 1))
+        self._group = _DataParallelGroup(part if part and not is_guest else OptimizerShard(0, 1))
         self._ddp = _wrap(wrapped, self._group, device)
         (self._state,) = self._ddp.bucket_groups
         (buffers,) = self._state.buckets
@@ -96,15 +96,15 @@ class DdpBucket:
             return self.gradients.new_zeros(len(self.places[name]))
         return self.gradients[self.places[name].start : self.places[name].stop]
 
-    def blocks(self, buffer: Tensor, part: Part | None) -> Iterator[StateBlock]:
+    def blocks(self, buffer: Tensor, part: OptimizerShard | None) -> Iterator[StateBlock]:
         """Views of a part of `gradients` or `parameters`; of all of it for None."""
-        held = part_elements(self.specs, self.shards, self.slot, part or Part(0, 1))
+        held = part_elements(self.specs, self.shards, self.slot, part or OptimizerShard(0, 1))
         for spec in self.specs:
             owned, elements = owned_atoms(spec, self.shards, self.slot), held[spec.name]
             shape = spec.local_shape(sum(map(len, owned)))
             offset = self.places[spec.name].start + elements.start
             yield from blocks_at(
-                buffer, block_places(Placement(spec, offset, shape, elements), owned)
+                buffer, block_places(BufferPlacement(spec, offset, shape, elements), owned)
             )
 
     def begin(self, passes: int, ready: Callable[[], None]) -> None:
@@ -149,7 +149,7 @@ def _ignore(*_: Tensor) -> None:
 class _DataParallelGroup(dist.ProcessGroup):
     """The group of a DDP. It calls only these methods, each with one bucket."""
 
-    def __init__(self, part: Part) -> None:
+    def __init__(self, part: OptimizerShard) -> None:
         super().__init__(part.number, part.count)  # type: ignore[call-arg]
         self.on_ready: Callable[[], None] = _ignore
         self.on_gather: Callable[[Tensor, Tensor], Any] = _ignore

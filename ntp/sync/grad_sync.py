@@ -43,7 +43,7 @@ from functools import partial
 import torch
 
 from everstep.ntp.comm.process_groups import is_connection_error
-from everstep.ntp.comm.sentinel_exchange import MarkedExchange
+from everstep.ntp.comm.sentinel_exchange import SentinelExchange
 from everstep.ntp.sync.bucket_sync import BucketSync
 from everstep.ntp.sync.parameter_sync import ParameterSync
 
@@ -84,7 +84,7 @@ class GradientSync:
         self._stream = torch.cuda.Stream(device) if queues and device.type == "cuda" else None
         self._step: _Step | None = None
         # Messages of the last step that others may not have received yet.
-        self._sent: list[MarkedExchange] = []
+        self._sent: list[SentinelExchange] = []
 
     @property
     def unmixed(self) -> bool:

@@ -24,7 +24,7 @@ from torch import Tensor, nn
 
 from everstep.ntp.comm.collectives import all_gather
 from everstep.ntp.comm.process_groups import ProcessGroups
-from everstep.ntp.comm.sentinel_exchange import MarkedExchange
+from everstep.ntp.comm.sentinel_exchange import SentinelExchange
 from everstep.ntp.sync.bundles import Bundle, Peers
 from everstep.ntp.sync.ddp import DdpBucket
 
@@ -44,11 +44,11 @@ class ParameterSync:
         self._buckets, self._peers = buckets, peers
         self._instance, self._stage = groups.instance, groups.stage
         self._bundles: list[list[Bundle]] = []
-        self._sent: list[MarkedExchange] = []
+        self._sent: list[SentinelExchange] = []
         self._pending: set[DdpBucket] = set()
         self._gathers = 0
         self._ended: torch.cuda.Event | None = None
-        self._receipt: tuple[Tensor, Any] | None = None
+        self._ack: tuple[Tensor, Any] | None = None
         self._hooks = [hook for chunk in chunks for hook in self._hook(chunk)]
 
     def start(self) -> None:
@@ -59,7 +59,7 @@ class ParameterSync:
             self._peers.bundles(each, each.parameters, n) for n, each in enumerate(self._buckets)
         ]
         self._pending = {each for each in self._buckets if not (each.is_frozen and self._gathers)}
-        self._ended = self._receipt = None
+        self._ended = self._ack = None
         self._gathers += 1
         for bucket, bundles in zip(self._buckets, self._bundles, strict=True):
             if bucket in self._pending:
@@ -74,9 +74,9 @@ class ParameterSync:
         """Whether the parameters are known to be right; waits for the GPU."""
         with suppress(RuntimeError):
             self.finish()
-            if self._receipt is None:
+            if self._ack is None:
                 return True
-            total, work = self._receipt
+            total, work = self._ack
             work.wait()
             return int(total) == self._gathers * self._stage.size()
         return False
@@ -96,11 +96,11 @@ class ParameterSync:
     def _gather(self, bundles: Sequence[Bundle], whole: Tensor, _own: Tensor) -> _Work:
         if not self._peers.is_guest:
             sends = [each.packed() for each in bundles]
-            self._sent.append(MarkedExchange(self._stage, sends, (), TO_GUEST_TAG))
+            self._sent.append(SentinelExchange(self._stage, sends, (), TO_GUEST_TAG))
             assert self._instance is not None
             return _Work(all_gather(self._instance, whole, self._sent))
         messages = [each.empty() for each in bundles]
-        exchange = MarkedExchange(self._stage, (), messages, TO_GUEST_TAG)
+        exchange = SentinelExchange(self._stage, (), messages, TO_GUEST_TAG)
 
         def store() -> None:
             exchange.receive()
@@ -150,7 +150,7 @@ class ParameterSync:
 
     def _confirm(self, at_the_latest: bool) -> None:
         """Contribute to the receipt if the gather has ended, and `at_the_latest` in any case."""
-        if self._receipt is not None or not self._stage.queues:
+        if self._ack is not None or not self._stage.queues:
             return
         device = self._buckets[0].parameters.device
         if self._ended is None and device.type == "cuda":
@@ -158,9 +158,9 @@ class ParameterSync:
         has_ended = self._ended is None or self._ended.query()
         if has_ended or at_the_latest:
             # An abort takes all groups between replicas, and marks them before it begins.
-            is_right = has_ended and not self._stage.is_severed
+            is_right = has_ended and not self._stage.is_aborted
             total = torch.full((1,), self._gathers * is_right, device=device)
-            self._receipt = total, self._stage.allreduce([total])
+            self._ack = total, self._stage.allreduce([total])
 
 
 class _Work:

@@ -18,8 +18,8 @@ from benchmarks.lib.shapes import ModelShape, atom_counts
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.faults.schema import Fault, FaultInjection, SlotTarget
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.protocol.messages import Failed, Quiesced, StepDone, StepFigures
-from everstep.elastic.protocol.session import Session, standing
+from everstep.elastic.protocol.messages import Failed, Quiesced, StepDone, StepMetrics
+from everstep.elastic.protocol.session import Session, step_progress
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.store.job_clock import HostClocks, JobClock
 from everstep.health.classify import Fenced, ProcessExited, classify
@@ -55,7 +55,7 @@ LIMITS = HealthConfig(
     quarantine_max_seconds=60.0,
 )
 VOTE = (8.0, 0.0)
-FIGURES = StepFigures(loss=2.0, grad_norm=1.0, tokens=64, sample_digest="cafe")
+FIGURES = StepMetrics(loss=2.0, grad_norm=1.0, tokens=64, sample_digest="cafe")
 
 
 def job_clock(now: Callable[[], float] = lambda: 0.0) -> JobClock:
@@ -174,7 +174,7 @@ def answer(
 
     `layout` and `pending` are the generations of the layouts whose shards it has and received.
     """
-    held = None if slot is None else standing(slot, session, layout, pending)
+    held = None if slot is None else step_progress(slot, session, layout, pending)
     return Quiesced(generation, member, held, intact, at)
 
 

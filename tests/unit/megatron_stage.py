@@ -36,6 +36,7 @@ from everstep.elastic.protocol.keys import agent_key, key_of
 from everstep.elastic.protocol.messages import (
     AgentRecord,
     Anomaly,
+    Finalized,
     NodeProgress,
     NodeReport,
     PhaseDone,
@@ -43,7 +44,6 @@ from everstep.elastic.protocol.messages import (
     RecoveryPhase,
     ScriptEnded,
     ScriptRaised,
-    Sealed,
 )
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId
@@ -239,9 +239,11 @@ class MegatronStage:
             done = step_done(plan.generation, member, step, self.now, replica=place.replica)
             self.report(member.device.node, done)
 
-    def seal(self, step: int) -> None:
+    def finalize(self, step: int) -> None:
         first = self.ranks[0]
-        self.report(first.device.node, Sealed(CheckpointId(step, self.plan.generation), first, 9))
+        self.report(
+            first.device.node, Finalized(CheckpointId(step, self.plan.generation), first, 9)
+        )
 
     def script_ends(self, step: int, rank: int = 0, *, is_early: bool = False) -> None:
         member = self.ranks[rank]

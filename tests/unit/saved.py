@@ -16,7 +16,7 @@ from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
 from everstep.ntp.layout.stages import copied_names, stage_chunks, stage_specs
 from everstep.trainer.checkpoint.chunk_file import write_share
 from everstep.trainer.checkpoint.saved_job import SlotState
-from everstep.trainer.checkpoint.torch_metadata import seal
+from everstep.trainer.checkpoint.torch_metadata import finalize
 from everstep.trainer.step.shard_state import ShardState
 
 CPU = torch.device("cpu")
@@ -77,4 +77,4 @@ def save(
                 state.shards.tensor(flat, placement).copy_(part + (step - 9))
         held = SlotState(state.shards, state.persistent)
         write_share(join(folder, share_file(stage, ref)), held.written(layout, ref, copied))
-    return Checkpoint(str(location), seal(folder, written))
+    return Checkpoint(str(location), finalize(folder, written))

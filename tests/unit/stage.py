@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from everstep.elastic.agent.progress import fresh_status, updated_status
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
-from everstep.elastic.checkpoint.node_local import Part
+from everstep.elastic.checkpoint.node_local import LocalCheckpoint
 from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.controller.controller import Controller
@@ -44,6 +44,7 @@ from everstep.elastic.protocol.messages import (
     ConnectionLost,
     DrainRequested,
     Failed,
+    Finalized,
     NodeAlive,
     NodeProgress,
     NodeReport,
@@ -53,8 +54,7 @@ from everstep.elastic.protocol.messages import (
     SaveFailed,
     SaveSkipped,
     ScaleRequested,
-    Sealed,
-    ShareWritten,
+    ShardWritten,
     StopRequested,
     StoreMessage,
     WorkerStatus,
@@ -102,7 +102,7 @@ class Stage:
         self._ready = {device: Member(device, 1) for device in self.devices}
         self._lives = dict.fromkeys((device.node for device in self.devices), 1)
         self._draining: set[int] = set()
-        self._parts: dict[int, tuple[Part, ...]] = {}
+        self._parts: dict[int, tuple[LocalCheckpoint, ...]] = {}
 
     def _new_controller(self, recorded: JobSnapshot) -> Controller:
         settings = self.limits, self.now, recorded, self.checkpoints
@@ -153,7 +153,7 @@ class Stage:
                 self.stored[key_of("job", event)] = event
             case NodeProgress(node, notes, _, stall):
                 for note in notes:
-                    if isinstance(note, Sealed) and self.location is not None:
+                    if isinstance(note, Finalized) and self.location is not None:
                         self.location[note.checkpoint] = note.size
                     known = self._statuses.get(note.member, fresh_status(note.member))
                     self._statuses[note.member] = updated_status(known, note)
@@ -203,20 +203,20 @@ class Stage:
         self, checkpoint: CheckpointId, members: Iterable[Member], tier: Tier = Tier.SHARED
     ) -> list[Effect]:
         """Workers report their shares of a checkpoint, each of 25 bytes."""
-        shares = tuple(ShareWritten(checkpoint, m, 25, 3, 0.01, 0.5, tier) for m in members)
+        shares = tuple(ShardWritten(checkpoint, m, 25, 3, 0.01, 0.5, tier) for m in members)
         return self.handle(NodeProgress(0, shares))
 
     def has_on_disk(self, node: int, *checkpoints: CheckpointId) -> list[Effect]:
         """The disk of `node` has its half of these checkpoints, of 50 bytes each."""
         self._parts[node] = tuple(
-            Part(each, f"node{node}/{each.folder}", (f"{node}-0", f"{node}-1"), 4, 50)
+            LocalCheckpoint(each, f"node{node}/{each.folder}", (f"{node}-0", f"{node}-1"), 4, 50)
             for each in checkpoints
         )
         return self.ready(node)
 
-    def sealed(self, checkpoint: CheckpointId, member: Member | None = None) -> list[Effect]:
+    def finalized(self, checkpoint: CheckpointId, member: Member | None = None) -> list[Effect]:
         """The first rank, or another one, reports that the manifest is written."""
-        return self.handle(NodeProgress(0, (Sealed(checkpoint, member or self.placed[0], 100),)))
+        return self.handle(NodeProgress(0, (Finalized(checkpoint, member or self.placed[0], 100),)))
 
     def save_fails(self, checkpoint: CheckpointId, member: Member, reason: str) -> list[Effect]:
         return self.handle(NodeProgress(0, (SaveFailed(checkpoint, member, reason),)))

@@ -25,7 +25,7 @@ Multiply = Callable[[Tensor, Tensor], Tensor]
 
 
 @dataclass(frozen=True, slots=True)
-class Product:
+class Matmul:
     """Two matrices, and what they give; `tolerance` is absolute, and 0 for whole numbers."""
 
     left: Tensor
@@ -51,7 +51,7 @@ class Product:
         )
 
 
-def known_products(dtype: torch.dtype, device: torch.device) -> Iterator[Product]:
+def known_products(dtype: torch.dtype, device: torch.device) -> Iterator[Matmul]:
     """Products of every shape in this format, with whole and with random numbers."""
     generator = torch.Generator().manual_seed(0)
     # What a sum is rounded by, if it is computed in float32 or better, and once more as a result.
@@ -69,6 +69,6 @@ def known_products(dtype: torch.dtype, device: torch.device) -> Iterator[Product
         bound = inner**0.5 * (4 * torch.finfo(dtype).eps + 128 * exact)
         for (left, right), tolerance in ((whole, 0.0), (random, bound)):
             expected = left @ right
-            yield Product(
+            yield Matmul(
                 left.to(device, dtype), right.to(device, dtype), expected.to(device), tolerance
             )

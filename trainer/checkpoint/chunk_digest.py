@@ -42,7 +42,7 @@ Table = tuple[torch.Tensor, torch.Tensor]
 the key of its row and with that of its column."""
 
 
-def region_keys(
+def chunk_keys(
     spec: TensorSpec, owned: Sequence[Range], values: torch.Tensor, first: int = 0
 ) -> list[Table]:
     """The keys of `values`, float32 or float64: the elements from `first` on of the flattened local
@@ -73,7 +73,7 @@ def box_digest(name: str, box: Box, values: torch.Tensor) -> int:
         _keys_along(name, len(box.shape), words, dim, (Range(at, at + size),))
         for dim, (at, size) in enumerate(zip(*box, strict=True))
     ]
-    return int(region_digest(values, [_table(along, values.device)]))
+    return int(chunk_digest(values, [_table(along, values.device)]))
 
 
 def _keys_along(name: str, dims: int, words: int, dim: int, ranges: tuple[Range, ...]) -> Numbers:
@@ -96,7 +96,7 @@ def _table(along: Sequence[Numbers], device: torch.device) -> Table:
     return one.to(device), other.to(device)
 
 
-def region_digest(values: torch.Tensor, tables: Sequence[Table]) -> torch.Tensor:
+def chunk_digest(values: torch.Tensor, tables: Sequence[Table]) -> torch.Tensor:
     """What a region of the master parameters adds to the digest of the model, modulo 2**64: a
     scalar of int64."""
     sizes = [len(rows) * len(columns) for rows, columns in tables]

@@ -1,7 +1,7 @@
 """State of a slot to and from the files of a checkpoint.
 
 A share is one file: regions of global tensors, one after the other, each as torch.save writes it
-without a zip file around it. So torch's own reader can use it. A region is at most `REGION_BYTES`
+without a zip file around it. So torch's own reader can use it. A region is at most `CHUNK_BYTES`
 long (unless it lies within one atom), and is read whole, checked, and only then used. This bounds
 the memory that writing and reading take, and what is read in vain where a slot needs a part of a
 region only. A region may be any box of its tensor, since an optimizer shard may end within a row.
@@ -21,10 +21,10 @@ from xxhash import xxh3_64, xxh3_64_hexdigest
 
 from everstep.elastic.checkpoint.folder import Checkpoint, join, new_file, read_file
 from everstep.elastic.checkpoint.manifest import (
+    ChunkRecord,
     DamagedCheckpoint,
     FileRecord,
-    RegionRecord,
-    ShareIndex,
+    ShardIndex,
     StateKind,
     decode,
     encode,
@@ -34,10 +34,10 @@ from everstep.ntp.layout.atoms import EXPERT_BLOCK, TensorSpec
 from everstep.ntp.layout.guest_routes import Box
 from everstep.ntp.model.local_shards import LocalShards, StateBlock
 
-REGION_BYTES = 4 << 20
+CHUNK_BYTES = 4 << 20
 
 
-class StateRegion(NamedTuple):
+class StateChunk(NamedTuple):
     """One kind of state of a `box` of a parameter, whose `spec` is a `TensorSpec.saved`.
 
     `values` has the shape of the box. It may be a view, with any strides.
@@ -54,33 +54,33 @@ class StateRegion(NamedTuple):
         return self.kind.of(self.spec.name)
 
 
-def held_regions(shards: LocalShards, persistent: Sequence[torch.Tensor]) -> list[StateRegion]:
+def held_chunks(shards: LocalShards, persistent: Sequence[torch.Tensor]) -> list[StateChunk]:
     """Views of all that a slot holds: what it reads to resume from a checkpoint."""
     return of_each_kind(list(as_saved(shards.blocks(persistent[0]))), shards, persistent)
 
 
 def of_each_kind(
     blocks: Sequence[StateBlock], shards: LocalShards, persistent: Sequence[torch.Tensor]
-) -> list[StateRegion]:
+) -> list[StateChunk]:
     """These blocks of the master weights, and then those that are not frozen of each moment.
 
     `persistent` are the flat tensors of a `ShardState`, with the map `shards`.
     """
-    regions, starts = [], []
+    chunks, starts = [], []
     for kind, of_kind, flat in zip(StateKind, shards.kinds, persistent, strict=True):
         starts.append({e.spec.name: flat.storage_offset() + e.offset for e in of_kind.placements})
         for spec, box, master in blocks:
             if spec.name in starts[-1]:
                 at = master.storage_offset() - starts[0][spec.name] + starts[-1][spec.name]
                 values = flat.as_strided(box.shape, master.stride(), at)
-                regions.append(StateRegion(kind, spec, box, values))
-    return regions
+                chunks.append(StateChunk(kind, spec, box, values))
+    return chunks
 
 
 def as_saved(blocks: Iterable[StateBlock], is_bounded: bool = False) -> Iterator[StateBlock]:
     """The same elements as blocks of the saved tensors, which have whole KV groups and experts.
 
-    With `is_bounded`, each block has at most `REGION_BYTES`, or lies within one atom.
+    With `is_bounded`, each block has at most `CHUNK_BYTES`, or lies within one atom.
     """
     for block in blocks:
         spec, box, values = block
@@ -93,7 +93,7 @@ def as_saved(blocks: Iterable[StateBlock], is_bounded: bool = False) -> Iterator
         if spec.pieces > 1 and (spec.axis == EXPERT_BLOCK or box.shape[cut] < spec.shape[cut]):
             most = 1  # No view joins these atoms into one box of the saved tensor.
         elif is_bounded:
-            most = max(1, REGION_BYTES * atoms // values.nbytes)
+            most = max(1, CHUNK_BYTES * atoms // values.nbytes)
         while left := first + atoms - atom:
             count, within = min(most, left), atom % spec.pieces
             if within or count < spec.pieces:
@@ -110,32 +110,32 @@ def as_saved(blocks: Iterable[StateBlock], is_bounded: bool = False) -> Iterator
             atom += count
 
 
-def write_share(path: str, regions: Iterable[StateRegion]) -> FileRecord:
+def write_share(path: str, chunks: Iterable[StateChunk]) -> FileRecord:
     """Write the file of a share and the index beside it; both are on the disk when this returns.
 
     Returns the record of the share's file. Raises OSError; then there is no such file.
     """
-    records: list[RegionRecord] = []
+    records: list[ChunkRecord] = []
     # By shape: what torch.save writes before the values takes far longer than a small region does.
     heads: dict[torch.Size, bytes] = {}
     with new_file(path) as file:
         output = _Checksummed(file)
-        for region in regions:
-            begin, values = output.begin_region(), region.values.contiguous()
+        for chunk in chunks:
+            begin, values = output.begin_chunk(), chunk.values.contiguous()
             if values.shape not in heads:
                 heads[values.shape] = _head(values)
             output.write(heads[values.shape])
             output.write(values.view(-1).view(torch.uint8).numpy().data)
-            records.append(_record(region, begin, output))
+            records.append(_record(chunk, begin, output))
     record = FileRecord(path.rpartition("/")[2], output.size, output.whole.hexdigest())
     with new_file(index_file(path)) as file:
-        file.write(encode(ShareIndex(record, tuple(records))))
+        file.write(encode(ShardIndex(record, tuple(records))))
     return record
 
 
-def read_regions(
+def read_chunks(
     checkpoint: Checkpoint,
-    targets: Sequence[StateRegion],
+    targets: Sequence[StateChunk],
     advanced: Callable[[], None] = lambda: None,
 ) -> int:
     """Fill the values of `targets` from a checkpoint, whatever the layout that saved it.
@@ -147,7 +147,7 @@ def read_regions(
     Raises DamagedCheckpoint, which names file, region and tensor, or OSError; some of the values
     may have been set then.
     """
-    wanted: dict[str, list[StateRegion]] = defaultdict(list)
+    wanted: dict[str, list[StateChunk]] = defaultdict(list)
     for target in targets:
         wanted[target.name].append(target)
     missing = {name: sum(each.values.numel() for each in wanted[name]) for name in wanted}
@@ -155,7 +155,7 @@ def read_regions(
     for share, records in _needed(checkpoint, wanted):
         with _open_share(checkpoint, share) as file:
             for record in records:
-                values = read_region(file, record, share)
+                values = read_chunk(file, record, share)
                 size += record.length
                 advanced()
                 for target in wanted[record.tensor]:
@@ -168,7 +168,7 @@ def read_regions(
     return size
 
 
-def read_region(file: BinaryIO, record: RegionRecord, share: str) -> torch.Tensor:
+def read_chunk(file: BinaryIO, record: ChunkRecord, share: str) -> torch.Tensor:
     """The values of a region, from the file of the share that it is in.
 
     Raises DamagedCheckpoint if its bytes are not those that were written.
@@ -189,7 +189,7 @@ def read_region(file: BinaryIO, record: RegionRecord, share: str) -> torch.Tenso
     return values
 
 
-def read_index(checkpoint: Checkpoint, share: str) -> ShareIndex:
+def read_index(checkpoint: Checkpoint, share: str) -> ShardIndex:
     """The index of a share.
 
     Raises DamagedCheckpoint if it is missing, or is not the one that the manifest names.
@@ -204,20 +204,20 @@ def read_index(checkpoint: Checkpoint, share: str) -> ShareIndex:
     # The manifest of a node names the files there. An index has a checksum of its own too.
     if found != (checksum := checkpoint.checksums.get(name, found)):
         raise DamagedCheckpoint(f"{path} has checksum {found} instead of {checksum}")
-    return decode(data, ShareIndex)
+    return decode(data, ShardIndex)
 
 
 def _needed(
-    checkpoint: Checkpoint, wanted: Mapping[str, Sequence[StateRegion]]
-) -> Iterator[tuple[str, list[RegionRecord]]]:
+    checkpoint: Checkpoint, wanted: Mapping[str, Sequence[StateChunk]]
+) -> Iterator[tuple[str, list[ChunkRecord]]]:
     """The shares with regions that have some of what is wanted, and these regions."""
-    names = {region.spec.name for regions in wanted.values() for region in regions}
+    names = {chunk.spec.name for chunks in wanted.values() for chunk in chunks}
     manifest = checkpoint.manifest
     stages = {tensor.stage for tensor in manifest.tensors if tensor.name in names}
     for share in manifest.shares(stages):
         records = [
             record
-            for record in read_index(checkpoint, share).regions
+            for record in read_index(checkpoint, share).chunks
             if any(_common(record, target).size for target in wanted.get(record.tensor, ()))
         ]
         if records:
@@ -232,11 +232,11 @@ def _open_share(checkpoint: Checkpoint, share: str) -> BinaryIO:
         raise DamagedCheckpoint(f"{path} is missing") from None
 
 
-def _common(record: RegionRecord, target: StateRegion) -> Box:
+def _common(record: ChunkRecord, target: StateChunk) -> Box:
     return Box(record.offsets, record.sizes).common(target.box)
 
 
-def _copy_common(record: RegionRecord, values: torch.Tensor, target: StateRegion) -> int:
+def _copy_common(record: ChunkRecord, values: torch.Tensor, target: StateChunk) -> int:
     """Copy what a saved region has of `target`. Returns the number of elements."""
     box = _common(record, target)
     if box.size:
@@ -245,15 +245,15 @@ def _copy_common(record: RegionRecord, values: torch.Tensor, target: StateRegion
     return box.size
 
 
-def _record(region: StateRegion, begin: int, output: _Checksummed) -> RegionRecord:
-    return RegionRecord(
-        tensor=region.name,
-        offsets=region.box.start,
-        sizes=region.box.shape,
-        dtype=str(region.values.dtype).removeprefix("torch."),
+def _record(chunk: StateChunk, begin: int, output: _Checksummed) -> ChunkRecord:
+    return ChunkRecord(
+        tensor=chunk.name,
+        offsets=chunk.box.start,
+        sizes=chunk.box.shape,
+        dtype=str(chunk.values.dtype).removeprefix("torch."),
         begin=begin,
         length=output.size - begin,
-        checksum=output.region.hexdigest(),
+        checksum=output.chunk.hexdigest(),
     )
 
 
@@ -272,17 +272,17 @@ class _Checksummed:
     def __init__(self, file: BinaryIO) -> None:
         self.size = 0
         self.whole = xxh3_64()
-        self.region = xxh3_64()
+        self.chunk = xxh3_64()
         self._file = file
 
-    def begin_region(self) -> int:
+    def begin_chunk(self) -> int:
         """Begin the checksum of a region. Returns where in the file it begins."""
-        self.region.reset()
+        self.chunk.reset()
         return self.size
 
     def write(self, data: bytes | memoryview) -> None:
         """Write bytes."""
         self._file.write(data)
         self.whole.update(data)
-        self.region.update(data)
+        self.chunk.update(data)
         self.size += len(data)

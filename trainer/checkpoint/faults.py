@@ -14,7 +14,7 @@ from everstep.elastic.worker.machine import WorkerMachine
 
 
 @dataclass(frozen=True, slots=True)
-class SaveStrikes:
+class SaveFaults:
     """The `faults` that are due in the saves of one worker. Any thread may call the methods."""
 
     faults: FaultHook
@@ -46,7 +46,7 @@ class SaveStrikes:
         with suppress(OSError):
             fault = self.faults.take_for_writer(
                 checkpoint.step,
-                SaveMoment.SEALED,
+                SaveMoment.FINALIZED,
                 self.clock.now(),
                 fits=lambda fault: find(folder, fault) is not None,
             )

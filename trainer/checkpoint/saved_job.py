@@ -20,17 +20,17 @@ from everstep.elastic.checkpoint.manifest import (
     saved_tensors,
     share_file,
 )
-from everstep.elastic.protocol.messages import Seal
+from everstep.elastic.protocol.messages import Finalize
 from everstep.ntp.layout.checkpoint_shards import share
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.roles import Holders
 from everstep.ntp.layout.stages import copied_names, stage_chunks
 from everstep.ntp.model.local_shards import LocalShards, StateBlock
-from everstep.trainer.checkpoint.chunk_file import StateRegion, as_saved, of_each_kind
-from everstep.trainer.checkpoint.staging import Share
+from everstep.trainer.checkpoint.chunk_file import StateChunk, as_saved, of_each_kind
+from everstep.trainer.checkpoint.staging import CheckpointShard
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.metadata import described, sharded
+from everstep.trainer.model.metadata import model_metadata, sharded
 from everstep.trainer.model.resume_invariants import settings_digest, stored_settings
 
 PLAIN_SCALE_FIELDS = 3
@@ -41,22 +41,22 @@ class SlotState(NamedTuple):
     """What a slot holds: the map of its elements, and one flat tensor for each kind of state.
 
     An optimizer shard comes with the `holders` of the plan. The experts of an expert-parallel
-    group come with the layout of these groups and the slot in it, as `team`.
+    group come with the layout of these groups and the slot in it, as `ep_group`.
     """
 
     shards: LocalShards
     persistent: Sequence[torch.Tensor]
     holders: Holders = ()
-    team: tuple[ParallelLayout, SlotRef] | None = None
+    ep_group: tuple[ParallelLayout, SlotRef] | None = None
 
     def written(
         self, layout: ParallelLayout, slot: SlotRef, copies: frozenset[str]
-    ) -> list[StateRegion]:
+    ) -> list[StateChunk]:
         """The regions that `slot` writes. An earlier stage writes the tensors named `copies`."""
         part, flat = self.shards.part, self.persistent[0]
         specs = [each.spec for each in self.shards.placements]
         everywhere = [spec for spec in specs if part is None or spec.axis is None]
-        boxes = share(everywhere, *(self.team or (layout, slot)))
+        boxes = share(everywhere, *(self.ep_group or (layout, slot)))
         blocks = [each for each in self.shards.blocks(flat) if each.spec.name not in copies]
         common = (
             StateBlock(spec, box, values[box.slices_in(held)])
@@ -87,57 +87,57 @@ class SavedJob:
 
     def share_of(
         self, layout: ParallelLayout, place: Coordinate, states: Sequence[SlotState]
-    ) -> tuple[Share, tuple[StateRegion, ...]]:
+    ) -> tuple[CheckpointShard, tuple[StateChunk, ...]]:
         """What the slot at `place` writes, and where it lies in its state."""
-        model, parallel = described(self.config), self.config.parallel
-        chunks = stage_chunks(
+        model, parallel = model_metadata(self.config), self.config.parallel
+        model_chunks = stage_chunks(
             model.layers, parallel.pipeline, place.stage, parallel.virtual_pipeline
         )
-        copies = copied_names(model, chunks)
+        copies = copied_names(model, model_chunks)
         slot = place.slot_ref
-        found = [region for state in states for region in state.written(layout, slot, copies)]
-        regions = tuple(region for kind in StateKind for region in found if region.kind is kind)
-        written = Share(
+        found = [chunk for state in states for chunk in state.written(layout, slot, copies)]
+        chunks = tuple(chunk for kind in StateKind for chunk in found if chunk.kind is kind)
+        written = CheckpointShard(
             file=share_file(place.stage, slot),
             dtype=states[0].persistent[0].dtype,
-            regions=tuple((r.spec, r.box) for r in regions if r.kind is StateKind.MASTER),
+            chunks=tuple((r.spec, r.box) for r in chunks if r.kind is StateKind.MASTER),
         )
-        return written, regions
+        return written, chunks
 
     def manifest(
         self,
         layout: ParallelLayout,
-        seal: Seal,
+        finalize: Finalize,
         loss_scale: tuple[int | float, ...] | None = None,
     ) -> Manifest:
         """The manifest of a checkpoint that was saved at `layout`, but for its files."""
         config, parallel = self.config, self.config.parallel
         settings = stored_settings(config, self.corpus, self.sources)
-        is_plain = config.model.is_plain and sharded(config) is described(config)
+        is_plain = config.model.is_plain and sharded(config) is model_metadata(config)
         # Readers of the plain format expect whole atoms, which optimizer shards do not have.
         is_plain &= not config.train.shard_optimizer
-        oldest = PLAIN_FORMAT if is_plain and seal.next_sample is None else GENERAL_FORMAT
+        oldest = PLAIN_FORMAT if is_plain and finalize.next_sample is None else GENERAL_FORMAT
         counts_overflows = loss_scale is not None and len(loss_scale) > PLAIN_SCALE_FIELDS
         oldest = OVERFLOWS_FORMAT if counts_overflows else oldest
         return Manifest(
-            format=FORMAT if described(config).frozen_parameters else oldest,
+            format=FORMAT if model_metadata(config).frozen_parameters else oldest,
             job=config.job,
-            step=seal.checkpoint.step,
-            generation=seal.checkpoint.generation,
+            step=finalize.checkpoint.step,
+            generation=finalize.checkpoint.generation,
             settings=settings,
             settings_digest=settings_digest(settings),
             layout=layout,
             stages=parallel.pipeline,
             chunks=parallel.virtual_pipeline,
             tensors=saved_tensors(
-                described(config),
+                model_metadata(config),
                 parallel.pipeline,
                 parallel.virtual_pipeline,
                 parallel.sequence_parallel,
             ),
-            weights_digest=f"{seal.weights_digest:016x}",
+            weights_digest=f"{finalize.weights_digest:016x}",
             loss_scale=loss_scale,
-            left_out=seal.left_out,
-            unsettled=seal.unsettled,
-            next_sample=UNSET if seal.next_sample is None else seal.next_sample,
+            left_out=finalize.left_out,
+            unsettled=finalize.unsettled,
+            next_sample=UNSET if finalize.next_sample is None else finalize.next_sample,
         )

@@ -34,22 +34,28 @@ import torch
 
 from everstep.elastic.checkpoint.folder import join
 from everstep.elastic.checkpoint.manifest import CheckpointId, Manifest, Tier
-from everstep.elastic.checkpoint.node_directory import node_folder, seal_part
+from everstep.elastic.checkpoint.node_directory import finalize_part, node_folder
 from everstep.elastic.faults.schema import Fault, SaveMoment
-from everstep.elastic.protocol.messages import SaveFailed, SaveReport, Seal, Sealed, ShareWritten
+from everstep.elastic.protocol.messages import (
+    Finalize,
+    Finalized,
+    SaveFailed,
+    SaveReport,
+    ShardWritten,
+)
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import Update
 from everstep.ntp.layout.geometry import ParallelLayout
 from everstep.ntp.layout.groups import Coordinate
-from everstep.trainer.checkpoint.faults import SaveStrikes
+from everstep.trainer.checkpoint.faults import SaveFaults
 from everstep.trainer.checkpoint.saved_job import SavedJob, SlotState
 from everstep.trainer.checkpoint.staging import Staging, drop_up_to
 from everstep.trainer.checkpoint.writer import (
-    CopyShare,
+    CopyShard,
     NotWritten,
     WriteManifest,
     Writer,
-    WriteShare,
+    WriteShard,
     Written,
     not_written,
 )
@@ -105,7 +111,7 @@ class Saver:
 
     Injected faults strike as `strikes` says.
 
-    Only the training thread calls the methods, but for `seal`.
+    Only the training thread calls the methods, but for `finalize`.
     """
 
     def __init__(
@@ -114,7 +120,7 @@ class Saver:
         writer: Writer,
         member: Member,
         report: Callable[[SaveReport], None],
-        strikes: SaveStrikes | None = None,
+        strikes: SaveFaults | None = None,
     ) -> None:
         self._job = job
         self._writer = writer
@@ -129,7 +135,7 @@ class Saver:
         self._timeout_seconds = checkpoints.timeout_seconds
         self._copies = _Tasks("checkpoint-copy")
         self._orders = _Tasks("checkpoint-order")
-        self._seals = _Tasks("checkpoint-seal")
+        self._finalizes = _Tasks("checkpoint-seal")
         # Held while a part of the state is copied.
         self._copying = threading.Lock()
         # Held from the first copy into the memory until the writer has read it.
@@ -188,10 +194,10 @@ class Saver:
                 self._staging.forget_state()
         drop_up_to(self._writer.memory, self._number)
 
-    def seal(
+    def finalize(
         self,
         layout: ParallelLayout,
-        seal: Seal,
+        finalize: Finalize,
         loss_scale: tuple[int | float, ...] | None = None,
         update: Update | None = None,
     ) -> None:
@@ -199,11 +205,11 @@ class Saver:
         thread may call this."""
         sources = {**self._job.sources, **sources_of(update)}
         job = replace(self._job, config=with_update(self._job.config, update), sources=sources)
-        manifest = partial(job.manifest, layout, seal, loss_scale)
-        if seal.tier is Tier.SHARED:
-            self._orders.put(partial(self._seal, manifest, seal, self._number))
+        manifest = partial(job.manifest, layout, finalize, loss_scale)
+        if finalize.tier is Tier.SHARED:
+            self._orders.put(partial(self._finalize, manifest, finalize, self._number))
         else:
-            self._seals.put(partial(self._seal_part, manifest, seal, self._number))
+            self._finalizes.put(partial(self._finalize_part, manifest, finalize, self._number))
 
     # In the thread that copies.
 
@@ -274,10 +280,10 @@ class Saver:
             fault = self._fault_for_writer(checkpoint, SaveMoment.WRITING)
         elif self._strikes is not None:
             fault = self._strikes.for_scratch(checkpoint)
-        order: WriteShare | CopyShare = WriteShare(save.number, folder, share, fault)
+        order: WriteShard | CopyShard = WriteShard(save.number, folder, share, fault)
         if written is not None:
             source = self._folder(Tier.LOCAL, checkpoint)
-            order = CopyShare(save.number, folder, source, share, written, fault)
+            order = CopyShard(save.number, folder, source, share, written, fault)
         return self._writer.carry_out(order, self._timeout_seconds)
 
     def _report_share(self, tier: Tier, save: _Save, result: Written | NotWritten) -> None:
@@ -285,44 +291,46 @@ class Saver:
         match result:
             case Written(size, digest):
                 if tier is Tier.SHARED:
-                    self._strike(checkpoint, SaveMoment.SEALING)
+                    self._strike(checkpoint, SaveMoment.FINALIZING)
                 seconds = time.monotonic() - save.copied_at
                 stall = save.stall_seconds
-                self._report(ShareWritten(checkpoint, member, size, digest, stall, seconds, tier))
+                self._report(ShardWritten(checkpoint, member, size, digest, stall, seconds, tier))
             case NotWritten(reason):
                 self._report(SaveFailed(checkpoint, member, reason, tier))
 
-    def _seal(self, manifest: Callable[[], Manifest], seal: Seal, number: int) -> None:
+    def _finalize(self, manifest: Callable[[], Manifest], finalize: Finalize, number: int) -> None:
         if number <= self._dropped:
             return
-        checkpoint = seal.checkpoint
+        checkpoint = finalize.checkpoint
         folder = self._folder(Tier.SHARED, checkpoint)
-        fault = self._fault_for_writer(checkpoint, SaveMoment.SEALING)
+        fault = self._fault_for_writer(checkpoint, SaveMoment.FINALIZING)
         order = WriteManifest(folder, manifest(), fault)
         result = self._writer.carry_out(order, self._timeout_seconds)
         if isinstance(result, Written) and self._strikes is not None:
             self._strikes.damage(checkpoint, folder)
-        self._report_seal(seal, result)
+        self._report_finalized(finalize, result)
 
-    def _report_seal(self, seal: Seal, result: Written | NotWritten) -> None:
+    def _report_finalized(self, finalize: Finalize, result: Written | NotWritten) -> None:
         match result:
             case Written(size):
-                self._report(Sealed(seal.checkpoint, self._member, size, seal.tier))
+                self._report(Finalized(finalize.checkpoint, self._member, size, finalize.tier))
             case NotWritten(reason):
-                self._report(SaveFailed(seal.checkpoint, self._member, reason, seal.tier))
+                self._report(SaveFailed(finalize.checkpoint, self._member, reason, finalize.tier))
 
     # In the thread that seals what this node has.
 
-    def _seal_part(self, manifest: Callable[[], Manifest], seal: Seal, number: int) -> None:
+    def _finalize_part(
+        self, manifest: Callable[[], Manifest], finalize: Finalize, number: int
+    ) -> None:
         if number <= self._dropped:
             return
-        folder = self._folder(Tier.LOCAL, seal.checkpoint)
+        folder = self._folder(Tier.LOCAL, finalize.checkpoint)
         try:
-            part = seal_part(folder, manifest())
+            part = finalize_part(folder, manifest())
         except Exception as error:
-            self._report_seal(seal, not_written(folder, error))
+            self._report_finalized(finalize, not_written(folder, error))
         else:
-            self._report_seal(seal, Written(part.size))
+            self._report_finalized(finalize, Written(part.size))
 
     # In the threads that write and seal.
 

@@ -21,7 +21,7 @@ from everstep.elastic.checkpoint.manifest import StateKind
 from everstep.elastic.linux.system_calls import memfd_create
 from everstep.ntp.layout.atoms import TensorSpec
 from everstep.ntp.layout.guest_routes import Box
-from everstep.trainer.checkpoint.chunk_file import StateRegion
+from everstep.trainer.checkpoint.chunk_file import StateChunk
 
 HEADER_BYTES = mmap.PAGESIZE
 COPY_BYTES = 8 << 20
@@ -50,12 +50,12 @@ def is_dropped(memory: int, number: int) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class Share:
+class CheckpointShard:
     """What a slot writes of each checkpoint of a layout, into `file`."""
 
     file: str
     dtype: torch.dtype
-    regions: tuple[tuple[TensorSpec, Box], ...]
+    chunks: tuple[tuple[TensorSpec, Box], ...]
 
     @property
     def saved(self) -> list[tuple[StateKind, TensorSpec, Box]]:
@@ -63,7 +63,7 @@ class Share:
         return [
             (kind, spec, box)
             for kind in StateKind
-            for spec, box in self.regions
+            for spec, box in self.chunks
             if kind is StateKind.MASTER or not spec.is_frozen
         ]
 
@@ -77,12 +77,12 @@ class Share:
         size = HEADER_BYTES + max(1, self.elements) * self.dtype.itemsize
         return torch.frombuffer(mmap.mmap(memory, size), dtype=self.dtype, offset=HEADER_BYTES)
 
-    def staged(self, mapped: torch.Tensor) -> Iterator[StateRegion]:
+    def staged(self, mapped: torch.Tensor) -> Iterator[StateChunk]:
         """The regions as they lie in `mapped`, in the order of `saved`."""
         end = 0
         for kind, spec, box in self.saved:
             begin, end = end, end + box.size
-            yield StateRegion(kind, spec, box, mapped[begin:end].view(box.shape))
+            yield StateChunk(kind, spec, box, mapped[begin:end].view(box.shape))
 
 
 class Staging:
@@ -92,7 +92,7 @@ class Staging:
     OSError if there is not enough.
     """
 
-    def __init__(self, memory: int, share: Share, state: Sequence[StateRegion]) -> None:
+    def __init__(self, memory: int, share: CheckpointShard, state: Sequence[StateChunk]) -> None:
         self.share = share
         size = HEADER_BYTES + max(1, share.elements) * share.dtype.itemsize
         os.ftruncate(memory, size)
@@ -134,7 +134,7 @@ class Staging:
                 torch.cuda.check_error(torch.cuda.cudart().cudaHostUnregister(address))
 
 
-def _grouped(staged: Iterable[StateRegion], state: Iterable[StateRegion]) -> Iterator[Copies]:
+def _grouped(staged: Iterable[StateChunk], state: Iterable[StateChunk]) -> Iterator[Copies]:
     """Equal regions in lists of about `COPY_BYTES`, as one call for each would take longer than
     many of the copies do."""
     targets: list[torch.Tensor] = []

@@ -31,11 +31,11 @@ from everstep.elastic.checkpoint.folder import join, new_file, written_share
 from everstep.elastic.checkpoint.manifest import (
     MANIFEST,
     TORCH_METADATA,
+    ChunkRecord,
     DamagedCheckpoint,
     FileRecord,
     Manifest,
-    RegionRecord,
-    ShareIndex,
+    ShardIndex,
     StateKind,
     encode,
     file_record,
@@ -43,7 +43,7 @@ from everstep.elastic.checkpoint.manifest import (
 )
 
 
-def seal(folder: str, manifest: Manifest) -> Manifest:
+def finalize(folder: str, manifest: Manifest) -> Manifest:
     """Make a folder that has the shares of all slots a checkpoint; returns its whole manifest.
 
     `manifest` says what was saved; its files and versions are filled in here. Shares are not read,
@@ -51,13 +51,13 @@ def seal(folder: str, manifest: Manifest) -> Manifest:
     once, and OSError; then the folder is no checkpoint.
     """
     files: list[FileRecord] = []
-    indexes: dict[str, ShareIndex] = {}
+    indexes: dict[str, ShardIndex] = {}
     for share in manifest.shares():
         written = written_share(folder, share)
         indexes[share] = written.contents
         files += written.files
-    regions = [region for index in indexes.values() for region in index.regions]
-    if problems := uncovered(manifest.tensors, regions):
+    chunks = [chunk for index in indexes.values() for chunk in index.chunks]
+    if problems := uncovered(manifest.tensors, chunks):
         raise DamagedCheckpoint(f"{folder}: {'; '.join(problems[:10])}")
 
     metadata = pickle.dumps(torch_metadata(manifest, indexes))
@@ -70,22 +70,22 @@ def seal(folder: str, manifest: Manifest) -> Manifest:
     return whole
 
 
-def torch_metadata(manifest: Manifest, indexes: Mapping[str, ShareIndex]) -> Metadata:
+def torch_metadata(manifest: Manifest, indexes: Mapping[str, ShardIndex]) -> Metadata:
     """The description of a checkpoint that torch's own reader begins with.
 
     Tensors are named ``<kind>.<parameter>``, so a state dict may also have a dict for each kind.
     """
     places = {
-        MetadataIndex(intern(region.tensor), region.offsets): _StorageInfo(
-            share, region.begin, region.length
+        MetadataIndex(intern(chunk.tensor), chunk.offsets): _StorageInfo(
+            share, chunk.begin, chunk.length
         )
         for share, index in indexes.items()
-        for region in index.regions
+        for chunk in index.chunks
     }
-    regions: dict[str, list[RegionRecord]] = defaultdict(list)
+    chunks: dict[str, list[ChunkRecord]] = defaultdict(list)
     for index in indexes.values():
-        for region in index.regions:
-            regions[region.tensor].append(region)
+        for chunk in index.chunks:
+            chunks[chunk.tensor].append(chunk)
     return Metadata(
         state_dict_metadata={
             kind.of(tensor.name): TensorStorageMetadata(
@@ -99,7 +99,7 @@ def torch_metadata(manifest: Manifest, indexes: Mapping[str, ShareIndex]) -> Met
             for kind in StateKind
             for tensor in manifest.tensors
             if kind in tensor.kinds
-            for parts in (regions[kind.of(tensor.name)],)
+            for parts in (chunks[kind.of(tensor.name)],)
         },
         planner_data={
             kind.of(tensor.name): (str(kind), tensor.name)

@@ -38,16 +38,16 @@ from everstep.elastic.linux.system_calls import end_with
 from everstep.health.classify import describe_exit
 from everstep.health.formatting import duration
 from everstep.trainer.checkpoint.chunk_digest import box_digest
-from everstep.trainer.checkpoint.chunk_file import StateRegion, write_share
-from everstep.trainer.checkpoint.staging import COPY_BYTES, Share, is_dropped
-from everstep.trainer.checkpoint.torch_metadata import seal
+from everstep.trainer.checkpoint.chunk_file import StateChunk, write_share
+from everstep.trainer.checkpoint.staging import COPY_BYTES, CheckpointShard, is_dropped
+from everstep.trainer.checkpoint.torch_metadata import finalize
 
 NICENESS = 10
 """Added to the worker's. The kernel derives the priority for input and output from it."""
 
 
 @dataclass(frozen=True, slots=True)
-class WriteShare:
+class WriteShard:
     """Write `share`, which lies in memory, into `folder`, unless `number` is dropped.
 
     An injected `fault` strikes halfway.
@@ -55,7 +55,7 @@ class WriteShare:
 
     number: int
     folder: str
-    share: Share
+    share: CheckpointShard
     fault: Fault | None = None
 
 
@@ -81,7 +81,7 @@ class Written:
 
 
 @dataclass(frozen=True, slots=True)
-class CopyShare:
+class CopyShard:
     """Copy the file of `share`, which was `written` in the folder `source`, and its index to
     `folder`, unless `number` is dropped. An injected `fault` strikes between the two.
 
@@ -91,7 +91,7 @@ class CopyShare:
     number: int
     folder: str
     source: str
-    share: Share
+    share: CheckpointShard
     written: Written
     fault: Fault | None = None
 
@@ -103,7 +103,7 @@ class NotWritten:
     reason: str
 
 
-Order = WriteShare | CopyShare | WriteManifest
+Order = WriteShard | CopyShard | WriteManifest
 
 
 class _Dropped(Exception):
@@ -231,17 +231,17 @@ def _close_others(kept: set[int]) -> None:
 def _carry_out(order: Order, memory: int) -> Written | NotWritten:
     try:
         match order:
-            case WriteShare():
+            case WriteShard():
                 return _write_share(order, memory)
-            case CopyShare(number, folder, _, share, _, fault):
+            case CopyShard(number, folder, _, share, _, fault):
                 try:
                     return _copy_share(order, memory)
                 except _SourceFails:
-                    return _write_share(WriteShare(number, folder, share, fault), memory)
+                    return _write_share(WriteShard(number, folder, share, fault), memory)
             case WriteManifest(folder, manifest, fault):
                 if fault is not None:
                     carry_out(fault, folder)
-                return Written(seal(folder, manifest).size)
+                return Written(finalize(folder, manifest).size)
     except _Dropped:
         return NotWritten("it was dropped")
     except Exception as error:
@@ -256,28 +256,28 @@ def not_written(folder: str, error: Exception) -> NotWritten:
     return NotWritten(f"{folder}: {type(error).__name__}: {error}")
 
 
-def _write_share(order: WriteShare, memory: int) -> Written:
+def _write_share(order: WriteShard, memory: int) -> Written:
     share = order.share
     path = join(order.folder, share.file)
     digest = 0
 
-    def staged() -> Iterator[StateRegion]:
+    def staged() -> Iterator[StateChunk]:
         nonlocal digest
         halfway = len(share.saved) // 2
-        for number, region in enumerate(share.staged(share.mapped(memory))):
+        for number, chunk in enumerate(share.staged(share.mapped(memory))):
             if order.fault is not None and number == halfway:
                 carry_out(order.fault, path)
             if is_dropped(memory, order.number):
                 raise _Dropped
-            if region.kind is StateKind.MASTER:
-                digest += box_digest(region.spec.name, region.box, region.values)
-            yield region
+            if chunk.kind is StateKind.MASTER:
+                digest += box_digest(chunk.spec.name, chunk.box, chunk.values)
+            yield chunk
 
     record = write_share(path, staged())
     return Written(record.size, digest % 2**64)
 
 
-def _copy_share(order: CopyShare, memory: int) -> Written:
+def _copy_share(order: CopyShard, memory: int) -> Written:
     """Copy a share. Raises _SourceFails."""
     try:
         share, index = written_share(order.source, order.share.file).files

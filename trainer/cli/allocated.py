@@ -26,9 +26,9 @@ from everstep.elastic.allocation.node import NodeWork, serve_node
 from everstep.elastic.allocation.node_membership import (
     NODES_LOST,
     SERVERS,
-    Card,
     End,
-    Roll,
+    NodeInfo,
+    NodeMembership,
     reachable,
     verdict,
     without_unfit,
@@ -115,7 +115,7 @@ def _take_part(
         return End(ExitCode.COMPLETED, says), is_first
     seconds = (job.config.health if job else HealthConfig()).spawn_timeout_seconds
     seconds = (job and job.config.cluster.start_timeout_seconds) or seconds
-    was_called = folder.read(Roll)
+    was_called = folder.read(NodeMembership)
     call = partial(_call, allocation, job, folder, f"in {run_dir} within {seconds:g} s")
     roll = was_called or folder.attend(allocation, card, seconds, call)
     if roll.allocation != allocation.name:
@@ -174,10 +174,10 @@ def _steps_bytes(job: Prepared) -> int:
 
 def _check(
     allocation: Allocation, read_job: ReadJob, run_dir: Path
-) -> tuple[Card, Prepared | None]:
+) -> tuple[NodeInfo, Prepared | None]:
     """This node's card, and the job unless it has a problem."""
     node = allocation.node
-    card = Card(node, allocation.node_name, f"{everstep.__version__} (protocol {PROTOCOL})")
+    card = NodeInfo(node, allocation.node_name, f"{everstep.__version__} (protocol {PROTOCOL})")
     try:
         if allocation.problem:
             raise ValueError(allocation.problem)
@@ -214,8 +214,8 @@ def _call(
     job: Prepared | None,
     folder: StartFolder,
     where: str,
-    cards: Sequence[Card],
-) -> Roll:
+    cards: Sequence[NodeInfo],
+) -> NodeMembership:
     """The roll of these cards, and the certificate of its etcd."""
     needed = None
     if job is not None and job.config.cluster.start_timeout_seconds is None:
@@ -225,13 +225,13 @@ def _call(
     known = dict(enumerate(step_nodes(os.environ) if absent and allocation.is_slurm else ()))
     cards = reachable(cards)
     end = verdict(cards, [known.get(n, NodeState(f"node{n}")) for n in absent], needed, where)
-    roll = Roll(allocation.name, allocation.node, cards, end)
+    roll = NodeMembership(allocation.name, allocation.node, cards, end)
     if end is None and job is not None and not job.config.store.endpoints:
         _members(folder, roll).make_certificate()
     return roll
 
 
-def _members(folder: StartFolder, roll: Roll) -> EtcdMembers:
+def _members(folder: StartFolder, roll: NodeMembership) -> EtcdMembers:
     places = {card.node: (card.host, card.ports[0], card.ports[1]) for card in roll.members}
     # Whoever calls a roll makes one, and only that of the first is used.
     name = xxh3_64_hexdigest(f"{roll.allocation} {roll.caller}".encode())
@@ -242,7 +242,7 @@ def _work(
     allocation: Allocation,
     job: Prepared,
     folder: StartFolder,
-    roll: Roll,
+    roll: NodeMembership,
     host: str,
     *,
     is_late: bool,

@@ -24,7 +24,7 @@ from everstep.elastic.faults.campaign import (
     LEFT_OUT,
     LOSES_STATE,
     NOT_ON_MEGATRON_LOOP,
-    Strike,
+    InjectedFault,
     shuffled,
     tally,
 )
@@ -89,7 +89,7 @@ class Campaign:
     mtbf: float
     is_reckless: bool
     say: Callable[[str], None]
-    strikes: list[Strike] = field(default_factory=list)
+    strikes: list[InjectedFault] = field(default_factory=list)
     left_out: dict[str, str] = field(default_factory=dict)
     left_over: list[str] = field(default_factory=list)
     ended: str = ""
@@ -140,7 +140,7 @@ class Campaign:
             self.ended = "the job has too few steps left; raise train.steps"
             self.has_failed = not self.strikes
             return False
-        strike = Strike(name, entry, devices)
+        strike = InjectedFault(name, entry, devices)
         job.listener = strike.add
         try:
             job.inject(entry)
@@ -204,7 +204,9 @@ class Campaign:
 def _step_seconds(job: RunningJob) -> float:
     """A job that has never had all its GPUs knows no usual time, so its last step stands in."""
     figures = job.figures
-    return figures.ledger.usual_seconds or (float(figures.line["seconds"]) if figures.line else 0.0)
+    return figures.time_breakdown.usual_seconds or (
+        float(figures.line["seconds"]) if figures.line else 0.0
+    )
 
 
 def _patience(job: RunningJob) -> float:

@@ -260,8 +260,8 @@ def plan(
     from everstep.elastic.protocol.plan import NoPlan
     from everstep.trainer.launch.written_job import Use
     from everstep.trainer.model.job_shape import cluster_devices, element_bytes, job_shape
-    from everstep.trainer.model.metadata import described
-    from everstep.trainer.views.plan_ep_groups import team_figures
+    from everstep.trainer.model.metadata import model_metadata
+    from everstep.trainer.views.plan_ep_groups import ep_group_figures
     from everstep.trainer.views.plan_failure_costs import random_losses, what_would_help
     from everstep.trainer.views.plan_megatron import forecast_losses
     from everstep.trainer.views.plan_stages import stage_report
@@ -302,9 +302,9 @@ def plan(
         except OSError as error:
             refuse(f"--svg {svg} cannot be written: {error}")
     helps = what_would_help(loaded, places, Plans(ahead.before, ahead.after, ahead.gathered))
-    helps += team_figures(ahead, devices, loaded.train.seq_length)
+    helps += ep_group_figures(ahead, devices, loaded.train.seq_length)
     console().print(render(loaded.job, ahead, element, helps))
-    whole, frozen = described(loaded).parameters, described(loaded).frozen_parameters
+    whole, frozen = model_metadata(loaded).parameters, model_metadata(loaded).frozen_parameters
     typer.echo(
         f"the model has {whole:,} parameters" + f", {frozen:,} of them frozen" * bool(frozen)
     )
@@ -329,14 +329,14 @@ def check_model(config: ConfigFile, overrides: Overrides = None) -> None:
     """
     from everstep.trainer.launch.script_job import tried
     from everstep.trainer.launch.written_job import Use
-    from everstep.trainer.model.fit import misfits
-    from everstep.trainer.model.metadata import examine
+    from everstep.trainer.model.fit import validation_errors
+    from everstep.trainer.model.metadata import inspect_model
     from everstep.trainer.views.model_check import tensors_by_axis, verdict
 
     loaded, _ = load_job(config, overrides or [], None, Use(option="`model check`"))
     if loaded.on_megatron_loop:
         refuse("on Megatron's loop the script builds the model, and everstep has nothing to check")
-    found = examine(loaded)
+    found = inspect_model(loaded)
     if found.description is None:
         refuse(str(found.refusal))
     typer.echo("\n".join([*tensors_by_axis(found.description), ""]))
@@ -344,7 +344,7 @@ def check_model(config: ConfigFile, overrides: Overrides = None) -> None:
         typer.echo(found.refusal, err=True)
         raise typer.Exit(ExitCode.DIFFERENT)
     typer.echo(verdict(found.checked))
-    if problems := list(misfits(loaded, found.description)):
+    if problems := list(validation_errors(loaded, found.description)):
         refuse("\n".join(problems))
     if loaded.script.path:
         with refusing(ValueError):

@@ -80,9 +80,9 @@ def _request(job: RunningJob, words: list[str], steps: int) -> ProfileRequested:
             refuse(f"--rank {word}: the job now has the ranks 0 to {figures.active - 1}")
         ranks.update(range(first, last + 1))
     assert figures.plan is not None and figures.line is not None
-    seconds = max(figures.ledger.usual_seconds or figures.line["seconds"], 1e-3)
+    seconds = max(figures.time_breakdown.usual_seconds or figures.line["seconds"], 1e-3)
     # On Megatron's loop the ranks are ahead of the newest committed step.
-    ahead = LEAD_SECONDS / seconds + figures.ledger.late_steps
+    ahead = LEAD_SECONDS / seconds + figures.time_breakdown.late_steps
     lead = LEAD_STEPS + math.ceil(ahead) if len(ranks) > 1 else 0
     generation, ordered = figures.plan["generation"], tuple(sorted(ranks))
     return ProfileRequested(uuid4().int % 10**6, generation, ordered, job.step + lead, steps)

@@ -18,7 +18,7 @@ from everstep.elastic.launch import requests
 from everstep.elastic.launch.component_faults import launcher_faults
 from everstep.elastic.protocol.messages import HandedIn
 from everstep.elastic.run_files.earlier_run import read_config
-from everstep.elastic.run_files.job_stats import ENDED, JobFigures
+from everstep.elastic.run_files.job_stats import ENDED, JobStats
 from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.run_dir import LOCK
 from everstep.trainer.config.run import RunConfig
@@ -38,7 +38,7 @@ class RunningJob:
         # A password of the store is not there, and not needed.
         store = {**settings.get("store", {}), "user": None, "password_env": None}
         self.config = RunConfig.model_validate({**settings, "store": store})
-        self.figures = JobFigures()
+        self.figures = JobStats()
         self.listener: Listener = lambda _event, _fields: None
         self.wait(lambda: True, 0.0)
         if self.is_over:
@@ -71,8 +71,8 @@ class RunningJob:
         replicas = self.figures.replicas or config.parallel.replicas
         copies = min(replicas, config.train.optimizer_copies or 3)
         if (parallel := config.parallel).shares_experts:
-            teams = replicas // parallel.team
-            copies = min(copies, teams if teams > 1 else 1 + config.train.optimizer_mirrors)
+            ep_groups = replicas // parallel.ep_group
+            copies = min(copies, ep_groups if ep_groups > 1 else 1 + config.train.optimizer_mirrors)
         is_launched = config.store.kind == "etcd" and (self.run_dir / LOCK).exists()
         has_store = is_launched and not config.store.endpoints
         facts = {
@@ -99,7 +99,7 @@ class RunningJob:
         On Megatron's loop every node has a buddy, if there are two.
         """
         parallel, touched = self.config.parallel, defaultdict(set)
-        size = parallel.team if parallel.shares_experts else 1
+        size = parallel.ep_group if parallel.shares_experts else 1
         for place, member in self.figures.members.items():
             if member is not None:
                 touched[int(member[4:].partition("/")[0])].add(int(place.split()[1]) // size)

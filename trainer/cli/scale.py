@@ -171,7 +171,7 @@ def _consequences(config: RunConfig, replicas: int, adds_agents: bool) -> Iterat
         devices = replicas * parallel.tensor * parallel.pipeline
         is_single = devices <= cluster.devices_per_node < parallel.devices
     else:
-        is_single = replicas == (parallel.team if parallel.shares_experts else 1)
+        is_single = replicas == (parallel.ep_group if parallel.shares_experts else 1)
     if is_single and replicas < parallel.replicas:
         yield (
             "WARNING: at this size no other node has a copy of the state, so a failure may cost "

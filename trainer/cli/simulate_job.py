@@ -94,7 +94,7 @@ def _on_megatron(config: RunConfig) -> RunConfig:
     megatron = MegatronConfig.model_validate(
         {
             "context": parallel.context,
-            "replicas_together": parallel.team,
+            "replicas_together": parallel.ep_group,
             "virtual_stages": parallel.virtual_pipeline,
             "microbatch_group": parallel.pipeline * (parallel.virtual_pipeline > 1),
             "guests": {"degrees": range(1, parallel.tensor + 1), "model": sizes},

@@ -9,7 +9,7 @@ from operator import itemgetter
 from pathlib import Path
 from statistics import fmean
 
-from everstep.elastic.run_files.time_breakdown import WORTH, Entry, Ledger, Recovery, State
+from everstep.elastic.run_files.time_breakdown import WORTH, Entry, Recovery, State, TimeBreakdown
 from everstep.trainer.views.status import open_run
 
 
@@ -20,31 +20,31 @@ def calibrate(run_dir: Path) -> dict[str, float]:
     compared with the published restarts of a large one. Raises ValueError for a run that has
     measured no step or no recovery.
     """
-    ledger, measured, plans = Ledger(), defaultdict[str, list[float]](list), []
+    time_breakdown, measured, plans = TimeBreakdown(), defaultdict[str, list[float]](list), []
     started_at: float | None = None
     starts: list[float] = []  # the seconds from each start to its first commit
     for event, batch in open_run(run_dir).batches():
         if event == "step":
-            ledger.add_steps(batch)
+            time_breakdown.add_steps(batch)
             measured["save"] += [line["save_seconds"] for line in batch if line["save_seconds"]]
             starts += [] if started_at is None else [batch[0]["at"] - started_at]
             started_at = None
             continue
-        ledger.add(event, entry := batch[0])
+        time_breakdown.add(event, entry := batch[0])
         if event in ("start", "restart"):
             started_at = entry["at"]
         elif event == "plan":
             plans.append(entry)
         elif event == "checkpoint" and entry.get("stall_seconds"):
             measured["save"].append(entry["stall_seconds"])
-    if not (step := ledger.usual_seconds):
+    if not (step := time_breakdown.usual_seconds):
         raise ValueError(f"{run_dir} has too few steps with all its GPUs; let the job run longer")
-    if not any(each.failures for each in ledger.recoveries):
+    if not any(each.failures for each in time_breakdown.recoveries):
         raise ValueError(
             f"{run_dir} has recovered from no failure, so it says nothing about recoveries. Cause "
             "some with `everstep chaos` or `everstep inject`, or give costs with --cost"
         )
-    for recovery in ledger.recoveries:
+    for recovery in time_breakdown.recoveries:
         plan = plans[bisect_right(plans, recovery.ended_at, key=itemgetter("at")) - 1]
         for name, seconds in _costs_of(recovery, plan, step):
             measured[name].append(seconds)

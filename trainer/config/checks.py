@@ -46,7 +46,7 @@ def problems_of(config: RunConfig) -> list[str]:
         *unused_section(config),
         *_source_problems(config.model, config.parallel),
         *_pipeline_problems(config.model, config.parallel),
-        *_team_problems(config),
+        *_ep_group_problems(config),
         *_train_problems(config),
         *stage_problems(config),
         *_data_problems(config),
@@ -195,27 +195,27 @@ def _pipeline_problems(model: ModelConfig, parallel: ParallelConfig) -> Iterator
         )
 
 
-def _team_problems(config: RunConfig) -> Iterator[str]:
+def _ep_group_problems(config: RunConfig) -> Iterator[str]:
     parallel, train = config.parallel, config.train
     expert, tensor = parallel.expert, parallel.tensor
-    context, team = parallel.context, parallel.team
+    context, ep_group = parallel.context, parallel.ep_group
     if expert > 1 and expert % tensor:
         yield (
             f"parallel.expert: {expert} slots are not those of whole replicas, which have"
             f" parallel.tensor ({tensor}) each; set it to {expert + -expert % tensor}"
         )
-    elif parallel.replicas % team:
+    elif parallel.replicas % ep_group:
         name, each = ("expert", tensor) if parallel.shares_experts else ("context", 1)
-        fewer = max(n for n in range(1, team) if not parallel.replicas % n)
+        fewer = max(n for n in range(1, ep_group) if not parallel.replicas % n)
         yield (
-            f"parallel.{name}: teams of {team} replicas do not divide parallel.replicas"
+            f"parallel.{name}: teams of {ep_group} replicas do not divide parallel.replicas"
             f" ({parallel.replicas}); set it to {fewer * each}, or parallel.replicas to"
-            f" {parallel.replicas + -parallel.replicas % team}"
+            f" {parallel.replicas + -parallel.replicas % ep_group}"
         )
-    elif team % context:
+    elif ep_group % context:
         yield (
             f"parallel.context: {context} replicas share a sequence, which does not divide the"
-            f" {team} that share the experts; set parallel.expert to a multiple of"
+            f" {ep_group} that share the experts; set parallel.expert to a multiple of"
             f" {context * tensor}"
         )
     if train.seq_length < context:
@@ -228,9 +228,9 @@ def _team_problems(config: RunConfig) -> Iterator[str]:
             f"train.global_batch_size: {train.global_batch_size} samples cannot give each of"
             f" {groups} context groups at least one; set it to {groups} or more"
         )
-    if team > 1 and train.split_batch_by == "speed":
+    if ep_group > 1 and train.split_batch_by == "speed":
         yield (
-            f"train.split_batch_by: the {team} replicas of a team wait for each other, so their"
+            f"train.split_batch_by: the {ep_group} replicas of a team wait for each other, so their"
             " speed cannot be measured; set it to degree"
         )
 

@@ -8,7 +8,7 @@ the share that has their last sample.
 
 from __future__ import annotations
 
-from everstep.elastic.protocol.kept_gradients import StepShare
+from everstep.elastic.protocol.kept_gradients import LocalBatch
 from everstep.elastic.protocol.plan import Plan
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.run import TrainConfig
@@ -31,7 +31,7 @@ def lag_of(train: TrainConfig, plan: Plan, step: int) -> int:
     return 0 if first is None else samples_before(train, step) - first
 
 
-def thinned(share: StepShare, train: TrainConfig, step: int, places: int = 0) -> StepShare:
+def thinned(share: LocalBatch, train: TrainConfig, step: int, places: int = 0) -> LocalBatch:
     """The samples of `step` that lie in a share of so many `places`; 0: of a full batch's."""
     size, full = batch_size(train, step), places or train.global_batch_size
     # With a tolerance a step may end anywhere, and a failure may change its loss anyway.
@@ -45,4 +45,4 @@ def thinned(share: StepShare, train: TrainConfig, step: int, places: int = 0) ->
         return tuple(Range(start, stop) for start, stop in bounds if start < stop)
 
     is_same = size == full and unit == 1
-    return share if is_same else StepShare(samples(share.kept), samples(share.fresh))
+    return share if is_same else LocalBatch(samples(share.kept), samples(share.fresh))

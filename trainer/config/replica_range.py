@@ -35,12 +35,12 @@ def range_problems(config: RunConfig) -> Iterator[str]:
 
 def _growth_problems(config: RunConfig) -> Iterator[str]:
     parallel, train, most = config.parallel, config.train, config.parallel.most_replicas
-    together, context = parallel.team, parallel.context
+    together, context = parallel.ep_group, parallel.context
     pieces, what = train.global_batch_size, "samples"
     if config.on_megatron_loop:
         together, context = config.megatron.replicas_together, config.megatron.context
         pieces, what = pieces // train.micro_batch_size, "microbatches"
-    is_one_team = parallel.shares_experts and parallel.team == parallel.replicas
+    is_one_ep_group = parallel.shares_experts and parallel.ep_group == parallel.replicas
     if why := why_fixed(config):
         yield f"the job cannot change its number of replicas: {why}; leave the setting out"
     elif most > (limit := pieces * context // together * together):
@@ -52,7 +52,7 @@ def _growth_problems(config: RunConfig) -> Iterator[str]:
         )
     elif (devices := most * parallel.tensor * parallel.pipeline) > MOST_DEVICES:
         yield f"{most:,} replicas are {devices:,} devices; a job may have up to {MOST_DEVICES:,}"
-    elif is_one_team and train.optimizer_mirrors:
+    elif is_one_ep_group and train.optimizer_mirrors:
         yield (
             "a job with one expert-parallel group mirrors its experts within that, and cannot "
             f"grow; start it with {2 * together} replicas, or set train.optimizer_mirrors to 0"

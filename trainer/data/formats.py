@@ -59,7 +59,7 @@ SUFFIXES: Final = {
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
+class InputFile:
     """A file: its `kind` is one of KINDS, and `packer` the module that unpacks it, if any does."""
 
     path: Path
@@ -105,13 +105,15 @@ class Source:
             yield io.TextIOWrapper(file, self.encoding, "surrogateescape", newline)
 
 
-def source_of(path: Path, kind: str | None = None) -> Source:
+def source_of(path: Path, kind: str | None = None) -> InputFile:
     """Find out what a file is, but for a `kind` that is given. Raises DataError and OSError."""
     if path.suffix == ".bin" and path.with_suffix(".idx").exists():
-        return Source(path, None, kind=kind or "tokens")
+        return InputFile(path, None, kind=kind or "tokens")
     with path.open("rb") as raw:
         head = raw.read(16)
-    source = Source(path, next((PACKERS[each] for each in PACKERS if re.match(each, head)), None))
+    source = InputFile(
+        path, next((PACKERS[each] for each in PACKERS if re.match(each, head)), None)
+    )
     with source.unpacked() as file:
         head = file.read(HEAD_BYTES)
     encoding = next((MARKS[mark] for mark in MARKS if head.startswith(mark)), "utf-8")

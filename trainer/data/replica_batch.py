@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from everstep.elastic.protocol.kept_gradients import StepShare, count
+from everstep.elastic.protocol.kept_gradients import LocalBatch, count
 from everstep.ntp.layout.micro_batches import micro_batch_sizes
 from everstep.ntp.model.pipeline import MicroBatch
 from everstep.ntp.model.sequences import Packing
@@ -26,7 +26,7 @@ DROPOUT = 0xD809
 """Keeps the keys of dropout apart from those that order the data."""
 
 
-def indices_of(share: StepShare) -> tuple[int, ...]:
+def indices_of(share: LocalBatch) -> tuple[int, ...]:
     """The samples of a share: first those whose gradients are kept."""
     parts = (*share.kept, *share.fresh)
     return tuple(chain.from_iterable(range(part.start, part.stop) for part in parts))
@@ -40,7 +40,7 @@ class ReplicaBatch:
     chunks each; there may be none. Iterating gives the microbatches: token ids and labels, int64,
     ``[samples, seq_length]``, on `device`, where all go in one copy. `bad_samples` says
     by what the losses of these samples of a step are multiplied, if one of them is injected.
-    Fillers follow, up to as many microbatches as the largest of the `team`'s shares makes.
+    Fillers follow, up to as many microbatches as the largest of the `ep_group`'s shares makes.
 
     Attributes: ``sizes`` are the numbers of samples of its microbatches, ``tokens`` counts the
     labels that are learned. A microbatch has a packing if one of its samples is `Packed`.
@@ -50,13 +50,13 @@ class ReplicaBatch:
         self,
         train: TrainConfig,
         samples: Samples,
-        share: StepShare,
+        share: LocalBatch,
         step: int,
         stages: int,
         chunks: int,
         device: torch.device,
         bad_samples: Callable[[int, Collection[int]], Mapping[int, float]],
-        team: Collection[StepShare] = (),
+        ep_group: Collection[LocalBatch] = (),
     ) -> None:
         indices = indices_of(share)
         fresh = indices[sum(map(len, share.kept)) :]
@@ -82,7 +82,7 @@ class ReplicaBatch:
         ]
         passes = (
             len(micro_batch_sizes(count(each.fresh), train.micro_batch_size, stages, chunks))
-            for each in team
+            for each in ep_group
         )
         if (lacking := max(passes, default=0) - len(self.sizes)) > 0:
             # A real sample, as equal tokens would all go to the same experts.

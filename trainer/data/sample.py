@@ -37,7 +37,7 @@ Sample = Tokens | Packed
 """Plain tokens are one causal sequence of seq_length + 1 tokens, with a loss on every label."""
 
 
-class Source(Protocol):
+class SampleSource(Protocol):
     """One data set of a blend, as an endless series of samples of one length."""
 
     name: str
@@ -51,5 +51,5 @@ class Source(Protocol):
     def sample(self, number: int) -> Sample:
         """A sample, counted from 0. Raises DataError if the file was changed."""
 
-    def continued(self, used: int, seq_length: int) -> Source:
+    def continued(self, used: int, seq_length: int) -> SampleSource:
         """Samples of another length, counted from 0, of what the first `used` ones have left."""

@@ -30,7 +30,7 @@ from everstep.trainer.data.documents import Documents
 from everstep.trainer.data.errors import DataError
 from everstep.trainer.data.permutation import key_of
 from everstep.trainer.data.record import read_record
-from everstep.trainer.data.sample import Packed, Sample, Source
+from everstep.trainer.data.sample import Packed, Sample, SampleSource
 from everstep.trainer.data.sampling import sample_offsets
 from everstep.trainer.data.token_file import TokenFile, Tokens, open_tokens
 
@@ -79,7 +79,7 @@ class TokenSamples:
 
     def __init__(
         self,
-        sets: Sequence[Source],
+        sets: Sequence[SampleSource],
         weights: Sequence[float],
         first: Callable[[int], int],
         vocabulary: int,
@@ -244,7 +244,7 @@ def _byte_stages(config: RunConfig) -> Iterator[Samples]:
 def _token_stages(config: RunConfig) -> Iterator[Samples]:
     """The samples of each stage. Every data set continues where it was used last."""
     train = config.train
-    sets: dict[str, Source] = {}
+    sets: dict[str, SampleSource] = {}
     lengths: dict[str, int] = {}
     used: dict[str, int] = {}
     samples: TokenSamples | None = None
@@ -276,7 +276,7 @@ def _token_stages(config: RunConfig) -> Iterator[Samples]:
         yield samples
 
 
-def _refuse_other_path(new: Source, earlier: Iterable[Source]) -> None:
+def _refuse_other_path(new: SampleSource, earlier: Iterable[SampleSource]) -> None:
     """Data sets are known by their paths, so the same one at another path would start over."""
     for each in earlier:
         if each.fingerprint == new.fingerprint:
@@ -292,7 +292,7 @@ def _samples_since(train: TrainConfig, earlier: int, step: int) -> int:
 
 def open_source(
     config: RunConfig, prefix: str, part: int | None, key: int, seq_length: int
-) -> Source:
+) -> SampleSource:
     """A `part` of the split of one data set, or all of it for None. Raises DataError."""
     data = config.data
     cache = Path(data.cache).expanduser() if data.cache is not None else None

@@ -27,7 +27,7 @@ from everstep.ntp.comm.stable_group import StableGroup
 from everstep.ntp.layout.atoms import VOCAB_ROW
 from everstep.ntp.layout.geometry import ReplicaLayout, full_layout, with_active
 from everstep.ntp.layout.groups import GroupAxis
-from everstep.ntp.layout.model_metadata import Description, ModelRefused
+from everstep.ntp.layout.model_metadata import ModelMetadata, ModelRefused
 from everstep.ntp.layout.stages import stage_chunks, stage_specs
 from everstep.ntp.model.binding import tensors_of
 from everstep.ntp.model.definition import Definition
@@ -77,7 +77,7 @@ class _Trial:
     def __init__(
         self,
         small: Definition,
-        model: Description,
+        model: ModelMetadata,
         layout: ReplicaLayout | None = None,
         group: Any = None,
         sequence_parallel: bool = False,
@@ -140,7 +140,7 @@ class _Trial:
         return {each.spec.name: shards.tensor(flat, each) for each in shards.placements}
 
 
-def _in_one_piece(request: Request) -> tuple[Description, list[_Step]]:
+def _in_one_piece(request: Request) -> tuple[ModelMetadata, list[_Step]]:
     small = definition_of(request).small()
     model = measure(small)
     if model.not_run:
@@ -155,7 +155,7 @@ def _in_one_piece(request: Request) -> tuple[Description, list[_Step]]:
 
 def _in_slots(
     request: Request,
-    model: Description,
+    model: ModelMetadata,
     layout: ReplicaLayout,
     rank: int,
     folder: str,
@@ -193,7 +193,7 @@ def _in_slots(
 
 
 def _reasons(
-    small: Definition, model: Description, step: _Step, whole: _Step, errors: dict[str, float]
+    small: Definition, model: ModelMetadata, step: _Step, whole: _Step, errors: dict[str, float]
 ) -> Iterator[str]:
     """What may be wrong, the most exact first."""
     for name in _packed(small, model):
@@ -215,7 +215,7 @@ def _reasons(
     )
 
 
-def _packed(small: Definition, model: Description) -> Iterator[str]:
+def _packed(small: Definition, model: ModelMetadata) -> Iterator[str]:
     """The tensors that have a gradient in an atom whose outputs nothing reads."""
     for axis in sorted(set(model.counts.axes) - {VOCAB_ROW}):
         specs = [spec for spec in model.tensors if spec.axis == axis]

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from everstep.elastic.allocation.node_membership import Roll
+from everstep.elastic.allocation.node_membership import NodeMembership
 from everstep.elastic.allocation.node_rendezvous import current_start
 from everstep.elastic.launch.code import Code, stored_digests
 from everstep.elastic.planning.explain import few
@@ -62,7 +62,7 @@ def final_code(files: Iterable[str], search_path: Sequence[str]) -> Code | None:
 def join_allocation(run_dir: Path) -> None:
     """Use the code of the job that is running in an allocation in `run_dir`, if there is one."""
     with suppress(OSError):
-        if not _is_settled() and current_start(run_dir).read(Roll) is not None:
+        if not _is_settled() and current_start(run_dir).read(NodeMembership) is not None:
             _use(snapshot.read_archive(run_dir / CODE_FILE), run_dir)
 
 

@@ -43,7 +43,7 @@ class History:
         generations = (each[1] for each in ids if each[0] in ("plan", "taken_back"))
         self.generation: int = max(generations, default=0)
         self.first_iteration = starts[0] if starts else 0
-        self._taken_back = tuple((each[1], each[2]) for each in ids if each[0] == "taken_back")
+        self._discarded_steps = tuple((each[1], each[2]) for each in ids if each[0] == "taken_back")
         self._corrupt = CorruptSteps(ids)
         # The run may have started from a checkpoint that torchrun saved.
         self._loaded = set(starts)
@@ -57,11 +57,11 @@ class History:
         saved = {
             each
             for each, generation in self.checkpoints.items()
-            if not is_void(generation, each - 1, self._taken_back)
+            if not is_void(generation, each - 1, self._discarded_steps)
         }
         known = saved | (self._loaded - self.checkpoints.keys())
         return [each for each in known if 0 < each < iteration and not self.is_corrupt(each)]
 
     def has_snapshot(self, snapshot: SnapshotId) -> bool:
         """Whether a snapshot is sound, and the run has not gone back to an earlier step since."""
-        return not (is_void(*snapshot, self._taken_back) or self._corrupt.include(*snapshot))
+        return not (is_void(*snapshot, self._discarded_steps) or self._corrupt.include(*snapshot))

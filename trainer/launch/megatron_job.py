@@ -14,7 +14,7 @@ from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import SCRIPT_MODEL, Script
 from everstep.trainer.launch.job_code import final_code
 from everstep.trainer.launch.script_job import job_name, open_script, use_checkout
-from everstep.trainer.model.in_subprocess import apart
+from everstep.trainer.model.in_subprocess import run_in_subprocess
 from everstep.trainer.script import snapshot
 
 READING: Final = "everstep.trainer.inspection.megatron_script"
@@ -58,7 +58,9 @@ class Flags(msgspec.Struct, frozen=True, tag="Flags"):
 def read_flags(script: Script) -> Flags:
     """Have Megatron parse and validate the flags of a script. Raises ModelRefused."""
     use_checkout(script.path, any_version=True)
-    return apart(f"{READING}:read", msgspec.json.encode(script), Flags, f"reading {script.path}")
+    return run_in_subprocess(
+        f"{READING}:read", msgspec.json.encode(script), Flags, f"reading {script.path}"
+    )
 
 
 def job_settings(script: Script, flags: Flags, health: dict[str, Any]) -> dict[str, Any]:

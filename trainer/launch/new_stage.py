@@ -85,7 +85,7 @@ def staged(config: RunConfig, found: Resumable, run_dir: Path, *, is_whole: bool
     record = _record(config, found)
     change = _Change(config, _relocated(record.flattened(), config, found, run_dir), found, run_dir)
     result = change.decide(is_confirmed)
-    problems = tuple(change.misfits(result.config)) or result.problems
+    problems = tuple(change.validation_errors(result.config)) or result.problems
     if record.update is not None and not is_whole and _continues(record, result, found):
         started = with_staged(config, record.trained)
         result = replace(result, config=started, since=record.since, update=record.update)
@@ -207,7 +207,7 @@ class _Change:
             joined, self._asked, start, problems=(self._question(shown, hint),), aside=aside
         )
 
-    def misfits(self, config: RunConfig) -> Iterator[str]:
+    def validation_errors(self, config: RunConfig) -> Iterator[str]:
         """Why the run cannot continue with the stages of `config`, confirmed or not."""
         yield from self._changed_data(config)
         if not self._found.checkpoints:

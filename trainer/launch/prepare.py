@@ -23,7 +23,11 @@ from everstep.elastic.config.cluster import nodes_for
 from everstep.elastic.faults.schema import Fault, dump_faults
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.planning.explain import few
-from everstep.elastic.planning.memory import adoption_problem, full_team_problem, sharding_problem
+from everstep.elastic.planning.memory import (
+    adoption_problem,
+    full_ep_group_problem,
+    sharding_problem,
+)
 from everstep.elastic.run_files.earlier_run import STAGES
 from everstep.elastic.run_files.run_dir import (
     CODE_FILE,
@@ -43,14 +47,14 @@ from everstep.trainer.launch.resume import (
     Resumable,
     Unreadable,
     as_begun,
-    hindrances,
     look,
     look_at_newest,
     look_beside_job,
+    resume_errors,
 )
 from everstep.trainer.launch.run_spec import run_spec
-from everstep.trainer.model.in_subprocess import apart
-from everstep.trainer.model.metadata import described
+from everstep.trainer.model.in_subprocess import run_in_subprocess
+from everstep.trainer.model.metadata import model_metadata
 from everstep.trainer.model.revisions import may_differ
 from everstep.trainer.model.stage_record import may_have_other_stages
 from everstep.trainer.weights.hf_files import download_initial
@@ -129,7 +133,7 @@ def prepare(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path, role: R
             run = run_spec(config, faults, run_dir)
             if not role.is_launched:  # Its file is not the one that the user gave.
                 run = stages.recorded(run)
-            refused = list(hindrances(compared, config, run.settings, run_dir))
+            refused = list(resume_errors(compared, config, run.settings, run_dir))
             problems += [*refused, *stages.aside] if refused else stages.problems
             problems += _memory_problems(run)
         if config.checkpoint.initial and not problems:
@@ -196,7 +200,7 @@ def _look(config: RunConfig, run_dir: Path, role: Role) -> Resumable:
 
 
 def _memory_problems(run: RunSpec) -> Iterator[str]:
-    if problem := full_team_problem(run.shape):
+    if problem := full_ep_group_problem(run.shape):
         yield f"parallel.expert: {problem}; set it, or parallel.pipeline, to more"
     elif problem := adoption_problem(run.shape) or sharding_problem(run.shape):
         print(f"WARNING: {problem}", file=sys.stderr)
@@ -206,10 +210,12 @@ def _check_initial(config: RunConfig, run: RunSpec, found: Resumable) -> None:
     """Raises ModelRefused if the run needs its initial weights, and cannot use them."""
     if found.newest or list_checkpoints(run.checkpoint.location):
         return
-    question = msgspec.json.encode((config.model_dump_json(), described(config).tensors))
-    function = "everstep.trainer.weights.initial:examined"
+    question = msgspec.json.encode((config.model_dump_json(), model_metadata(config).tensors))
+    function = "everstep.trainer.weights.initial:inspect_weights"
     download_initial(config)
-    for note in apart(function, question, list[str], f"checking {config.checkpoint.initial}"):
+    for note in run_in_subprocess(
+        function, question, list[str], f"checking {config.checkpoint.initial}"
+    ):
         print(f"checkpoint.initial: {note}", file=sys.stderr)
 
 
@@ -228,7 +234,7 @@ def _resumed(run: RunSpec, config: RunConfig, found: Resumable) -> RunSpec:
     settings = all_settings(config)
     inputs = _inputs(settings, run.faults)
     if not config.on_megatron_loop:
-        inputs["model.json"] = msgspec.json.encode(described(config))
+        inputs["model.json"] = msgspec.json.encode(model_metadata(config))
     restart = found.restart(settings, run.code)
     if restart is not None and STAGES in run.settings:
         restart = replace(restart, fields={**restart.fields, STAGES: run.settings[STAGES]})

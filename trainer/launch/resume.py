@@ -18,7 +18,7 @@ from everstep.elastic.checkpoint.folder import Checkpoint, list_checkpoints
 from everstep.elastic.checkpoint.manifest import (
     CheckpointId,
     NewerFormat,
-    Unsettled,
+    PendingRerunRecord,
     differences,
     newest_first,
     saved_tensors,
@@ -36,7 +36,7 @@ from everstep.health.formatting import counted
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.ramp import samples_before
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.metadata import described
+from everstep.trainer.model.metadata import model_metadata
 from everstep.trainer.model.resume_invariants import LEAVE_OUT, UNPADDED, VOCABULARY, changes_within
 from everstep.trainer.model.revisions import REVISION, refusals, revised
 
@@ -63,7 +63,7 @@ class Resumable:
     """What is there: the run in the directory, and the checkpoints that the job may go back to,
     newest first, without those that it is to ignore. `is_chosen`: the user chose the newest one.
 
-    `went_back_to` is the step that the same command went back to before, if the run is beyond it.
+    `rolled_back_to` is the step that the same command went back to before, if the run is beyond it.
 
     `on_disks` are those that are whole on the disks of the nodes, if these are on this machine. On
     many hosts (`is_beside_job`) only the agents know them. `stage_notes` tell the user which
@@ -75,7 +75,7 @@ class Resumable:
     on_disks: frozenset[CheckpointId] = frozenset()
     ignored: tuple[str, ...] = ()
     is_chosen: bool = False
-    went_back_to: int | None = None
+    rolled_back_to: int | None = None
     is_beside_job: bool = False
     stage_notes: tuple[str, ...] = ()
 
@@ -108,7 +108,7 @@ class Resumable:
         return (*known, *(self.checkpoints[0].manifest.left_out if self.checkpoints else ()))
 
     @property
-    def unsettled(self) -> Unsettled | None:
+    def unsettled(self) -> PendingRerunRecord | None:
         """What the run before left for this one to find out."""
         return self.checkpoints[0].manifest.unsettled if self.checkpoints else None
 
@@ -165,8 +165,8 @@ class Resumable:
         newest = self.newest
         if newest is None:
             return f"{there} and no checkpoint: it begins again with step 0"
-        if self.went_back_to is not None:
-            there += f", which went back to step {self.went_back_to} before"
+        if self.rolled_back_to is not None:
+            there += f", which went back to step {self.rolled_back_to} before"
         is_shared = newest in {each.manifest.id for each in self.checkpoints}
         where = "" if is_shared else " on the disks of its nodes"
         resumes = f"{there}: it goes on with step {newest.step + 1}, from {newest.folder}{where}"
@@ -191,7 +191,7 @@ def look(config: RunConfig, run_dir: Path, *, new: bool) -> Resumable:
         return goes_on
     if _is_beyond(goes_on, from_step):
         # Cluster managers repeat a command as it is.
-        return replace(goes_on, went_back_to=from_step)
+        return replace(goes_on, rolled_back_to=from_step)
     return _chosen(there, from_step, config.checkpoint.under(run_dir).location)
 
 
@@ -245,7 +245,7 @@ def padded_as_before(config: RunConfig, found: Resumable) -> RunConfig:
     return config.model_copy(update={"model": padded})
 
 
-def hindrances(
+def resume_errors(
     found: Resumable, config: RunConfig, settings: Mapping[str, Any], run_dir: Path
 ) -> Iterator[str]:
     """Why the job cannot go on from what is there. `settings` are those that change its
@@ -253,7 +253,9 @@ def hindrances(
     earlier = found.earlier
     if config.train.revision > 1 and not config.model.is_plain:
         is_megatrons = bool(config.script.path) and config.train.schedule_by_samples
-        yield from refusals(described(config).settings, config.model.transformer_impl, is_megatrons)
+        yield from refusals(
+            model_metadata(config).settings, config.model.transformer_impl, is_megatrons
+        )
     if earlier is not None and earlier.job not in (None, config.job):
         yield (
             f"{run_dir} has a run of job {earlier.job}, and this is job {config.job}; choose "
@@ -390,7 +392,7 @@ def _foreign(
     """Why the job cannot go on from this checkpoint."""
     parallel, manifest = config.parallel, checkpoint.manifest
     wanted = saved_tensors(
-        described(config),
+        model_metadata(config),
         parallel.pipeline,
         parallel.virtual_pipeline,
         parallel.sequence_parallel,

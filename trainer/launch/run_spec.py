@@ -31,7 +31,7 @@ from everstep.trainer.launch.resume import (
 from everstep.trainer.launch.script_job import tried
 from everstep.trainer.launch.stored_text import as_trained
 from everstep.trainer.model.job_shape import job_shape
-from everstep.trainer.model.metadata import described, model_digest, provider_files
+from everstep.trainer.model.metadata import model_digest, model_metadata, provider_files
 from everstep.trainer.model.resume_invariants import stored_settings
 from everstep.trainer.model.revisions import has_fixed_microbatches
 from everstep.trainer.script import snapshot
@@ -61,7 +61,7 @@ def run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path) -> Run
         preload.append("everstep.trainer.step.script_preload")
     else:
         corpus, copies = checked_data(config)
-    model = described(config, checked=checked)
+    model = model_metadata(config, checked=checked)
     code = final_code([*imported, *provider_files(config, checked)], search_path)
     train = config.train.model_copy(update={"fixed_microbatches": has_fixed_microbatches(config)})
     if train.fixed_microbatches and train.global_batch_size < train.micro_batch_size * (

@@ -16,8 +16,8 @@ from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script
 from everstep.trainer.launch.job_code import keep_script
-from everstep.trainer.model.in_subprocess import apart
-from everstep.trainer.model.metadata import described, examine
+from everstep.trainer.model.in_subprocess import run_in_subprocess
+from everstep.trainer.model.metadata import inspect_model, model_metadata
 from everstep.trainer.script import snapshot
 
 READING = "everstep.trainer.inspection.script"
@@ -59,7 +59,9 @@ def job_name(path: str) -> str:
 def read_script(script: Script) -> Read:
     """What a script gives to everstep's loop. Raises ModelRefused."""
     use_checkout(script.path)
-    return apart(f"{READING}:read", msgspec.json.encode(script), Read, f"reading {script.path}")
+    return run_in_subprocess(
+        f"{READING}:read", msgspec.json.encode(script), Read, f"reading {script.path}"
+    )
 
 
 def job_of(script: Script, nodes: int, found: Read) -> Read:
@@ -76,7 +78,9 @@ def job_of(script: Script, nodes: int, found: Read) -> Read:
 def tried(config: RunConfig, checked: bool) -> Tried:
     """Try the data and the loss of a job's script. Raises ModelRefused."""
     question = config.model_dump_json(include={"script", "model", "train", "data", "parallel"})
-    found = apart(f"{READING}:trial", question.encode(), Tried, "opening the script's data")
+    found = run_in_subprocess(
+        f"{READING}:trial", question.encode(), Tried, "opening the script's data"
+    )
     if found.loss_draws:
         print(
             "WARNING: the loss function uses the global random generators, which everstep seeds "
@@ -84,8 +88,8 @@ def tried(config: RunConfig, checked: bool) -> Tried:
             file=sys.stderr,
         )
     # A script may make its model of what the cache cannot see, such as the environment.
-    if found.model != described(config, checked=checked).settings:
-        examine(config, checked)
+    if found.model != model_metadata(config, checked=checked).settings:
+        inspect_model(config, checked)
     return found
 
 

@@ -16,13 +16,13 @@ from torch import Tensor
 from everstep.elastic.faults.in_worker import FaultHook
 from everstep.elastic.faults.injection import injected
 from everstep.elastic.faults.schema import (
-    WRONG_NUMBERS,
+    NUMERICAL_FAULTS,
     Fault,
     FaultInjection,
     FaultPhase,
     SaveMoment,
 )
-from everstep.elastic.protocol.messages import FaultFired, HealRequested, NewFault, Struck
+from everstep.elastic.protocol.messages import FaultFired, FaultFiredNotice, HealRequested, NewFault
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.ntp.comm.work_clock import cycles_per_millisecond
 from everstep.trainer.megatron_loop.assignment import Assignment
@@ -30,8 +30,8 @@ from everstep.trainer.megatron_loop.assignment import Assignment
 DEFAULT_BIT: Final = 20
 
 
-class Strikes:
-    """The `adapter.fault_points.Striker` of a rank."""
+class RankFaults:
+    """The `adapter.fault_points.FaultInjector` of a rank."""
 
     def __init__(self, assignment: Assignment, link: AgentLink) -> None:
         self._assignment, self._link, spec = assignment, link, assignment.spec
@@ -45,7 +45,7 @@ class Strikes:
         """Take a message of the agent, in the link's thread."""
         if isinstance(message, NewFault) and (fault := injected(message)) is not None:
             self._hook.add(fault)
-        elif isinstance(message, Struck):
+        elif isinstance(message, FaultFiredNotice):
             self._hook.forget([message.fault])
             self._hook.follow_node(message.fault, self._step)
         elif isinstance(message, HealRequested):
@@ -93,7 +93,7 @@ class Strikes:
 
     def wrong_factor(self, step: int) -> float:
         """What this GPU multiplies the output of its next forward pass by."""
-        fault = self._lasts(step, *WRONG_NUMBERS) or self._take(step, *WRONG_NUMBERS)
+        fault = self._lasts(step, *NUMERICAL_FAULTS) or self._take(step, *NUMERICAL_FAULTS)
         return 1.0 if fault is None else fault.argument("factor") or math.nan
 
     def flip_bit(self, step: int, weights: Callable[[], Tensor]) -> None:

@@ -32,7 +32,7 @@ from everstep.trainer.megatron_loop.guest_rendezvous import (
     GRADIENTS,
     SUMS,
     WEIGHTS,
-    Meeting,
+    GuestRendezvous,
 )
 from everstep.trainer.megatron_loop.watch import Watch
 from everstep.trainer.process.gpu_metrics import peak_memory
@@ -49,7 +49,7 @@ class GuestRank:
         assignment: Assignment,
         link: AgentLink,
         watch: Watch,
-        meeting: Meeting,
+        meeting: GuestRendezvous,
         replicas: Callable[[], Replicas],
     ) -> None:
         assert assignment.guest is not None

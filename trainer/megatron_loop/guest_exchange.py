@@ -29,7 +29,7 @@ from everstep.trainer.megatron_loop.guest_rendezvous import (
     GRADIENTS,
     SUMS,
     WEIGHTS,
-    Meeting,
+    GuestRendezvous,
     Order,
 )
 
@@ -82,7 +82,7 @@ class GuestExchange(GuestCheck):
         self,
         assignment: Assignment,
         link: AgentLink,
-        meeting: Meeting,
+        meeting: GuestRendezvous,
         replicas: Callable[[], Replicas],
     ) -> None:
         super().__init__(assignment, link)

@@ -50,7 +50,7 @@ class Routes(NamedTuple):
     gradients: list[Route]
 
 
-class Meeting:
+class GuestRendezvous:
     """One rank's side. `store` must be its own connection, as a wait blocks that for others."""
 
     def __init__(self, store: dist.Store, assignment: Assignment) -> None:

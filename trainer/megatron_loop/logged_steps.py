@@ -57,7 +57,7 @@ class LoggedSteps:
         """Record the ends of iterations, so that the loss of this node does not lose them."""
         self._append(marks)
 
-    def go_back(self, iteration: int) -> list[Path]:
+    def roll_back(self, iteration: int) -> list[Path]:
         """Remove all that earlier processes logged after `iteration`, here and in their event
         files. Returns their offline files of W&B, which cannot be edited.
 

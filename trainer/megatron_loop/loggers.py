@@ -111,7 +111,7 @@ class Loggers:
             if record is None:
                 return
             record.note(begins=iteration)
-            offline_files = record.go_back(iteration)
+            offline_files = record.roll_back(iteration)
             if self._run is None:
                 return
             # An offline run begins empty, so it gets the whole history.

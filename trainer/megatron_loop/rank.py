@@ -45,7 +45,7 @@ from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.errors import Dismissed, GuestUnfit, Paused, is_lost_peer
 from everstep.trainer.megatron_loop.guest import GuestRank
 from everstep.trainer.megatron_loop.guest_exchange import GuestCheck, GuestExchange
-from everstep.trainer.megatron_loop.guest_rendezvous import Meeting
+from everstep.trainer.megatron_loop.guest_rendezvous import GuestRendezvous
 from everstep.trainer.megatron_loop.reruns import Reruns
 from everstep.trainer.megatron_loop.signals import outlive_managers_signals
 from everstep.trainer.megatron_loop.snapshots import WeightsNotFinite
@@ -107,7 +107,7 @@ def _run_whole(assignment: Assignment, link: AgentLink, watch: Watch) -> None:
     if assignment.world_size != assignment.config.parallel.devices or assignment.plan.guests:
         replicas = worlds.share_the_batch(assignment)
         if assignment.plan.guests:
-            meeting = Meeting(worlds.store_of_megatron(assignment), assignment)
+            meeting = GuestRendezvous(worlds.store_of_megatron(assignment), assignment)
             guests = GuestExchange(assignment, link, meeting, replicas)
     # Megatron measures --exit-duration-in-mins by the wall clock.
     job_started = time.time() - (spec.clock.now() - spec.started_at)  # noqa: TID251
@@ -135,7 +135,7 @@ def _run_whole(assignment: Assignment, link: AgentLink, watch: Watch) -> None:
 def _run_guest(assignment: Assignment, link: AgentLink, watch: Watch) -> None:
     # The store of the guest's world lives as long as this name.
     _store = worlds.join(assignment)
-    meeting = Meeting(worlds.store_of_megatron(assignment), assignment)
+    meeting = GuestRendezvous(worlds.store_of_megatron(assignment), assignment)
     guest = GuestRank(assignment, link, watch, meeting, worlds.share_the_batch(assignment))
     watch.install()
     link.start(watch.receive)

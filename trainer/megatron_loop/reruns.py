@@ -2,7 +2,7 @@
 
 The ranks report an anomaly, and wait to be ended. The controller starts new ones from the snapshot
 before the step, with other GPUs in the place of the suspects if there are any, and tells them of
-the step as the plan's `doubt`. What Megatron's checks find then settles it (`verdict`).
+the step as the plan's `pending_rerun`. What Megatron's checks find then settles it (`verdict`).
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn
 
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.messages import Anomaly
-from everstep.elastic.protocol.plan import Doubt
+from everstep.elastic.protocol.plan import PendingRerun
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.worker.link import AgentLink
 from everstep.health.heartbeat import Activity
@@ -38,37 +38,40 @@ class Verdict(NamedTuple):
 
 
 def verdict(
-    finding: Finding, rejecting: tuple[Member, ...], doubt: Doubt | None, knows_history: bool
+    finding: Finding,
+    rejecting: tuple[Member, ...],
+    pending_rerun: PendingRerun | None,
+    knows_history: bool,
 ) -> Verdict | None:
     """What follows from the `finding` of a step, whose result the `rejecting` ranks refused.
 
-    `doubt` is that of the plan, if it is about this step. `knows_history`: the checks for large
-    values remember the steps before. None: all is well.
+    `pending_rerun` is that of the plan, if it is about this step. `knows_history`: the checks for
+    large values remember the steps before. None: all is well.
     """
     undecided, halt = Diagnosis.UNDECIDED, Remedy.HALT
     if finding is Finding.TOLERATED:
         return Verdict(undecided, Remedy.CONTINUE, (), "the check is not fatal")
     if finding is Finding.PASSED:
-        if doubt is None or not doubt.suspects:
+        if pending_rerun is None or not pending_rerun.suspects:
             return None
-        if not knows_history and doubt.kind not in _NOT_FINITE:
+        if not knows_history and pending_rerun.kind not in _NOT_FINITE:
             reason = "it cannot be checked again, as no snapshot had the values of earlier steps"
             return Verdict(undecided, Remedy.CONTINUE, (), reason)
-        if doubt.has_moved:
+        if pending_rerun.has_moved:
             reason = "the result was wrong twice on the same GPUs, and right on others"
-            return Verdict(Diagnosis.PERSISTENT, Remedy.FENCE, doubt.suspects, reason)
+            return Verdict(Diagnosis.PERSISTENT, Remedy.FENCE, pending_rerun.suspects, reason)
         reason = "the result was wrong twice, and right in new processes on the same GPUs"
-        return Verdict(Diagnosis.TRANSIENT, Remedy.CONTINUE, doubt.suspects, reason)
-    if doubt is not None and doubt.has_moved:
+        return Verdict(Diagnosis.TRANSIENT, Remedy.CONTINUE, pending_rerun.suspects, reason)
+    if pending_rerun is not None and pending_rerun.has_moved:
         reason = "so it was on other GPUs; look at the data and the learning rate"
         return Verdict(Diagnosis.CORRECT, halt, (), reason)
     if finding is Finding.TRANSIENT:
-        if doubt is not None:
+        if pending_rerun is not None:
             reason = "so it was before the restart, with other values; look at the data"
             return Verdict(Diagnosis.CORRECT, halt, (), reason)
         reason = "the rerun in place gave another result, so the step is taken again"
         return Verdict(Diagnosis.TRANSIENT, Remedy.REDO, rejecting, reason)
-    if doubt is not None and doubt.suspects:
+    if pending_rerun is not None and pending_rerun.suspects:
         reason = "it repeats, and there are no other GPUs to try; add a spare, and start again"
         return Verdict(undecided, halt, rejecting, reason)
     reason = "the rerun in place gave the same result, so other GPUs are to take the step"
@@ -83,24 +86,26 @@ class Reruns:
         plan = assignment.plan
         self._has_snapshot = assignment.snapshots.restore is not None
         is_recovery = self._has_snapshot or plan.checkpoint is not None
-        RerunMachine(self, is_recovery, plan.doubt.step if plan.doubt else None)
+        RerunMachine(self, is_recovery, plan.pending_rerun.step if plan.pending_rerun else None)
 
     def step_checked(self, checked: Checked) -> None:
         """Report what was wrong. If Megatron would exit, this does not return."""
         assignment, (step, finding, _) = self._assignment, checked
         plan = assignment.plan
-        doubt = plan.doubt if plan.doubt and plan.doubt.step == step else None
-        if finding is Finding.PASSED and doubt is None:
+        pending_rerun = (
+            plan.pending_rerun if plan.pending_rerun and plan.pending_rerun.step == step else None
+        )
+        if finding is Finding.PASSED and pending_rerun is None:
             return
         ends = finding in (Finding.TRANSIENT, Finding.REPEATED)
         if ends:
             self._steps.commit_what_was_taken()
         ranks: dict[int, Member] = {}
-        if doubt is not None and finding is Finding.PASSED:
-            kind = doubt.kind
+        if pending_rerun is not None and finding is Finding.PASSED:
+            kind = pending_rerun.kind
         else:
             kind, ranks = self._agree(checked)
-        found = verdict(finding, tuple(ranks.values()), doubt, self._has_snapshot)
+        found = verdict(finding, tuple(ranks.values()), pending_rerun, self._has_snapshot)
         if found is not None and assignment.speaks_for_all:
             named = [f"rank {rank} ({member.device})" for rank, member in ranks.items()]
             more = [f"{len(named) - MOST_RANKS_NAMED} more"] * (len(named) > MOST_RANKS_NAMED)

@@ -71,7 +71,7 @@ class Memory(Protocol):
     def memory(self, slot: int, size: int) -> mmap.mmap:
         """The bytes of a slot."""
 
-    def seal(self, slot: int, step: int, index: bytes) -> None:
+    def finalize(self, slot: int, step: int, index: bytes) -> None:
         """Returns when the share is on two nodes."""
 
     def release(self, committed: int) -> None:
@@ -251,7 +251,7 @@ class Snapshots:
             unreported,
             small.owes_checkpoint,
         )
-        self._memory.seal(slot, step, msgspec.msgpack.encode(index))
+        self._memory.finalize(slot, step, msgspec.msgpack.encode(index))
 
 
 def _encoded(values: dict[str, Any], tensors: dict[str, Tensor], *, read_back: bool) -> bytes:

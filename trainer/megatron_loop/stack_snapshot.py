@@ -19,7 +19,7 @@ import torch
 from torch.distributed import distributed_c10d
 
 from everstep.elastic.worker.stack_snapshot import FRAMES, training_frames
-from everstep.health.hangs import Whereabouts
+from everstep.health.hangs import StackSnapshot
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 from everstep.trainer.megatron_loop.assignment import Assignment
 
@@ -43,15 +43,16 @@ _RARE: Final = re.compile(
 """What few steps do, and may take minutes."""
 
 
-def identity_of(assignment: Assignment) -> Whereabouts:
+def identity_of(assignment: Assignment) -> StackSnapshot:
     """Whereabouts that say only which rank this is."""
     guest = assignment.guest.replicas[0] if assignment.guest else None
     device = assignment.spec.member.device
-    return Whereabouts(device, rank=assignment.rank, is_waiting=True, guest=guest)
+    return StackSnapshot(device, rank=assignment.rank, is_waiting=True, guest=guest)
 
 
 class Locator:
-    """Looks at the training thread of this rank. Only the heartbeat thread calls `whereabouts`."""
+    """Looks at the training thread of this rank. Only the heartbeat thread calls
+    `stack_snapshot`."""
 
     def __init__(self, assignment: Assignment) -> None:
         self._assignment, self._identity = assignment, identity_of(assignment)
@@ -63,9 +64,9 @@ class Locator:
         around(torch.cuda.CUDAGraph, "capture_begin", self._begin_capture)
         around(torch.cuda.CUDAGraph, "capture_end", self._end_capture)
 
-    def whereabouts(
+    def stack_snapshot(
         self, step: int, *, is_rare: bool, is_reading: bool, has_lasted: bool
-    ) -> Whereabouts:
+    ) -> StackSnapshot:
         """The GPU and the process groups are asked only once the wait `has_lasted`. A rank that
         `is_reading` data waits for no other."""
         frames = [each for each in training_frames() if not _PYTHON.match(each)]

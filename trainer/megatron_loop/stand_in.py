@@ -11,6 +11,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
+from msgspec import structs
+
 from everstep.health.heartbeat import Heartbeat
 
 LEAST_CPU_SHARE: Final = 0.1
@@ -37,13 +39,13 @@ class StandIn:
         if self._heard is None or not is_busy:
             return None
         last, heard_at = self._heard
-        if now - heard_at < 1.5 * self._interval or last.whereabouts is None:
+        if now - heard_at < 1.5 * self._interval or last.stack_snapshot is None:
             return None
         # A guest may have taken up a step since.
-        where = replace(last.whereabouts, stack=(PLACE,), begun={}, awaits_step=False)
-        return replace(
+        where = replace(last.stack_snapshot, stack=(PLACE,), begun={}, awaits_step=False)
+        return structs.replace(
             last,
             waiting_seconds=(last.waiting_seconds or 0.0) + now - heard_at,
             finished=(),
-            whereabouts=replace(where, is_waiting=True),
+            stack_snapshot=replace(where, is_waiting=True),
         )

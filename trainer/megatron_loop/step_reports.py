@@ -16,7 +16,7 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor
 
-from everstep.elastic.protocol.messages import StepDone, StepFigures
+from everstep.elastic.protocol.messages import StepDone, StepMetrics
 from everstep.elastic.worker.link import AgentLink
 from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.loop import Logged
@@ -36,7 +36,7 @@ class StepReports:
     def __init__(self, assignment: Assignment, link: AgentLink) -> None:
         self._assignment, self._link = assignment, link
         self._waiting: dict[int, Future[StepDone]] = {}
-        self._figures: dict[int, StepFigures] = {}
+        self._figures: dict[int, StepMetrics] = {}
         self._announced = -1
         self._device, self.peak_memory = torch.device("cuda", assignment.gpu), 0
         self._valid_loss: Tensor | None = None
@@ -119,7 +119,7 @@ class StepReports:
 
     def hear(self, news: bytes) -> None:
         """Take what the last rank sent with its ballot."""
-        self._figures |= msgspec.msgpack.decode(news, type=dict[int, StepFigures])
+        self._figures |= msgspec.msgpack.decode(news, type=dict[int, StepMetrics])
 
     def wait_for_gpu(self) -> None:
         """Wait until the background thread leaves the GPU alone."""
@@ -143,7 +143,7 @@ class StepReports:
 
 def _figures(
     logged: Logged, tensors: dict[str, Tensor], gpus: int, peak: float | None
-) -> StepFigures:
+) -> StepMetrics:
     """The loss is the first value that the script's loss function reports."""
     values = {name: float(tensor) for name, tensor in tensors.items() if tensor.numel() == 1}
     norm = values.pop(GRAD_NORM, 0.0)
@@ -151,7 +151,7 @@ def _figures(
         norm = logged.grad_norm
     valid_loss = values.pop(VALID_LOSS, None)
     losses, samples = list(values.items()), logged.samples
-    return StepFigures(
+    return StepMetrics(
         loss=losses[0][1] if losses else math.nan,
         grad_norm=math.nan if logged.is_skipped else norm,
         tokens=logged.tokens,

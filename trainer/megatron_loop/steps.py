@@ -19,11 +19,11 @@ from torch import Tensor
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.protocol.messages import (
+    Finalized,
     Quiesce,
     RecoveryPhase,
     SaveRequested,
     ScriptEnded,
-    Sealed,
     SnapshotInterval,
 )
 from everstep.elastic.protocol.updates import TRIAL_STEPS
@@ -94,9 +94,9 @@ class Steps:
         self._save_request, self._wants_pause = assignment.save_request, False
         self._saved = assignment.plan.checkpoint.step if assignment.plan.checkpoint else -1
         """The newest step of which a checkpoint was begun."""
-        self._unsealed: list[int] = []
+        self._unfinalized: list[int] = []
         self._owes_checkpoint = False
-        self._sealing = ThreadPoolExecutor(1, "checkpoint-reports")
+        self._finalizing = ThreadPoolExecutor(1, "checkpoint-reports")
         if assignment.snapshots.restore is not None:
             self._loop.load_nothing()
         elif assignment.plan.checkpoint is not None:
@@ -151,7 +151,7 @@ class Steps:
             assignment.world_size,
         )
         # What a step has logged is on the disk before its snapshot counts.
-        around(memory, "seal", self._loggers.once_written)
+        around(memory, "finalize", self._loggers.once_written)
         self._snapshots = Snapshots(
             self._state.optimizer, memory, are_on=not self._why_no_snapshots
         )
@@ -222,7 +222,7 @@ class Steps:
             yield
         self._reports.add_save(self._assignment.spec.clock.now() - began)
         self._saved = step
-        self._unsealed.append(step)
+        self._unfinalized.append(step)
 
     def step_ends(self, step: int, is_last: bool) -> bool:
         """Act on the last vote, cast the next ballot, and take a snapshot."""
@@ -238,8 +238,8 @@ class Steps:
             return not is_last
         if PAUSE in agreed:
             self._loop.finish_saving()
-        if self._unsealed and not self._loop.is_saving:
-            self._seal()
+        if self._unfinalized and not self._loop.is_saving:
+            self._finalize()
         if PAUSE in agreed:
             self.commit_now()
             self.leave(pauses=True)
@@ -269,7 +269,7 @@ class Steps:
         assert self._snapshots is not None
         state, slot = self._state, self._commits.take_slot(self._done)
         if slot is not None and self._snapshots.are_on:
-            owes = self._owes_checkpoint or bool(self._unsealed)
+            owes = self._owes_checkpoint or bool(self._unfinalized)
             tensors = state.tensors()
             small = Small(state.position, tensors, state.values(), self._reports.unreported, owes)
             self._snapshots.take(self._done, slot, small)
@@ -338,13 +338,13 @@ class Steps:
 
     # Checkpoints, and the end.
 
-    def _seal(self) -> None:
+    def _finalize(self) -> None:
         """The checkpoints that were begun are complete, which commits their steps too."""
-        self._share_figures(f"checkpoint {self._unsealed[-1]} after vote {self._votes_cast}")
-        self._report(self._unsealed[-1], is_saved=True)
-        for step in self._unsealed if self._assignment.rank == 0 else ():
-            self._sealing.submit(self._report_checkpoint, step)
-        self._unsealed = []
+        self._share_figures(f"checkpoint {self._unfinalized[-1]} after vote {self._votes_cast}")
+        self._report(self._unfinalized[-1], is_saved=True)
+        for step in self._unfinalized if self._assignment.rank == 0 else ():
+            self._finalizing.submit(self._report_checkpoint, step)
+        self._unfinalized = []
 
     def _share_figures(self, name: str) -> None:
         self._reports.hear(self.votes.cast(name, news=self._reports.news()).result().news)
@@ -356,7 +356,7 @@ class Steps:
             for folder, _, names in os.walk(Path(save, f"iter_{step + 1:07}")):
                 size += sum(Path(folder, name).stat().st_size for name in names)
         self._link.send(
-            Sealed(CheckpointId(step, assignment.plan.generation), assignment.spec.member, size)
+            Finalized(CheckpointId(step, assignment.plan.generation), assignment.spec.member, size)
         )
         with suppress(OSError):
             files.remove_up_to(save, step)
@@ -369,9 +369,9 @@ class Steps:
         # Without --save nothing holds the last step, so no guest may fail it once it is reported.
         self._guests.dismiss(pauses=False)
         self._share_figures("end")
-        self._report(self._done, is_saved=self._done in self._unsealed)
-        if self._unsealed:
-            self._seal()
+        self._report(self._done, is_saved=self._done in self._unfinalized)
+        if self._unfinalized:
+            self._finalize()
         # The first report ends all ranks, and rank 0 may still be removing older snapshots.
         self.leave()
         if assignment.speaks_for_all:
@@ -384,7 +384,7 @@ class Steps:
 
     def leave(self, *, pauses: bool = False) -> None:
         """Wait until no rank needs this one any more. All ranks call it."""
-        self._sealing.shutdown()
+        self._finalizing.shutdown()
         self._guests.dismiss(pauses=pauses)
         # The store ends with rank 0, which may be gone as soon as all have voted.
         with suppress(RuntimeError):

@@ -31,6 +31,7 @@ from everstep.elastic.protocol.messages import (
     Adopt,
     AgentMessage,
     FaultFired,
+    FaultFiredNotice,
     HealRequested,
     NewFault,
     PhaseDone,
@@ -40,7 +41,6 @@ from everstep.elastic.protocol.messages import (
     RecoveryPhase,
     SaveRequested,
     Stop,
-    Struck,
     WorkerHeartbeat,
     WorkerMessage,
 )
@@ -150,7 +150,7 @@ class Supervisor:
                 return True
             case SaveRequested():
                 self._save_request = message
-            case Struck(struck):
+            case FaultFiredNotice(struck):
                 self._faults = without_struck(self._faults, [struck])
             case HealRequested(healed):
                 self._lasting_faults = tuple(f for f in self._lasting_faults if f.id != healed)

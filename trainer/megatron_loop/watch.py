@@ -2,7 +2,7 @@
 
 everstep does not see when Megatron waits for other ranks. So a rank reports all its time as a wait,
 and no agent kills it for taking too long. If all ranks wait for longer than they have learned to,
-the controller names the culprit from their `whereabouts`. Each microbatch that is read counts as
+the controller names the culprit from their `stack_snapshot`. Each microbatch that is read counts as
 progress. Only the wait for the data loader is a rank's own, with health.data_timeout_seconds.
 
 The ranks of a guest are watched in the same way. They have no deadline while they await a step.
@@ -20,18 +20,19 @@ from functools import partial
 from typing import Any, Final
 
 import torch
+from msgspec import structs
 from torch import nn
 
 from everstep.elastic.faults.schema import FaultPhase
 from everstep.elastic.worker.heartbeat import HeartbeatSender
 from everstep.elastic.worker.link import AgentLink, Received
-from everstep.health.hangs import Whereabouts
+from everstep.health.hangs import StackSnapshot
 from everstep.health.heartbeat import Activity, ActivityLog, Heartbeat
 from everstep.trainer.megatron_loop.adapter import data_waits
 from everstep.trainer.megatron_loop.adapter.attention import around_core_attention
 from everstep.trainer.megatron_loop.adapter.fault_points import FaultPoints
 from everstep.trainer.megatron_loop.assignment import Assignment
-from everstep.trainer.megatron_loop.faults import Strikes
+from everstep.trainer.megatron_loop.faults import RankFaults
 from everstep.trainer.megatron_loop.host_copies import current_stream
 from everstep.trainer.megatron_loop.own_time import OwnTime
 from everstep.trainer.megatron_loop.stack_snapshot import Locator, identity_of
@@ -87,11 +88,11 @@ class RankLog(ActivityLog):
     def heartbeat(self, now: float) -> Heartbeat:
         """The heartbeat to send now. It names the rank, in case it is the last one."""
         since = self.reads_since
-        beat = replace(super().heartbeat(now), whereabouts=self._named)
+        beat = structs.replace(super().heartbeat(now), stack_snapshot=self._named)
         if since is None:
             return beat
         reading = replace(beat.current, activity=Activity.DATA, own_seconds=max(0.0, now - since))
-        return replace(beat, current=reading, waiting_seconds=None)
+        return structs.replace(beat, current=reading, waiting_seconds=None)
 
 
 class Watch:
@@ -100,7 +101,7 @@ class Watch:
     def __init__(self, assignment: Assignment, link: AgentLink) -> None:
         os.environ.update(ENVIRONMENT)
         self._assignment, spec = assignment, assignment.spec
-        self._strikes, self._own_time = Strikes(assignment, link), OwnTime()
+        self._strikes, self._own_time = RankFaults(assignment, link), OwnTime()
         self._profiler = Profiler(spec, link, has_gpu=True)
         self._log, self._locator = RankLog(assignment), Locator(assignment)
         self.step = self._next_step = assignment.plan.resume_step
@@ -176,14 +177,14 @@ class Watch:
     def _is_cold(self) -> bool:
         return self._steps_begun <= COLD_STEPS
 
-    def _locate(self) -> Whereabouts:
+    def _locate(self) -> StackSnapshot:
         """In the heartbeat thread. No save predicts the next: a file system has its bad minutes."""
         health, is_saving = self._assignment.spec.health, self._activity is Activity.SAVING
         is_unlearned = is_saving or self._is_cold
         least = health.progress_initial_seconds if is_unlearned else health.progress_floor_seconds
         awaits_step = self._activity is Activity.AWAITING_STEP
         has_lasted = not awaits_step and time.monotonic() - self._log.waits_since > least / 2
-        found = self._locator.whereabouts(
+        found = self._locator.stack_snapshot(
             self.step,
             is_rare=is_saving,
             is_reading=self._log.reads_since is not None,

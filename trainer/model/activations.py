@@ -14,13 +14,13 @@ from math import prod
 
 from everstep.ntp.layout.atoms import EXPERT, EXPERT_BLOCK, KV_GROUP, QUERY_HEAD, VOCAB_ROW
 from everstep.ntp.layout.micro_batches import in_flight, micro_batch_sizes
-from everstep.ntp.layout.model_metadata import EMBEDDING, Description
+from everstep.ntp.layout.model_metadata import EMBEDDING, ModelMetadata
 from everstep.ntp.layout.stages import stage_chunks, stage_specs
 from everstep.trainer.config.run import RunConfig
 
 
 def activation_bytes(
-    config: RunConfig, model: Description, pipeline_stage: int, degree: int, samples: int
+    config: RunConfig, model: ModelMetadata, pipeline_stage: int, degree: int, samples: int
 ) -> int:
     """The peak on the fullest GPU of a pipeline stage, in a replica at TP `degree` that computes so
     many `samples` of a step. `model` is in the atoms that slots own."""

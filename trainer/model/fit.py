@@ -8,25 +8,25 @@ from importlib.metadata import version
 from math import gcd, inf
 
 from everstep.ntp.layout.atoms import EXPERT, Update
-from everstep.ntp.layout.model_metadata import Description, ModelRefused, is_named
+from everstep.ntp.layout.model_metadata import ModelMetadata, ModelRefused, is_named
 from everstep.ntp.reshard.senders import atom_name
 from everstep.trainer.config.hf import too_long
 from everstep.trainer.config.run import USUALLY_UNDECAYED, RunConfig
 from everstep.trainer.config.stages import stages_of
 from everstep.trainer.data.samples import has_conversations
-from everstep.trainer.model.metadata import described, expert_blocks
+from everstep.trainer.model.metadata import expert_blocks, model_metadata
 
 
-def fitting(config: RunConfig, *, checked: bool = False) -> Description:
-    """As `described`; also raises ModelRefused, with a line for each problem, if it does not
+def fitting(config: RunConfig, *, checked: bool = False) -> ModelMetadata:
+    """As `model_metadata`; also raises ModelRefused, with a line for each problem, if it does not
     fit."""
-    model = described(config, checked=checked)
-    if problems := list(misfits(config, model)):
+    model = model_metadata(config, checked=checked)
+    if problems := list(validation_errors(config, model)):
         raise ModelRefused("\n".join(problems))
     return model
 
 
-def misfits(config: RunConfig, model: Description) -> Iterator[str]:
+def validation_errors(config: RunConfig, model: ModelMetadata) -> Iterator[str]:
     """The problems, each with its remedy."""
     parallel, shapes = config.parallel, {spec.name: spec.shape for spec in model.tensors}
     if parallel.split_kv_groups and model.pieces == 1:
@@ -34,7 +34,7 @@ def misfits(config: RunConfig, model: Description) -> Iterator[str]:
             "parallel.split_kv_groups: this model's KV groups cannot be cut, which takes plain "
             "attention whose heads in a group share a divisor with its rows; set it to false"
         )
-    yield from _team_misfits(config, model)
+    yield from _ep_group_errors(config, model)
     finest = model.by_heads()
     is_cut = parallel.shares_experts or parallel.expert_atoms
     for axis, fields in finest.fields.items():
@@ -54,7 +54,7 @@ def misfits(config: RunConfig, model: Description) -> Iterator[str]:
     table, length = shapes.get("embedding.position_embeddings.weight"), config.train.seq_length
     if table and table[0] < length:
         yield f"train.seq_length: {length}, but the model has {table[0]} positions; set it to that"
-    yield from _stage_misfits(config, model, table[0] if table else None)
+    yield from _stage_errors(config, model, table[0] if table else None)
     if model.other_mixers and (config.train.document_masking or has_conversations(config)):
         setting, remedy = "data", "train it on plain documents, and not on chat data"
         if config.train.document_masking:
@@ -68,7 +68,7 @@ def misfits(config: RunConfig, model: Description) -> Iterator[str]:
             "parallel.sequence_parallel: set it to true. Without it, which gradients are partial "
             f"is found by running the model on a CPU, and that failed:\n{model.not_run}"
         )
-    yield from _engine_misfits(config, model)
+    yield from _engine_errors(config, model)
     undecayed = sorted(set(config.train.no_weight_decay) - set(USUALLY_UNDECAYED))
     named = [("parameter_groups", each.parameters) for each in config.train.parameter_groups]
     named += [("freeze", (each,)) for each in config.train.freeze]
@@ -85,7 +85,7 @@ def misfits(config: RunConfig, model: Description) -> Iterator[str]:
         )
 
 
-def _stage_misfits(config: RunConfig, model: Description, table: int | None) -> Iterator[str]:
+def _stage_errors(config: RunConfig, model: ModelMetadata, table: int | None) -> Iterator[str]:
     """Those of the later training stages. `table`: the rows of a learned table of positions."""
     fields, hf_config = model.settings | config.model.megatron, config.model.hf_config
     kind = str(fields.get("position_embedding_type", "rope"))
@@ -109,7 +109,7 @@ def _stage_misfits(config: RunConfig, model: Description, table: int | None) -> 
             yield f"{where}: seq_length is {length}, but {why}"
 
 
-def _team_misfits(config: RunConfig, model: Description) -> Iterator[str]:
+def _ep_group_errors(config: RunConfig, model: ModelMetadata) -> Iterator[str]:
     parallel, experts, most = config.parallel, model.counts.experts, model.most_blocks
     slots, blocks = max(parallel.expert, parallel.tensor), expert_blocks(config)
     if not experts:
@@ -136,7 +136,7 @@ def _team_misfits(config: RunConfig, model: Description) -> Iterator[str]:
         )
 
 
-def _engine_misfits(config: RunConfig, model: Description) -> Iterator[str]:
+def _engine_errors(config: RunConfig, model: ModelMetadata) -> Iterator[str]:
     fields, has_engine = (
         model.settings | config.model.megatron,
         config.model.transformer_impl == "transformer_engine",

@@ -15,7 +15,7 @@ from everstep.trainer.script import snapshot
 Result = TypeVar("Result")
 
 
-def apart(function: str, question: bytes, kind: type[Result], doing: str) -> Result:
+def run_in_subprocess(function: str, question: bytes, kind: type[Result], doing: str) -> Result:
     """What ``module:function`` returns for `question`. Raises ModelRefused for all that it
     raises."""
     refusal, result = msgspec.json.decode(_ask(function, question, doing))

@@ -22,7 +22,7 @@ from everstep.elastic.planning.pace import paces
 from everstep.elastic.protocol.data_order import merged
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import EXPERT, EXPERT_BLOCK, AtomCounts, atom_elements_by_axis
-from everstep.ntp.layout.expert_parallel import Teams
+from everstep.ntp.layout.expert_parallel import EpGroups
 from everstep.ntp.layout.padding import Sizes
 from everstep.ntp.layout.ranges import Range
 from everstep.ntp.layout.stages import stage_chunks, stage_specs, stage_work
@@ -85,10 +85,10 @@ def job_shape(config: RunConfig) -> JobShape:
             part_bytes=element_bytes(config).moved,
             expert_bytes=element_bytes(config).expert,
             frozen_bytes=element_bytes(config).frozen,
-            packs_teams=config.cluster.placement == "packed",
+            packs_ep_groups=config.cluster.placement == "packed",
         ),
     )
-    return _with_teams(shape, config) if parallel.team > 1 else shape
+    return _with_ep_groups(shape, config) if parallel.ep_group > 1 else shape
 
 
 def _replica_range(config: RunConfig) -> ReplicaRange:
@@ -189,7 +189,7 @@ def _megatron_model(config: RunConfig) -> MegatronModel | None:
     )
 
 
-def _with_teams(shape: JobShape, config: RunConfig) -> JobShape:
+def _with_ep_groups(shape: JobShape, config: RunConfig) -> JobShape:
     parallel, atoms = config.parallel, {axis: shape.counts.of(axis) for axis in shape.counts.axes}
     axis = EXPERT_BLOCK if EXPERT_BLOCK in atoms else EXPERT
     owned = atoms.pop(axis) if parallel.shares_experts else 0
@@ -197,9 +197,9 @@ def _with_teams(shape: JobShape, config: RunConfig) -> JobShape:
     _, *by_degree = paces(shape)
     speeds = (0, *(max(1, round(1000 * by_degree[-1] / pace)) for pace in by_degree))
     dense = tuple(stage for stage, sizes in enumerate(shape.sizes) if not sizes.of(axis))
-    teams = Teams(
+    ep_groups = EpGroups(
         parallel.most_replicas,
-        parallel.team,
+        parallel.ep_group,
         parallel.context,
         axis,
         owned,
@@ -207,13 +207,13 @@ def _with_teams(shape: JobShape, config: RunConfig) -> JobShape:
         speeds,
         dense,
     )
-    return with_mirrors_apart(replace(shape, teams=teams), cluster_devices(config))
+    return with_mirrors_apart(replace(shape, ep_groups=ep_groups), cluster_devices(config))
 
 
 def _mirrors(config: RunConfig) -> int:
     """Those of each expert."""
     parallel = config.parallel
-    is_alone = parallel.shares_experts and parallel.team == parallel.replicas
+    is_alone = parallel.shares_experts and parallel.ep_group == parallel.replicas
     return min(config.train.optimizer_mirrors, parallel.expert - 1) if is_alone else 0
 
 

@@ -19,13 +19,13 @@ from pathlib import Path
 import msgspec
 from xxhash import xxh3_64_hexdigest
 
-from everstep.ntp.layout.model_metadata import NOT_IN_FLOAT64, Description, ModelRefused
+from everstep.ntp.layout.model_metadata import NOT_IN_FLOAT64, ModelMetadata, ModelRefused
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.in_subprocess import apart
+from everstep.trainer.model.in_subprocess import run_in_subprocess
 from everstep.trainer.model.request import Request, request_of
 from everstep.trainer.script import snapshot
 
-EXAMINATION = "everstep.trainer.inspection.model"
+INSPECTION = "everstep.trainer.inspection.model"
 USUAL_BLOCKS = 4
 """With more, each token of an adopted expert travels to more slots, for little more balance."""
 
@@ -42,21 +42,21 @@ class Checked(msgspec.Struct, frozen=True):
 class Answer(msgspec.Struct, frozen=True):
     """What the process found. `files` are a provider's, with their digests."""
 
-    description: Description | None = None
+    description: ModelMetadata | None = None
     checked: Checked | None = None
     files: dict[str, str] = {}
     refusal: str | None = None
 
 
-def described(config: RunConfig, *, checked: bool = False) -> Description:
+def model_metadata(config: RunConfig, *, checked: bool = False) -> ModelMetadata:
     """The model of a job; measuring it takes seconds, once. `checked`: it has passed
     `trainer.inspection.check`. Raises ModelRefused."""
-    return description_of(request_of(config), checked).freezing(config.train.freeze)
+    return metadata_of(request_of(config), checked).freezing(config.train.freeze)
 
 
-def sharded(config: RunConfig) -> Description:
+def sharded(config: RunConfig) -> ModelMetadata:
     """The model in the atoms that slots own."""
-    model, parallel = described(config), config.parallel
+    model, parallel = model_metadata(config), config.parallel
     is_cut = parallel.split_kv_groups or model.counts.kv_groups < parallel.tensor
     return (model.by_heads() if is_cut else model).by_blocks(expert_blocks(config))
 
@@ -64,11 +64,11 @@ def sharded(config: RunConfig) -> Description:
 def expert_blocks(config: RunConfig) -> int:
     """The atoms of an expert."""
     parallel = config.parallel
-    usual = gcd(USUAL_BLOCKS, described(config).most_blocks) if parallel.shares_experts else 1
+    usual = gcd(USUAL_BLOCKS, model_metadata(config).most_blocks) if parallel.shares_experts else 1
     return parallel.expert_atoms or usual
 
 
-def description_of(request: Request, checked: bool = False) -> Description:
+def metadata_of(request: Request, checked: bool = False) -> ModelMetadata:
     """The same for any model."""
     description = _described(_encoded(request), checked).description
     assert description is not None
@@ -80,13 +80,13 @@ def provider_files(config: RunConfig, checked: bool) -> list[str]:
     return list(_described(_encoded(request_of(config)), checked).files)
 
 
-def examine(config: RunConfig, check: bool = True) -> Answer:
+def inspect_model(config: RunConfig, check: bool = True) -> Answer:
     """Measure and check the model anew."""
     _described.cache_clear()
     return _measured(_encoded(request_of(config)), check)
 
 
-def model_digest(model: Description) -> str:
+def model_digest(model: ModelMetadata) -> str:
     """The same wherever a model has the same tensors and settings."""
     same = replace(model, sums_shared_keys=False, not_run=None)
     return xxh3_64_hexdigest(msgspec.json.encode(same))
@@ -121,7 +121,9 @@ def _described(request: bytes, check: bool) -> Answer:
 def _measured(request: bytes, check: bool) -> Answer:
     function, doing = ("checked", "checking") if check else ("measured", "measuring")
     try:
-        answer = apart(f"{EXAMINATION}:{function}", request, Answer, f"{doing} the model")
+        answer = run_in_subprocess(
+            f"{INSPECTION}:{function}", request, Answer, f"{doing} the model"
+        )
     except ModelRefused as error:
         answer = Answer(refusal=str(error))
     for entry in _entries(request):

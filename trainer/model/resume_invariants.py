@@ -18,7 +18,7 @@ from everstep.elastic.run_files.earlier_run import STAGES
 from everstep.trainer.config.changes import STAGED, staged_settings
 from everstep.trainer.config.model import is_for_speed
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.metadata import described, model_digest
+from everstep.trainer.model.metadata import model_digest, model_metadata
 from everstep.trainer.model.revisions import (
     REVISION,
     has_fixed_microbatches,
@@ -72,7 +72,7 @@ _DROPOUT = ("model.hidden_dropout", "model.attention_dropout")
 _LOSS_SCALE = ("initial_loss_scale", "min_loss_scale", "loss_scale_window", "hysteresis")
 
 
-def mathematics(config: RunConfig, corpus: str) -> dict[str, Value]:
+def resume_invariants(config: RunConfig, corpus: str) -> dict[str, Value]:
     """The settings that change the mathematics, by their dotted names, with defaults resolved.
 
     `corpus` is the fingerprint of the data (`trainer.data.corpus`), which may lie anywhere; it is
@@ -90,7 +90,7 @@ def mathematics(config: RunConfig, corpus: str) -> dict[str, Value]:
         "vocab_size": config.vocabulary,
     }
     if not model.is_plain:
-        measured = described(config)
+        measured = model_metadata(config)
         fields = {
             name: str(each) for name, each in model.megatron.items() if not is_for_speed(name)
         }
@@ -127,10 +127,10 @@ def softmax_rows(settings: Mapping[str, Any]) -> int:
 
 
 def stored_settings(config: RunConfig, corpus: str, sources: Mapping[str, str]) -> dict[str, Any]:
-    """What the journal and checkpoints store: the `mathematics`, and the record of the stages
+    """What the journal and checkpoints store: the `resume_invariants`, and the record of the stages
     (`trainer.model.stage_record`), whose data have the fingerprints `sources`."""
     record = {"trained": staged_settings(config), "sources": dict(sources)}
-    return {**mathematics(config, corpus), STAGES: record}
+    return {**resume_invariants(config, corpus), STAGES: record}
 
 
 def changes(

@@ -12,7 +12,7 @@ from math import ceil
 from typing import Any, Final
 
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.metadata import described
+from everstep.trainer.model.metadata import model_metadata
 
 REVISION: Final = "train.revision"
 _LENGTHS: Final = {"warmup_steps", "decay_steps", "lr_wsd_decay_steps"}
@@ -58,7 +58,7 @@ def has_fixed_microbatches(config: RunConfig) -> bool:
     train = config.train
     if train.fixed_microbatches is not None or train.revision == 1 or config.model.is_plain:
         return bool(train.fixed_microbatches)
-    fields = described(config).settings
+    fields = model_metadata(config).settings
     # Only a script masks tokens, and so gives the multi-token loss a weight for each microbatch.
     weighs = "mtp_num_layers" in fields and "mtp_normalize_loss_by_main_tokens" not in fields
     return "aux_loss" in _balancing(fields) or bool(weighs and config.script.path)

@@ -33,8 +33,8 @@ from enum import Enum, StrEnum, auto
 
 from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
-from everstep.elastic.protocol.plan import Doubt
-from everstep.trainer.rerun.results import ShareResult, StepResult, arbitrate
+from everstep.elastic.protocol.plan import PendingRerun
+from everstep.trainer.rerun.results import LocalBatchResult, StepResult, arbitrate
 
 MOST_RERUNS = 3
 """Runs in place, each with a new result that is not believed either, before others repeat it."""
@@ -119,9 +119,9 @@ class Ruling:
 class RerunMachine:
     """Decides on the steps of one generation, in which there are so many `replicas`.
 
-    `doubt` is what an earlier generation left open. `patience`: finite spikes in a row before a
-    rollback. `rounding`: the relative difference that two layouts make; 0 if all replicas have the
-    same one.
+    `pending_rerun` is what an earlier generation left open. `patience`: finite spikes in a row
+    before a rollback. `rounding`: the relative difference that two layouts make; 0 if all replicas
+    have the same one.
     """
 
     def __init__(
@@ -130,7 +130,7 @@ class RerunMachine:
         replicas: int,
         patience: int = 1,
         rounding: float = 0.0,
-        doubt: Doubt | None = None,
+        pending_rerun: PendingRerun | None = None,
     ) -> None:
         self.mode = RerunMode(settings.mode)
         self.difference: float | None = None
@@ -139,9 +139,11 @@ class RerunMachine:
         self._patience = patience
         self._in_place_tolerance = settings.tolerance or 0.0
         self._tolerance = max(self._in_place_tolerance, rounding)
-        self._doubt = doubt
+        self._pending_rerun = pending_rerun
         # The step for which the job ended before.
-        self._left_at = doubt.step if doubt is not None and doubt.has_resumed else None
+        self._left_at = (
+            pending_rerun.step if pending_rerun is not None and pending_rerun.has_resumed else None
+        )
         self._step = 0
         self.forget()
 
@@ -161,9 +163,9 @@ class RerunMachine:
         match self.state:
             case RerunState.NOT_RUNNING_YET:
                 self.state = RerunState.INITIAL_RUN
-                if self._doubt is None or self._doubt.step != step:
+                if self._pending_rerun is None or self._pending_rerun.step != step:
                     return
-                if self._doubt.has_moved:
+                if self._pending_rerun.has_moved:
                     self.state = RerunState.RERUNNING_FROM_CHECKPOINT
                 elif self._replicas == 1:
                     self.state = RerunState.RERUNNING_AGAIN_FROM_CHECKPOINT
@@ -194,12 +196,14 @@ class RerunMachine:
                 return self._judge_again(result, anomaly)
             case (
                 RerunState.RERUNNING_FROM_CHECKPOINT | RerunState.RERUNNING_AGAIN_FROM_CHECKPOINT
-            ) if self._doubt is not None:
-                return self._settle(self._doubt, result, anomaly, in_a_row)
+            ) if self._pending_rerun is not None:
+                return self._settle(self._pending_rerun, result, anomaly, in_a_row)
             case _:
                 raise RerunStateError(f"a vote is held in state {self.state}")
 
-    def compare(self, own: Sequence[ShareResult], others: Sequence[ShareResult]) -> Ruling:
+    def compare(
+        self, own: Sequence[LocalBatchResult], others: Sequence[LocalBatchResult]
+    ) -> Ruling:
         """Each replica's result of its own share, and that of the replica after it."""
         if self.state is not RerunState.RERUNNING_FROM_CHECKPOINT:
             raise RerunStateError(f"replicas are compared in state {self.state}")
@@ -283,12 +287,16 @@ class RerunMachine:
         return self._end(Next.GIVE_UP, status, Diagnosis.PERSISTENT, Remedy.FENCE, reason, replica)
 
     def _settle(
-        self, doubt: Doubt, result: StepResult, anomaly: AnomalyKind | None, in_a_row: int
+        self,
+        pending_rerun: PendingRerun,
+        result: StepResult,
+        anomaly: AnomalyKind | None,
+        in_a_row: int,
     ) -> Ruling:
         """The step was run again behind a change of generation."""
-        self._doubt, self._holds_gradients = None, True
-        self._result, self._kind, self._in_a_row = result, anomaly or doubt.kind, in_a_row
-        if anomaly is not None and doubt.has_moved:
+        self._pending_rerun, self._holds_gradients = None, True
+        self._result, self._kind, self._in_a_row = result, anomaly or pending_rerun.kind, in_a_row
+        if anomaly is not None and pending_rerun.has_moved:
             status = RerunValidationStatus.SECOND_RERUN_REPRODUCIBLE
             reason = "other devices compute the same: the data or the model are the cause"
             return self._accept(Diagnosis.CORRECT, status, reason)
@@ -297,7 +305,7 @@ class RerunMachine:
             reason = "there are no other devices that could repeat the step"
             return self._accept(Diagnosis.UNDECIDED, status, reason)
         status = RerunValidationStatus.SECOND_RERUN_NOT_REPRODUCIBLE
-        if doubt.has_moved:
+        if pending_rerun.has_moved:
             reason = "in its place another device gives another result"
             return self._end(Next.COMMIT, status, Diagnosis.PERSISTENT, Remedy.FENCE, reason)
         reason = "the step was taken again, and gave another result"

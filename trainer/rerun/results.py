@@ -15,7 +15,7 @@ from everstep.trainer.rerun.spike import Bounds
 
 
 @dataclass(frozen=True, slots=True)
-class ShareResult:
+class LocalBatchResult:
     """What one replica computed of one share of the batch: the mean loss, and the norm of that
     loss's gradient in the tensors that are cut over slots."""
 
@@ -76,7 +76,7 @@ def relative_difference(first: float, second: float) -> float:
     return abs((first - second) / (first + second) * 2)
 
 
-def differ(first: ShareResult, second: ShareResult, tolerance: float) -> bool:
+def differ(first: LocalBatchResult, second: LocalBatchResult, tolerance: float) -> bool:
     """Whether two replicas computed different things of the same samples."""
     pairs = (first.loss, second.loss), (first.grad_norm, second.grad_norm)
     return any(relative_difference(*pair) > tolerance for pair in pairs)
@@ -92,7 +92,7 @@ class Verdict:
 
 
 def arbitrate(
-    own: Sequence[ShareResult], others: Sequence[ShareResult], tolerance: float
+    own: Sequence[LocalBatchResult], others: Sequence[LocalBatchResult], tolerance: float
 ) -> Verdict:
     """Decide which replica is wrong, as shown by the shares of all of them.
 
@@ -119,13 +119,13 @@ def arbitrate(
     return Verdict(worst > 0, wrong[0] if worst > 0 and len(wrong) == 1 else None)
 
 
-def _larger(first: ShareResult, second: ShareResult) -> int | None:
+def _larger(first: LocalBatchResult, second: LocalBatchResult) -> int | None:
     """Which of two results is too large, 0 or 1; None if neither is more so than the other."""
     ratio = _excess(first, second), _excess(second, first)
     return None if ratio[0] == ratio[1] else int(ratio[1] > ratio[0])
 
 
-def _excess(first: ShareResult, second: ShareResult) -> float:
+def _excess(first: LocalBatchResult, second: LocalBatchResult) -> float:
     """How many times as large as the second one the first is, in loss or norm; infinite where only
     the first is not finite."""
     pairs = (first.loss, second.loss), (first.grad_norm, second.grad_norm)

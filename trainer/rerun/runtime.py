@@ -23,7 +23,7 @@ from everstep.ntp.comm.process_groups import ProcessGroups
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.rerun.culprit import FirstWrong, find_culprit
 from everstep.trainer.rerun.machine import Finding, Next, RerunMachine, RerunState, Ruling
-from everstep.trainer.rerun.results import ShareResult, StepResult
+from everstep.trainer.rerun.results import LocalBatchResult, StepResult
 
 CLEARLY = 4
 """A difference names a GPU only if it is so many times the tolerance."""
@@ -59,12 +59,17 @@ class Reruns:
                 settings = settings.model_copy(update={"tolerance": min(rounding, MOST_TOLERANCE)})
         # Whether the run in flight is of a suspect step, and whether reruns repeat to the bit.
         self._is_suspect = self._are_exact = False
-        size = plan.team_size
-        teams = [[(e.replica % size, e.shards) for e in team] for team in plan.by_team.values()]
-        self.are_alike = all(each == teams[0] for each in teams)
+        size = plan.ep_group_size
+        ep_groups = [
+            [(e.replica % size, e.shards) for e in ep_group]
+            for ep_group in plan.by_ep_group.values()
+        ]
+        self.are_alike = all(each == ep_groups[0] for each in ep_groups)
         # NCCL's order of a sum depends on the group, and on where a number lies in its tensor.
         tolerance = 0.0 if self.are_alike and not groups.world.queues else rounding
-        self._machine = RerunMachine(settings, len(teams), patience, tolerance, plan.doubt)
+        self._machine = RerunMachine(
+            settings, len(ep_groups), patience, tolerance, plan.pending_rerun
+        )
         # The setting is chosen for loss and gradient norm, which average rounding errors out. A
         # single tensor can differ by more, so it is allowed at least the rounding of its dtype.
         self._trace_tolerance = max(settings.tolerance, rounding) if settings.tolerance else 0.0
@@ -73,7 +78,7 @@ class Reruns:
         self._groups, self._device, self._sums = groups, device, sums
         # Of the last run of the own share, of the run before it, and of that of another share.
         self._own = self._before = self._elsewhere = Trace()
-        self._shares: tuple[ShareResult, ...] = ()
+        self._shares: tuple[LocalBatchResult, ...] = ()
         self._step = 0
 
     @property
@@ -116,7 +121,7 @@ class Reruns:
         anomaly: AnomalyKind | None,
         *,
         in_a_row: int,
-        shares: tuple[ShareResult, ...],
+        shares: tuple[LocalBatchResult, ...],
         is_whole: bool,
     ) -> Ruling:
         """A vote was held. `shares` is what each replica computed of its own share, where that is
@@ -129,7 +134,7 @@ class Reruns:
             self._sums.is_thorough = True
         return ruling
 
-    def compare(self, computed: Sequence[ShareResult]) -> Ruling:
+    def compare(self, computed: Sequence[LocalBatchResult]) -> Ruling:
         """Each replica `computed` the share of the one before it, in the layout's order."""
         self._elsewhere = self._sums.trace()
         return self._machine.compare(self._shares, (*computed[1:], computed[0]))
@@ -140,34 +145,38 @@ class Reruns:
         All of its replica, if no more is known. Nobody where no device is at fault, or one was but
         once, and nothing tells which.
         """
-        doubt = self._plan.doubt
+        pending_rerun = self._plan.pending_rerun
         if finding.diagnosis is Diagnosis.TRANSIENT:
-            if doubt is not None and doubt.step == self._step:
+            if pending_rerun is not None and pending_rerun.step == self._step:
                 # The runs before were in an earlier generation, and their sums are gone.
-                return doubt.suspects if len(doubt.suspects) == 1 else ()
+                return pending_rerun.suspects if len(pending_rerun.suspects) == 1 else ()
             return self._culprit(*self._first_difference(self._before))
         if finding.diagnosis is Diagnosis.PERSISTENT and finding.replica is None:
-            return doubt.suspects if doubt is not None else ()
+            return pending_rerun.suspects if pending_rerun is not None else ()
         if finding.diagnosis is Diagnosis.UNDECIDED and finding.remedy is Remedy.REDO:
             all_of_them = tuple(member for _, member in self._plan.placement)
             return self._culprit(self._own.first_not_finite()) or all_of_them
         if finding.diagnosis is Diagnosis.UNDECIDED and finding.remedy is Remedy.HALT:
-            return doubt.suspects if doubt is not None and doubt.step == self._step else ()
+            return (
+                pending_rerun.suspects
+                if pending_rerun is not None and pending_rerun.step == self._step
+                else ()
+            )
         if finding.replica is None:
             return ()
-        teams = list(self._plan.by_team)
-        wrong = teams[finding.replica]
-        whole_team = tuple(member for _, member in self._plan.team_row(wrong))
+        ep_groups = list(self._plan.by_ep_group)
+        wrong = ep_groups[finding.replica]
+        whole_ep_group = tuple(member for _, member in self._plan.ep_group_row(wrong))
         if not self.are_alike:
-            return self._culprit(self._own.first_not_finite()) or whole_team
-        right = self._trace_of(teams[(finding.replica + 1) % len(teams)])
-        if self._plan.team_of(self._place.replica) != wrong:
+            return self._culprit(self._own.first_not_finite()) or whole_ep_group
+        right = self._trace_of(ep_groups[(finding.replica + 1) % len(ep_groups)])
+        if self._plan.ep_group_of(self._place.replica) != wrong:
             right = self._own
         found = self._culprit(*self._first_difference(right))
         if not found and self._are_exact:
             # Both runs were deterministic, so the smallest difference counts.
             found = self._culprit(self._own.first_difference(right))
-        return found or whole_team
+        return found or whole_ep_group
 
     def _first_difference(self, other: Trace) -> tuple[int | None, bool]:
         """Where this rank first differs from another run, and whether it does so by far.
@@ -196,18 +205,18 @@ class Reruns:
         culprit = find_culprit(signs)
         return tuple(member for place, member in self._plan.placement if place == culprit)
 
-    def _trace_of(self, team: int) -> Trace:
-        """The trace that the worker of `team` in the same place has of the share that it computed
-        for another one."""
+    def _trace_of(self, ep_group: int) -> Trace:
+        """The trace that the worker of `ep_group` in the same place has of the share that it
+        computed for another one."""
         mine = self._elsewhere
         length = torch.tensor([len(mine.sums)], device=self._device)
         dist.all_reduce(length, dist.ReduceOp.MAX, group=self._groups.world)
-        own = self._plan.team_of(self._place.replica)
-        places = [place for place, _ in self._plan.team_row(own)]
+        own = self._plan.ep_group_of(self._place.replica)
+        places = [place for place, _ in self._plan.ep_group_row(own)]
         size = len(places), int(self._groups.world.read_together(length))
         table: Tensor = torch.zeros(size, dtype=torch.float64, device=self._device)
         row = places.index(self._place)
-        if own == team:
+        if own == ep_group:
             table[row, : len(mine.sums)] = torch.tensor(mine.sums, dtype=torch.float64)
         dist.all_reduce(table, group=self._groups.world)
         sums = tuple(self._groups.world.read_together(table)[row, : len(self._own.sums)].tolist())

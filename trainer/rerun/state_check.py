@@ -172,11 +172,11 @@ class StateCheck:
         for copy, here in enumerate(self._before[1:]):
             found, altered = self._gathered(here, self._is_altered)
             for place, each in found.items():
-                team, slot = experts.held[place.slot_ref][copy]
+                ep_group, slot = experts.held[place.slot_ref][copy]
                 # There are several teams, or several copies in one.
-                held = Coordinate(team + copy, place.stage, slot)
+                held = Coordinate(ep_group + copy, place.stage, slot)
                 digests[held], hosts[held] = each, place
-                shards[held.replica] = experts.layout.replica(team).shards
+                shards[held.replica] = experts.layout.replica(ep_group).shards
         corrupt = find_corruption(digests, (e for e in hosts if hosts[e] in altered), shards)
         return Corruption(frozenset(hosts[each] for each in corrupt.wrong), corrupt.is_tied)
 

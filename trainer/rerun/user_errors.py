@@ -30,9 +30,9 @@ MOST_CALLBACK_ERRORS = 3
 
 
 class BatchGroup(NamedTuple):
-    """The TP, PP and CP ranks that share a batch: context group `number` of its `team`."""
+    """The TP, PP and CP ranks that share a batch: context group `number` of its `ep_group`."""
 
-    team: int
+    ep_group: int
     number: int
     places: tuple[Coordinate, ...]
 
@@ -40,9 +40,9 @@ class BatchGroup(NamedTuple):
 def batch_groups(plan: Plan) -> list[BatchGroup]:
     """All groups of ranks that share a batch."""
     return [
-        BatchGroup(team, number, tuple(p for each in group for p, _ in plan.rows[each.replica]))
-        for team in plan.by_team
-        for number, group in enumerate(plan.context_groups(team))
+        BatchGroup(ep_group, number, tuple(p for each in group for p, _ in plan.rows[each.replica]))
+        for ep_group in plan.by_ep_group
+        for number, group in enumerate(plan.context_groups(ep_group))
     ]
 
 

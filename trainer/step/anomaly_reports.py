@@ -38,10 +38,10 @@ class AnomalyReports:
         of their team, if it is one."""
         plan, found = self._current().plan, self._current().check.find_wrong_sums()
         self._outvoted = tuple(member for place, member in plan.placement if place in found.wrong)
-        teams = {plan.team_of(place.replica) for place in found.wrong}
-        if found.is_tied or len(teams) != 1:
+        ep_groups = {plan.ep_group_of(place.replica) for place in found.wrong}
+        if found.is_tied or len(ep_groups) != 1:
             return None
-        return list(plan.by_team).index(*teams)
+        return list(plan.by_ep_group).index(*ep_groups)
 
     def of_rerun(self, finding: Finding | None) -> Anomaly:
         """The report of what reruns found."""

@@ -13,7 +13,7 @@ from typing import Any
 
 from msgspec.structs import asdict
 
-from everstep.elastic.protocol.messages import Anomaly, StepFigures
+from everstep.elastic.protocol.messages import Anomaly, StepMetrics
 from everstep.elastic.worker.runtime import Worker
 from everstep.health.heartbeat import Activity
 from everstep.trainer.data.read_ahead import DataThread
@@ -41,7 +41,7 @@ class Callbacks:
     _newest: dict[str, Any] = field(default_factory=dict)
     _printed: list[str] = field(default_factory=list)
 
-    def after(self, current: TrainState, step: int, figures: StepFigures) -> str:
+    def after(self, current: TrainState, step: int, figures: StepMetrics) -> str:
         """`step` is applied. Returns what the callback printed since the step before."""
         if self.on_step is None:
             return ""

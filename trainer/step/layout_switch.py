@@ -46,7 +46,7 @@ from everstep.ntp.reshard.layout_change import free
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.stages import stage_at
 from everstep.trainer.config.updated import train_under
-from everstep.trainer.model.metadata import described, expert_blocks, sharded
+from everstep.trainer.model.metadata import expert_blocks, model_metadata, sharded
 from everstep.trainer.model.provider import definition_of
 from everstep.trainer.model.request import request_of
 from everstep.trainer.rerun.runtime import Reruns
@@ -55,7 +55,7 @@ from everstep.trainer.rerun.state_check import StateCheck
 from everstep.trainer.rerun.state_digest import Compared
 from everstep.trainer.script.task import Task
 from everstep.trainer.step.data_parallel import connect
-from everstep.trainer.step.ep_group_links import link_to_team
+from everstep.trainer.step.ep_group_links import link_to_ep_group
 from everstep.trainer.step.initial_weights import initialize, own_values, read_initial
 from everstep.trainer.step.loss_scale import NO_SCALE, LossScale, initial_scale
 from everstep.trainer.step.optim import Optimizer, adam_settings
@@ -109,7 +109,7 @@ class LayoutSwitch:
             groups,
             config.checkpoint.location,
             saved_tensors(
-                described(config),
+                model_metadata(config),
                 config.parallel.pipeline,
                 config.parallel.virtual_pipeline,
                 config.parallel.sequence_parallel,
@@ -175,7 +175,7 @@ class LayoutSwitch:
         for state in states:
             initialize(state, seed, model.init_method_std, layers, plan.draws_by_counters, own)
         if self._config.checkpoint.initial:
-            given = self._config, described(self._config).tensors, states
+            given = self._config, model_metadata(self._config).tensors, states
             self._restoring.read_initial(plan, place, partial(read_initial, *given))
 
     def _from_peers(self, plan: Plan, place: Coordinate) -> NextState:
@@ -330,7 +330,7 @@ class LayoutSwitch:
         """Connect the model with its team, and give it what the training stage sets."""
         slot, model = cast(Slot, chunks[0].slot), self._definition.config
         config = self._config.model_copy(update={"train": self.stage.train})
-        link_to_team(slot, plan, place, self._groups, config, model, self._device)
+        link_to_ep_group(slot, plan, place, self._groups, config, model, self._device)
         for chunk in chunks:
             set_rotary_base(chunk, self.stage.rotary_base)
 
@@ -365,7 +365,7 @@ class LayoutSwitch:
         """The state of the replica's tensors at `place`, and those of its copies of experts."""
         parallel, chunks = self._config.parallel, self._chunks_of(place.stage)
         specs = stage_specs(self._model, chunks, parallel.sequence_parallel)
-        of_teams = (EXPERT, EXPERT_BLOCK) if parallel.shares_experts else ()
+        of_ep_groups = (EXPERT, EXPERT_BLOCK) if parallel.shares_experts else ()
         state = partial(
             ShardState,
             dtype=self._dtype,
@@ -374,13 +374,15 @@ class LayoutSwitch:
             persistent=buffers,
             bucket_elements=self._bucket_elements,
         )
-        dense = [each for each in specs if each.axis not in of_teams]
+        dense = [each for each in specs if each.axis not in of_ep_groups]
         layout = plan.layout.replica(place.replica)
         states = [state(dense, layout, place.slot, part=plan.part_of(place.replica))]
         if (experts := plan.experts) is not None:
-            shared = [each for each in specs if each.axis in of_teams]
+            shared = [each for each in specs if each.axis in of_ep_groups]
             held = experts.held[place.slot_ref]
-            states += [state(shared, experts.layout.replica(team), slot) for team, slot in held]
+            states += [
+                state(shared, experts.layout.replica(ep_group), slot) for ep_group, slot in held
+            ]
         return states
 
     def _chunks_of(self, stage: int) -> tuple[Chunk, ...]:
@@ -396,7 +398,7 @@ def model_numerics(config: RunConfig) -> ModelNumerics:
         sequence_parallel=config.parallel.sequence_parallel,
         recompute=model.recompute_granularity,
         implementation=model.transformer_impl,
-        sums_shared_keys=described(config).sums_shared_keys,
+        sums_shared_keys=model_metadata(config).sums_shared_keys,
         shares_sequences=config.parallel.context > 1,
         fixed_microbatches=bool(config.train.fixed_microbatches),
         token_ids=config.softmax_rows,

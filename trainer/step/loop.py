@@ -12,7 +12,7 @@ from torch import Tensor
 from everstep.elastic.agent.processes import WorkerSpec
 from everstep.elastic.faults.in_worker import FaultHook
 from everstep.elastic.faults.schema import FaultPhase
-from everstep.elastic.protocol.kept_gradients import StepShare, count, dealt
+from everstep.elastic.protocol.kept_gradients import LocalBatch, count, dealt
 from everstep.elastic.protocol.messages import Anomaly
 from everstep.elastic.worker.runtime import Worker
 from everstep.health.heartbeat import Activity
@@ -163,8 +163,8 @@ class StepLoop:
         """
         worker, current = self._worker, self.training.current
         step = worker.machine.session.step
-        team = current.plan.team_shares(step, current.team)
-        batch = self._compute([each.anew for each in team] if again else team, again)
+        ep_group = current.plan.ep_group_shares(step, current.ep_group)
+        batch = self._compute([each.anew for each in ep_group] if again else ep_group, again)
         # Before the gradients of other replicas come into them.
         numbers = self._voting.numbers() if again else None
         # The boundary: the one place where a healthy replica's ranks all stop (see
@@ -188,7 +188,7 @@ class StepLoop:
             is_whole=again or not current.plan.is_continued(step),
         )
 
-    def _compute(self, team: Sequence[StepShare], again: bool) -> ReplicaBatch:
+    def _compute(self, ep_group: Sequence[LocalBatch], again: bool) -> ReplicaBatch:
         """Forward and backward for this replica's share, of those of its team's context groups.
 
         `again`: nothing is sent to other replicas yet, so that the gradients stay this one's.
@@ -200,22 +200,22 @@ class StepLoop:
             current.clear_gradients()
         else:
             self.training.begin_gradients(step)
-        team = [current.samples_in(each, step) for each in team]
+        ep_group = [current.samples_in(each, step) for each in ep_group]
         length = self.training.stage.train.seq_length
-        computed = sum(count(each.kept) + count(each.fresh) for each in team)
-        self._voting.team_tokens = computed * length
+        computed = sum(count(each.kept) + count(each.fresh) for each in ep_group)
+        self._voting.ep_group_tokens = computed * length
         samples = StepSamples(
             current.train, current.plan, self.data.train, self._faults.hook.factors
         )
-        batch = self.data.batch(current, samples, team, step, samples.factors)
+        batch = self.data.batch(current, samples, ep_group, step, samples.factors)
         self.data.read_ahead(current, samples, step)
         held = (lambda: True) if again else worker.stop_requested
         current.sync.begin(len(batch.sizes), held)
-        self._faults.wrong_numbers.begin()
+        self._faults.numerical_faults.begin()
         scale = self.training.loss_factor
         with worker.groups.launching(), current.reruns.kernels(self.training.task.has_user_code):
             loss = current.passes.run(lambda: iter(batch), batch.sizes, length, scale)
-        totals.loss_sum += loss * self._faults.wrong_numbers.loss_factor
+        totals.loss_sum += loss * self._faults.numerical_faults.loss_factor
         totals.counts += current.passes.counts
         self._note_loss_errors()
         self.training.sums.gave(totals.loss_sum)
@@ -225,22 +225,22 @@ class StepLoop:
     def _run_share_before(self) -> Ruling:
         """Compute the share of the team before this one, with which no gradient is synced."""
         worker, current = self._worker, self.training.current
-        plan, teams = current.plan, list(current.plan.by_team)
-        before = teams[teams.index(current.team) - 1]
-        team = [each.anew for each in plan.team_shares(worker.machine.session.step, before)]
-        if len(team) != (groups := len(plan.context_groups(current.team))):
-            team = dealt(StepShare.of_all(team).fresh, groups)
-        numbers = self._compute_unsynced(team)
+        plan, ep_groups = current.plan, list(current.plan.by_ep_group)
+        before = ep_groups[ep_groups.index(current.ep_group) - 1]
+        ep_group = [each.anew for each in plan.ep_group_shares(worker.machine.session.step, before)]
+        if len(ep_group) != (groups := len(plan.context_groups(current.ep_group))):
+            ep_group = dealt(LocalBatch.of_all(ep_group).fresh, groups)
+        numbers = self._compute_unsynced(ep_group)
         self._faults.strike(FaultPhase.VOTE)
         if self._user_code.compare(current).failed:
             raise UserCodeFailed
         dist.all_reduce(numbers, group=worker.groups.world)
         return current.reruns.compare(share_results(worker.groups.world.read_together(numbers)))
 
-    def _compute_unsynced(self, team: Sequence[StepShare]) -> Tensor:
+    def _compute_unsynced(self, ep_group: Sequence[LocalBatch]) -> Tensor:
         """Compute these shares without a gradient all-reduce; returns `Voting.numbers`."""
         worker, current = self._worker, self.training.current
-        self._compute(team, again=True)
+        self._compute(ep_group, again=True)
         numbers = self._voting.numbers()
         worker.reach_boundary(unmixed=False)
         current.sync.forget()
@@ -259,7 +259,7 @@ class StepLoop:
         self._start_over()
         suspect = first.first_group(current.plan)
         self._begin_attempt(suspect)
-        share = current.plan.team_shares(step, suspect.team)[suspect.number]
+        share = current.plan.ep_group_shares(step, suspect.ep_group)[suspect.number]
         self._compute_unsynced(current.for_all_groups(share))
         self._note_loss_errors(thorough=True)
         second = self._user_code.compare(current)

@@ -14,11 +14,11 @@ import torch
 from torch import Tensor
 
 from everstep.elastic.checkpoint.manifest import StateKind
-from everstep.elastic.faults.schema import WRONG_NUMBERS, Fault, FaultInjection
+from everstep.elastic.faults.schema import NUMERICAL_FAULTS, Fault, FaultInjection
 from everstep.trainer.step.optim import Optimizer
 
 
-class WrongNumbers:
+class NumericalFaults:
     """What is wrong with this device. `take` gives the fault of some kinds that is due now."""
 
     def __init__(self, take: Callable[[Collection[FaultInjection]], Fault | None]) -> None:
@@ -38,7 +38,7 @@ class WrongNumbers:
 
     def spoil(self, hidden: Tensor) -> Tensor:
         """The hidden states of a microbatch, as this device computes them."""
-        fault = self._take(WRONG_NUMBERS)
+        fault = self._take(NUMERICAL_FAULTS)
         if fault is not None and fault.is_persistent:
             self._persistent = fault
         fault = fault or self._persistent

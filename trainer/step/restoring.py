@@ -35,14 +35,14 @@ from everstep.elastic.checkpoint.manifest import (
     TensorRecord,
     differences,
 )
-from everstep.elastic.checkpoint.node_local import Source
+from everstep.elastic.checkpoint.node_local import CheckpointSource
 from everstep.elastic.checkpoint.served_files import served_checkpoint
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.worker.trainable import CheckpointUnusable
 from everstep.health.formatting import duration
 from everstep.ntp.comm.process_groups import ProcessGroups
 from everstep.ntp.layout.groups import Coordinate
-from everstep.trainer.checkpoint.chunk_file import held_regions, read_regions
+from everstep.trainer.checkpoint.chunk_file import held_chunks, read_chunks
 from everstep.trainer.step.shard_state import ShardState
 from everstep.trainer.step.weights_digest import WeightsDigest
 
@@ -70,7 +70,7 @@ class Restoring:
     silence_seconds: float
     device: torch.device
     token: str
-    lost: set[tuple[Source, ...]] = field(default_factory=set)
+    lost: set[tuple[CheckpointSource, ...]] = field(default_factory=set)
 
     def read(
         self,
@@ -220,12 +220,12 @@ class _Reading(threading.Thread):
                 f"{self._plan.first_sample}"
             )
         self._advance()
-        regions = [
-            region
+        chunks = [
+            chunk
             for state in (*self._states, *self._experts)
-            for region in held_regions(state.shards, state.persistent)
+            for chunk in held_chunks(state.shards, state.persistent)
         ]
-        read_regions(checkpoint, regions, self._advance)
+        read_chunks(checkpoint, chunks, self._advance)
         if manifest.weights_digest is not None:
             total = self._counted_digest() % 2**64
             self.digest = total - 2**64 if total >= 2**63 else total

@@ -13,7 +13,7 @@ import torch
 
 from everstep.ntp.layout.atoms import TensorSpec
 from everstep.ntp.layout.geometry import ReplicaLayout
-from everstep.ntp.layout.optimizer_shards import Part
+from everstep.ntp.layout.optimizer_shards import OptimizerShard
 from everstep.ntp.layout.ranges import runs_of
 from everstep.ntp.model.local_shards import LocalShards, StateBlock
 from everstep.ntp.reshard.layout_change import FlatState
@@ -43,7 +43,7 @@ class ShardState:
         device: torch.device,
         copies: frozenset[str] = frozenset(),
         persistent: Sequence[torch.Tensor] | None = None,
-        part: Part | None = None,
+        part: OptimizerShard | None = None,
         bucket_elements: int = 1 << 20,
     ) -> None:
         self.specs, self.layout, self.slot, self.copies = specs, layout, slot, copies

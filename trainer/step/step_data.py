@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from everstep.elastic.protocol.kept_gradients import StepShare
+from everstep.elastic.protocol.kept_gradients import LocalBatch
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.stages import TrainingStage, data_order, stage_at
 from everstep.trainer.config.updated import sources_of
@@ -127,14 +127,22 @@ class StepData:
         self,
         current: TrainState,
         samples: Samples,
-        team: Sequence[StepShare],
+        ep_group: Sequence[LocalBatch],
         step: int = 0,
         bad_samples: Callable[[int, Collection[int]], Mapping[int, float]] = lambda *_: {},
     ) -> ReplicaBatch:
-        """This replica's microbatches, given the shares of its `team`'s context groups."""
-        share, stages, chunks = team[current.group], current.plan.stages, len(current.chunks)
+        """This replica's microbatches, given the shares of its `ep_group`'s context groups."""
+        share, stages, chunks = ep_group[current.group], current.plan.stages, len(current.chunks)
         batch = self._task.batch(
-            self._stage.train, samples, share, step, stages, chunks, self._device, bad_samples, team
+            self._stage.train,
+            samples,
+            share,
+            step,
+            stages,
+            chunks,
+            self._device,
+            bad_samples,
+            ep_group,
         )
         self._user_code.add_batch(batch)
         return batch

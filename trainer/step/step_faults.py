@@ -14,7 +14,7 @@ from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.store.job_clock import JobClock
 from everstep.elastic.worker.runtime import Worker
 from everstep.ntp.model.slot import Slot
-from everstep.trainer.step.numerical_faults import WrongNumbers
+from everstep.trainer.step.numerical_faults import NumericalFaults
 from everstep.trainer.step.train_state import TrainState
 
 
@@ -28,7 +28,7 @@ class StepFaults:
         self, hook: FaultHook, worker: Worker, clock: JobClock, current: Callable[[], TrainState]
     ) -> None:
         self.hook, self.run = hook, 1
-        self.wrong_numbers = WrongNumbers(self._due)
+        self.numerical_faults = NumericalFaults(self._due)
         self._worker, self._clock, self._current = worker, clock, current
 
     def begin_step(self) -> None:
@@ -36,14 +36,14 @@ class StepFaults:
         self._arm()
         self.run = 1
         self.strike(FaultPhase.GATHER)
-        self._worker.groups.trail.clock.slowed = self.hook.slowness(
+        self._worker.groups.collective_log.clock.slowed = self.hook.slowness(
             self._worker.machine.session.step
         )
 
     def after_gradient_sync(self) -> None:
         """Flip a bit of the state or of the gradients, if that is due."""
         if not self.hook.is_empty:
-            self.wrong_numbers.flip(self._current().held[0])
+            self.numerical_faults.flip(self._current().held[0])
 
     def strike(self, phase: FaultPhase) -> None:
         """Carry out the injected fault that is due in this phase, if any."""
@@ -62,7 +62,7 @@ class StepFaults:
         run = 1 if phase in RECOVERY_PHASES else self.run
         fault = self.hook.strike(worker.coordinate, step, phase, self._clock.now(), run=run)
         if fault is not None and fault.kind is FaultInjection.SKIP_COLLECTIVE:
-            self._worker.groups.trail.skips = True
+            self._worker.groups.collective_log.skips = True
 
     def _due(self, kinds: Collection[FaultInjection]) -> Fault | None:
         machine, plan = self._worker.machine, self._current().plan
@@ -80,7 +80,7 @@ class StepFaults:
     def _arm(self) -> None:
         """Make faults of the forward and backward phases strike in the middle of the model."""
         model = self._current().chunks[0]
-        is_sound = self.hook.is_empty and not self.wrong_numbers.is_persistent
+        is_sound = self.hook.is_empty and not self.numerical_faults.is_persistent
         slot = cast(Slot, model.slot)
         for link, phase in ((slot.dispatch, FaultPhase.DISPATCH), (slot.context, FaultPhase.KEYS)):
             if link is not None and not is_sound:
@@ -96,7 +96,7 @@ class StepFaults:
             if not module.training:
                 return outputs
             self.strike(FaultPhase.FORWARD)
-            hidden = self.wrong_numbers.spoil(outputs[0])
+            hidden = self.numerical_faults.spoil(outputs[0])
             if hidden.requires_grad:
                 hidden.register_hook(lambda _gradient: self.strike(FaultPhase.BACKWARD))
             else:

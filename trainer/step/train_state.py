@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from everstep.elastic.protocol.data_order import data_step
-from everstep.elastic.protocol.kept_gradients import StepShare
+from everstep.elastic.protocol.kept_gradients import LocalBatch
 from everstep.elastic.protocol.plan import Plan
 from everstep.ntp.layout.atoms import Update
 from everstep.ntp.layout.groups import Coordinate
@@ -62,20 +62,20 @@ class TrainState:
         return self.held[0].state
 
     @cached_property
-    def team(self) -> int:
+    def ep_group(self) -> int:
         """The number of this rank's team."""
-        return self.plan.team_of(self.place.replica)
+        return self.plan.ep_group_of(self.place.replica)
 
     @cached_property
     def group(self) -> int:
         """The place of this replica's context group among those of its team."""
-        groups = enumerate(self.plan.context_groups(self.team))
+        groups = enumerate(self.plan.context_groups(self.ep_group))
         return next(n for n, some in groups if any(e.replica == self.place.replica for e in some))
 
     @cached_property
     def leads(self) -> bool:
         """Whether this is the first slot of those in its stage that compute the same samples."""
-        first = self.plan.context_groups(self.team)[self.group][0]
+        first = self.plan.context_groups(self.ep_group)[self.group][0]
         return self.place.slot_ref == (first.replica, first.active[0])
 
     @property
@@ -83,16 +83,16 @@ class TrainState:
         """Whether this rank reports the loss of these samples."""
         return self.leads and self.place.stage == self.plan.stages - 1
 
-    def share(self, step: int) -> StepShare:
+    def share(self, step: int) -> LocalBatch:
         """The samples that this replica computes in `step`."""
-        return self.plan.team_shares(step, self.team)[self.group]
+        return self.plan.ep_group_shares(step, self.ep_group)[self.group]
 
     @cached_property
     def data_train(self) -> TrainConfig:
         """`train`, with stages that begin at data steps."""
         return in_data_steps(self.train, self.plan.left_out)
 
-    def samples_in(self, share: StepShare, step: int) -> StepShare:
+    def samples_in(self, share: LocalBatch, step: int) -> LocalBatch:
         """The samples of `step` that lie in a share of the places that the plan deals."""
         # With a tolerance the plan deals fewer places than a full batch has.
         places = 0 if self.train.batch_tolerance else self._places
@@ -102,9 +102,9 @@ class TrainState:
     def _places(self) -> int:
         return sum(self.plan.batch_split)
 
-    def for_all_groups(self, share: StepShare) -> list[StepShare]:
+    def for_all_groups(self, share: LocalBatch) -> list[LocalBatch]:
         """The same share for each context group of this rank's team."""
-        return [share.anew] * len(self.plan.context_groups(self.team))
+        return [share.anew] * len(self.plan.context_groups(self.ep_group))
 
     def clear_gradients(self) -> None:
         """Set the gradients and the loss sum to zero."""

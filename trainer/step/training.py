@@ -14,7 +14,7 @@ from torch import Tensor
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.protocol.data_order import data_step
-from everstep.elastic.protocol.messages import Seal, StepFigures
+from everstep.elastic.protocol.messages import Finalize, StepMetrics
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.worker.trainable import StepOutcome
 from everstep.ntp.comm.process_groups import ProcessGroups
@@ -31,7 +31,7 @@ from everstep.trainer.script.task import Task
 from everstep.trainer.step.layout_switch import LayoutSwitch
 from everstep.trainer.step.vote import Vote
 
-MOST_UNSEALED = 16
+MOST_UNFINALIZED = 16
 """Saves whose manifests may still be written; there are hardly ever more than two."""
 
 
@@ -53,7 +53,7 @@ class Training(LayoutSwitch):
         token: str = "",
         data_seconds: Callable[[], float] = lambda: 0.0,
         task: Task | None = None,
-        on_step: Callable[[int, StepFigures], str] = lambda _step, _figures: "",
+        on_step: Callable[[int, StepMetrics], str] = lambda _step, _figures: "",
     ) -> None:
         super().__init__(config, groups, device, token, task or Task(config))
         self._data_seconds = data_seconds
@@ -140,7 +140,7 @@ class Training(LayoutSwitch):
             samples = plan.size_of(step)
         length = (stage := stage_at(self.current.train, step)).train.seq_length
         positions = (samples or train.global_batch_size) * length
-        figures = StepFigures(
+        figures = StepMetrics(
             loss=fields.loss,
             grad_norm=fields.grad_norm,
             tokens=int(fields.tokens),
@@ -188,7 +188,7 @@ class Training(LayoutSwitch):
         self._prepare_to_save()
         if self._has_loss_scale:
             self._saved_scales[checkpoint.step] = self.loss_scale.record
-            if len(self._saved_scales) > MOST_UNSEALED:
+            if len(self._saved_scales) > MOST_UNFINALIZED:
                 del self._saved_scales[min(self._saved_scales)]
         self._saver.save(checkpoint, tiers)
 
@@ -198,8 +198,8 @@ class Training(LayoutSwitch):
             states = [SlotState(dense.shards, dense.persistent, plan.holders)]
             if plan.experts is not None:
                 own = self.current.held[1].state
-                team = plan.experts.layout, plan.experts.held[place.slot_ref][0]
-                states.append(SlotState(own.shards, own.persistent, team=team))
+                ep_group = plan.experts.layout, plan.experts.held[place.slot_ref][0]
+                states.append(SlotState(own.shards, own.persistent, ep_group=ep_group))
             self._saver.prepare(plan.layout, place, states)
 
     def drop_save(self) -> None:
@@ -207,11 +207,11 @@ class Training(LayoutSwitch):
         if self._saver is not None:
             self._saver.drop()
 
-    def seal(self, plan: Plan, seal: Seal) -> None:
+    def finalize(self, plan: Plan, finalize: Finalize) -> None:
         """Make the checkpoint complete that was saved under `plan`; called in any thread."""
         assert self._saver is not None, "checkpoints are off"
-        scale = self._saved_scales.get(seal.checkpoint.step)
-        self._saver.seal(plan.layout, seal, scale, plan.trial or plan.update)
+        scale = self._saved_scales.get(finalize.checkpoint.step)
+        self._saver.finalize(plan.layout, finalize, scale, plan.trial or plan.update)
 
     def abandon(self) -> None:
         """Drop the gradient sync of a step that was given up."""

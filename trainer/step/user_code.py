@@ -74,7 +74,7 @@ class UserCode:
         the first rank adds its digest once for each of its peers, and these subtract theirs."""
         if not current.leads or current.place.stage:
             return -self._digest
-        group = current.plan.context_groups(current.team)[current.group]
+        group = current.plan.context_groups(current.ep_group)[current.group]
         ranks = sum(len(current.plan.rows[each.replica]) for each in group)
         return (ranks - 1) * self._digest
 

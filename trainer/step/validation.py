@@ -40,10 +40,12 @@ class Validation:
         self.totals, self.tokens = Totals(), 0.0
         if valid is None:
             return
-        team = suspect.team if suspect else current.team
-        for part in validation_slices(self.train, current.plan, worker.machine.session.step, team):
+        ep_group = suspect.ep_group if suspect else current.ep_group
+        for part in validation_slices(
+            self.train, current.plan, worker.machine.session.step, ep_group
+        ):
             worker.begin_validation()
-            shares = dealt([part], len(current.plan.context_groups(team)))
+            shares = dealt([part], len(current.plan.context_groups(ep_group)))
             shares = current.for_all_groups(shares[suspect.number]) if suspect else shares
             batch = self.data.batch(current, valid, shares)
             valid.ahead.expect(())
@@ -57,20 +59,21 @@ class Validation:
             self.user_code.record(failure, VALIDATION_REMEDY)
 
 
-def validation_slices(train: TrainConfig, plan: Plan, step: int, team: int) -> list[Range]:
-    """The slices of the validation samples that `team` evaluates; none unless validation is due.
+def validation_slices(train: TrainConfig, plan: Plan, step: int, ep_group: int) -> list[Range]:
+    """The slices of the validation samples that `ep_group` evaluates; none unless validation is
+    due.
 
     A slice has at least one microbatch for each pipeline stage, which keeps all stages busy. The
     slices are dealt to the teams by their shares of the batch.
     """
     if train.valid_every is None or (step % train.valid_every and step != train.steps - 1):
         return []
-    side_by_side = plan.teams.size // plan.teams.context if plan.teams else 1
+    side_by_side = plan.ep_groups.size // plan.ep_groups.context if plan.ep_groups else 1
     size = train.micro_batch_size * side_by_side * plan.stages
     slices = EvenParts(train.valid_samples, max(1, train.valid_samples // size))
-    shares = list(zip(map(plan.team_of, plan.rows), plan.batch_split, strict=True))
+    shares = list(zip(map(plan.ep_group_of, plan.rows), plan.batch_split, strict=True))
     start, stop = (
         slices.parts * sum(share for each, share in shares if each < end) // sum(plan.batch_split)
-        for end in (team, team + 1)
+        for end in (ep_group, ep_group + 1)
     )
     return [Range(slices.bound(n), slices.bound(n + 1)) for n in range(start, stop)]

@@ -21,7 +21,7 @@ from everstep.elastic.worker.runtime import Worker
 from everstep.ntp.model.windows import square_norm
 from everstep.trainer.data.replica_batch import ReplicaBatch
 from everstep.trainer.data.sampling import combine
-from everstep.trainer.rerun.results import ShareResult
+from everstep.trainer.rerun.results import LocalBatchResult
 from everstep.trainer.step.callbacks import Callbacks
 from everstep.trainer.step.training import Training
 from everstep.trainer.step.user_code import UserCode
@@ -32,8 +32,8 @@ from everstep.trainer.step.vote import Vote
 @dataclass(slots=True)
 class Voting:
     """`prepared` is called once this rank holds its reduced gradients. `metric_sums` came with the
-    newest vote. `team_tokens` are the positions of the newest run, learned or not: they only scale
-    results that are compared with those of the same samples."""
+    newest vote. `ep_group_tokens` are the positions of the newest run, learned or not: they only
+    scale results that are compared with those of the same samples."""
 
     worker: Worker
     training: Training
@@ -42,12 +42,12 @@ class Voting:
     callbacks: Callbacks
     device: torch.device
     prepared: Callable[[], None]
-    team_tokens: int = 0
+    ep_group_tokens: int = 0
     metric_sums: Sequence[float] = ()
 
     def hold(
         self, batch: ReplicaBatch, numbers: Tensor | None
-    ) -> tuple[Vote, tuple[ShareResult, ...]]:
+    ) -> tuple[Vote, tuple[LocalBatchResult, ...]]:
         """The vote, and what each team computed: the sums of `numbers`, or else of losses alone."""
         worker, check, counted = (
             self.worker,
@@ -83,16 +83,20 @@ class Voting:
         last run, and the squared norm of that loss's gradient in the tensors that are cut."""
         current = self.training.current
         plan, totals = current.plan, current.totals
-        numbers = torch.zeros(len(plan.by_team), 2, dtype=torch.float64, device=self.device)
-        row = numbers[list(plan.by_team).index(current.team)]
+        numbers = torch.zeros(len(plan.by_ep_group), 2, dtype=torch.float64, device=self.device)
+        row = numbers[list(plan.by_ep_group).index(current.ep_group)]
         # A team may have nothing to compute in a step that goes on without lost workers.
-        tokens = max(1, self.team_tokens)
+        tokens = max(1, self.ep_group_tokens)
         if current.gives_loss:
-            counts = None if plan.teams else totals.counts
+            counts = None if plan.ep_groups else totals.counts
             own = counts[0].clamp(min=1) if isinstance(counts, Tensor) else tokens
             row[0] = totals.loss_sum / own
         # The norms of a team's replicas depend on who has which tokens.
-        if with_norm and current.local_gradients and (not plan.teams or current.reruns.are_alike):
+        if (
+            with_norm
+            and current.local_gradients
+            and (not plan.ep_groups or current.reruns.are_alike)
+        ):
             row[1] = square_norm(current.local_gradients)
             row[1] /= (tokens * self.training.loss_factor) ** 2
         return numbers
@@ -147,6 +151,6 @@ class Voting:
         return torch.cat((given, numbers.flatten()))
 
 
-def share_results(numbers: Tensor) -> tuple[ShareResult, ...]:
+def share_results(numbers: Tensor) -> tuple[LocalBatchResult, ...]:
     """What each replica computed, by the sums of `Voting.numbers` over all ranks."""
-    return tuple(ShareResult(loss, math.sqrt(square)) for loss, square in numbers.tolist())
+    return tuple(LocalBatchResult(loss, math.sqrt(square)) for loss, square in numbers.tolist())

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import torch
 
-from everstep.ntp.model.local_shards import Placement
-from everstep.trainer.checkpoint.chunk_digest import Table, region_digest, region_keys
+from everstep.ntp.model.local_shards import BufferPlacement
+from everstep.trainer.checkpoint.chunk_digest import Table, chunk_digest, chunk_keys
 from everstep.trainer.step.shard_state import ShardState
 
 
@@ -24,7 +24,7 @@ class WeightsDigest:
     def __init__(self, state: ShardState) -> None:
         self._state = state
         # Made when first needed: making them would delay a recovery.
-        self._keys: list[tuple[Placement, list[Table]]] = []
+        self._keys: list[tuple[BufferPlacement, list[Table]]] = []
 
     def parts(self) -> tuple[int, int]:
         """The digests of the state's tensor-parallel and of its replicated tensors; unsigned."""
@@ -35,17 +35,17 @@ class WeightsDigest:
         for placement, keys in self._keys:
             is_replicated = placement.spec.axis is None
             values = master[placement.offset : placement.stop]
-            sums[int(is_replicated)].add_(region_digest(values, keys))
+            sums[int(is_replicated)].add_(chunk_digest(values, keys))
         own, replicated = sums.tolist()
         return own % (1 << 64), replicated % (1 << 64)
 
 
-def _keys(state: ShardState) -> list[tuple[Placement, list[Table]]]:
+def _keys(state: ShardState) -> list[tuple[BufferPlacement, list[Table]]]:
     """The keys of all tensors that this slot has some of and counts."""
     keys = []
     for placement in state.shards.placements:
         spec, values = placement.spec, state.master[placement.offset : placement.stop]
         if values.numel() and spec.name not in state.copies:
             owned, first = state.shards.atoms(spec), placement.elements.start
-            keys.append((placement, region_keys(spec, owned, values, first)))
+            keys.append((placement, chunk_keys(spec, owned, values, first)))
     return keys

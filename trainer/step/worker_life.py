@@ -22,14 +22,14 @@ from everstep.ntp.comm.nccl import failed_allocation
 from everstep.ntp.comm.process_groups import ProcessGroups, is_connection_error
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.burn_in.admission import accelerator_name, find_defect, in_training
-from everstep.trainer.checkpoint.faults import SaveStrikes
+from everstep.trainer.checkpoint.faults import SaveFaults
 from everstep.trainer.checkpoint.saved_job import SavedJob
 from everstep.trainer.checkpoint.saver import Saver
 from everstep.trainer.checkpoint.staging import new_memory
 from everstep.trainer.checkpoint.writer import Writer
 from everstep.trainer.config.payload import Payload
 from everstep.trainer.model.megatron_import import import_megatron
-from everstep.trainer.model.metadata import described, model_digest
+from everstep.trainer.model.metadata import model_digest, model_metadata
 from everstep.trainer.process.profiler import Profiler
 from everstep.trainer.step.device import take_device
 from everstep.trainer.step.garbage import manual_collection
@@ -93,7 +93,7 @@ def run_worker(connection: Connection, spec: WorkerSpec) -> None:
     saver = None
     if writer is not None:
         job = SavedJob(config, payload.corpus, payload.sources)
-        strikes = SaveStrikes(faults, worker.machine, spec.clock)
+        strikes = SaveFaults(faults, worker.machine, spec.clock)
         saver = Saver(job, writer, spec.member, agent.send, strikes)
     steps = StepLoop(
         config,
@@ -116,7 +116,7 @@ def run_worker(connection: Connection, spec: WorkerSpec) -> None:
             f"the bytes of {', '.join(changed)} differ from those that the job started with; keep "
             "the files that `data` names as they are while it runs"
         )
-    if payload.model not in (None, model_digest(described(config))):
+    if payload.model not in (None, model_digest(model_metadata(config))):
         raise ModelRefused(
             "the model is not the one that the job started with; keep its provider and "
             "megatron-core as they are while it runs"

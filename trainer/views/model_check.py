@@ -8,12 +8,12 @@ from collections.abc import Iterator
 from math import prod
 
 from everstep.ntp.layout.atoms import Update
-from everstep.ntp.layout.model_metadata import Description
+from everstep.ntp.layout.model_metadata import ModelMetadata
 from everstep.trainer.model.metadata import Checked
 from everstep.trainer.views.plan_formatting import axis_name
 
 
-def tensors_by_axis(model: Description) -> Iterator[str]:
+def tensors_by_axis(model: ModelMetadata) -> Iterator[str]:
     """Lines with the tensors of each axis, those of like layers once."""
     counts = model.counts
     most = min(map(counts.of, counts.axes))

@@ -17,37 +17,39 @@ from everstep.health.formatting import counted
 from everstep.trainer.views.plan_formatting import axis_name, numbers
 
 
-def team_figures(
+def ep_group_figures(
     forecast: Forecast, devices: Sequence[DeviceId], length: int
 ) -> Iterator[tuple[str, str]]:
     """Figures by name, for sequences of that `length`; none without teams."""
     shape, plan = forecast.shape, forecast.after
-    if shape.teams is None:
+    if shape.ep_groups is None:
         return
     alike: defaultdict[str, list[int]] = defaultdict(list)
-    for team in forecast.before.by_team:
-        alike[_team(plan, team, length) if team in plan.by_team else "left out"].append(team)
-    for words, teams in alike.items():
-        yield f"team{'s' * (len(teams) > 1)} {numbers(teams)}", words
+    for ep_group in forecast.before.by_ep_group:
+        alike[
+            _ep_group(plan, ep_group, length) if ep_group in plan.by_ep_group else "left out"
+        ].append(ep_group)
+    for words, ep_groups in alike.items():
+        yield f"team{'s' * (len(ep_groups) > 1)} {numbers(ep_groups)}", words
     if problem := adoption_problem(shape):
         yield "WARNING", problem
     for name, packs in (("spread", False), ("packed", True)):
-        placed = replace(shape, rules=replace(shape.rules, packs_teams=packs))
+        placed = replace(shape, rules=replace(shape.rules, packs_ep_groups=packs))
         yield f"cluster.placement={name}" + " (set)" * (placed == shape), _placed(placed, devices)
 
 
-def _team(plan: Plan, team: int, length: int) -> str:
-    teams, experts = plan.teams, plan.experts
-    assert teams is not None
-    words = [counted(sum(each.degree for each in plan.by_team[team]), "slot")]
+def _ep_group(plan: Plan, ep_group: int, length: int) -> str:
+    ep_groups, experts = plan.ep_groups, plan.experts
+    assert ep_groups is not None
+    words = [counted(sum(each.degree for each in plan.by_ep_group[ep_group]), "slot")]
     if experts is not None:
-        owners = experts.layout.replica(team)
-        atoms = [owners.shards.local_atoms(teams.axis, slot) for slot in owners.active]
+        owners = experts.layout.replica(ep_group)
+        atoms = [owners.shards.local_atoms(ep_groups.axis, slot) for slot in owners.active]
         owned = " to ".join(map(str, sorted({min(atoms), max(atoms)})))
-        words.append(f"each with {owned} of {teams.atoms} {axis_name(teams.axis)}")
-        words += [f"and {counted(teams.mirrors, 'mirror')}"] if teams.mirrors else []
-    if teams.context > 1:
-        cuts = (teams.positions(group, length) for group in plan.context_groups(team))
+        words.append(f"each with {owned} of {ep_groups.atoms} {axis_name(ep_groups.axis)}")
+        words += [f"and {counted(ep_groups.mirrors, 'mirror')}"] if ep_groups.mirrors else []
+    if ep_groups.context > 1:
+        cuts = (ep_groups.positions(group, length) for group in plan.context_groups(ep_group))
         sizes = dict.fromkeys(" + ".join(str(sum(map(len, each))) for each in cut) for cut in cuts)
         words.append(f"positions {' or '.join(few(sizes))}")
     return ", ".join(words)
@@ -56,13 +58,13 @@ def _team(plan: Plan, team: int, length: int) -> str:
 def _placed(shape: JobShape, devices: Sequence[DeviceId]) -> str:
     """Over how many nodes a team exchanges tokens, and what follows when the first node is lost."""
     shape = with_mirrors_apart(shape, devices)
-    assert shape.teams is not None
-    homes, size = home_devices(shape, devices), shape.teams.size
+    assert shape.ep_groups is not None
+    homes, size = home_devices(shape, devices), shape.ep_groups.size
     nodes: defaultdict[tuple[int, int], set[int]] = defaultdict(set)
     for place, device in homes.items():
         nodes[place.replica // size, place.stage].add(device.node)
     spans = f"a stage of a team is on {counted(max(map(len, nodes.values())), 'node')}"
-    if shape.teams.mirrors and (near := on_one_node(shape.teams, homes)[0]):
+    if shape.ep_groups.mirrors and (near := on_one_node(shape.ep_groups, homes)[0]):
         spans += f", {counted(near, 'mirror')} on the owner's node"
     left = [device for device in devices if device.node or device in homes.values()]
     plans = plans_after(shape, left, [place for place, device in homes.items() if not device.node])

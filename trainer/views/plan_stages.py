@@ -92,7 +92,7 @@ class _Gpus:
         self._model, self._places = sharded(config), sum(plan.batch_split)
         # The most state by pipeline stage, TP degree and share of the batch.
         self._state: defaultdict[tuple[int, int, int], int] = defaultdict(int)
-        groups = [group for team in plan.by_team for group in plan.context_groups(team)]
+        groups = [group for ep_group in plan.by_ep_group for group in plan.context_groups(ep_group)]
         shares = list(by_group(shape, plan.layout, plan.batch_split))
         for number in range(shape.stages):
             own = slice(number, number + 1)

@@ -16,7 +16,7 @@ from typing import Any
 
 from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.forecast import Forecast, failed_places, forecast
-from everstep.elastic.run_files.job_stats import TOLD, JobFigures
+from everstep.elastic.run_files.job_stats import TOLD, JobStats
 from everstep.elastic.run_files.restart_cost import RestartCost, restart_cost
 from everstep.elastic.run_files.speed import speed_of, training_seconds
 from everstep.elastic.run_files.status import JobStatus
@@ -126,7 +126,7 @@ class _Run:
     line is not whole. `rates` are tokens per second, and `stalls` the seconds for which saves
     stopped training. `sums` adds up the steps on equal GPUs, as a run may have millions."""
 
-    figures: JobFigures = field(default_factory=JobFigures)
+    figures: JobStats = field(default_factory=JobStats)
     losses: Series = field(default_factory=Series)
     rates: Series = field(default_factory=Series)
     sums: dict[tuple[Any, ...], dict[str, Any]] = field(default_factory=dict)
@@ -176,8 +176,8 @@ def report(run_dir: Path, other: Path | None = None) -> str:
     drawings = "" if is_megatrons else _drawings(run_dir, plans)
     losses = loss_chart(run.losses, failed_in, beneath.losses if beneath else None)
     rates = throughput_chart(run.rates, failed_in, beneath.rates if beneath else None)
-    spent = {State(state): seconds for state, seconds in status.ledger.items()}
-    cost = restart_cost(spent, figures.ledger, run.told, run.stalls)
+    spent = {State(state): seconds for state, seconds in status.time_breakdown.items()}
+    cost = restart_cost(spent, figures.time_breakdown, run.told, run.stalls)
     parts = [
         _head(status, plans, failures),
         _notes(run),
@@ -190,7 +190,7 @@ def report(run_dir: Path, other: Path | None = None) -> str:
         _section("Errors of the script", _table(("step", "worker", "error"), (0,), errors)),
         _section("Hangs", _table(("step", "cause", "who, and where"), (0,), hangs)),
         _section("Slowest devices", _table(("device", "times as long", ""), (1,), slowest)),
-        _section("Recoveries", _recoveries(figures.ledger.recoveries), NO_WORK),
+        _section("Recoveries", _recoveries(figures.time_breakdown.recoveries), NO_WORK),
         _section("Plans", _plans(plans, is_megatrons) + drawings),
         _configuration(run_dir),
     ]
@@ -271,12 +271,12 @@ def _wide(drawing: str) -> str:
 
 def _time(status: JobStatus) -> str:
     """A waterfall: each state's bar begins where the one above it ends."""
-    total = sum(status.ledger.values())
+    total = sum(status.time_breakdown.values())
     rows: list[str] = []
     before = 0.0
     meanings = STATES | OF_MEGATRON_LOOP if status.loop == "megatron" else STATES
     for state, meaning in meanings.items():
-        share = status.ledger.get(state, 0.0) / total if total else 0.0
+        share = status.time_breakdown.get(state, 0.0) / total if total else 0.0
         if share > 0:
             place = f"margin-left:{before:.2%};width:{share:.2%}"
             cells = _cells((state, meaning, duration(share * total), f"{share:.1%}"), (2, 3))
@@ -348,7 +348,7 @@ def _kinds(failures: Sequence[dict[str, Any]], status: JobStatus) -> str:
     by_kind: dict[str, list[Entry]] = defaultdict(list)
     for failure in failures:
         by_kind[failure["kind"]].append(failure)
-    wall_clock = sum(status.ledger.values())
+    wall_clock = sum(status.time_breakdown.values())
     rows = [
         (kind, f"{len(found):,}", _time_to_recover(found), duration(wall_clock / len(found)))
         for kind, found in sorted(by_kind.items(), key=lambda each: -len(each[1]))
@@ -404,8 +404,8 @@ def _replicas(plan: Entry) -> str:
 
 
 def _active_slots(plan: Entry) -> str:
-    teams = f"; by team {'+'.join(map(str, plan['teams']))}"[:60] if "teams" in plan else ""
-    return "+".join("/".join(map(str, stages)) for stages in plan["degrees"])[:60] + teams
+    ep_groups = f"; by team {'+'.join(map(str, plan['teams']))}"[:60] if "teams" in plan else ""
+    return "+".join("/".join(map(str, stages)) for stages in plan["degrees"])[:60] + ep_groups
 
 
 def _drawings(run_dir: Path, plans: Sequence[Entry]) -> str:

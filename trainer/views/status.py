@@ -14,9 +14,9 @@ from rich.table import Table
 from rich.text import Text
 
 from everstep.elastic.planning.explain import few
-from everstep.elastic.run_files.cached_stats import CachedFigures
+from everstep.elastic.run_files.cached_stats import CachedStats
 from everstep.elastic.run_files.earlier_run import read_config
-from everstep.elastic.run_files.job_stats import ENDED, Condition, JobFigures
+from everstep.elastic.run_files.job_stats import ENDED, Condition, JobStats
 from everstep.elastic.run_files.run_dir import JOURNAL
 from everstep.elastic.run_files.run_reader import RunReader
 from everstep.elastic.run_files.status import JobStatus, job_status
@@ -61,7 +61,7 @@ class StatusReader:
 
     def __init__(self, run_dir: Path) -> None:
         open_run(run_dir)
-        self._run_dir, self.figures = run_dir, CachedFigures(run_dir)
+        self._run_dir, self.figures = run_dir, CachedStats(run_dir)
 
     def read(self) -> JobStatus:
         """The status now; reads what is new. Raises NewerJournal."""
@@ -99,7 +99,7 @@ def open_run(run_dir: Path) -> RunReader:
     return RunReader(run_dir)
 
 
-def status_now(figures: JobFigures, run_dir: Path) -> JobStatus:
+def status_now(figures: JobStats, run_dir: Path) -> JobStatus:
     """The status now; not before the newest entry, as the job's clock is that of its host."""
     steps = read_config(run_dir).get("train", {}).get("steps")
     return job_status(figures, max(HostClocks("").wall(), figures.last_at), steps)
@@ -164,8 +164,8 @@ def _rows(status: JobStatus, now: float) -> Iterator[tuple[str, str]]:
         yield "snapshots", snapshots_of(copies, interval, status.why_no_snapshots)
     elif status.degrees:
         shown = "+".join("/".join(map(str, stages)) for stages in status.degrees)
-        teams = f", {'+'.join(map(str, status.teams))} by team" if status.teams else ""
-        yield "active slots", f"{shown} by replica{teams}"
+        ep_groups = f", {'+'.join(map(str, status.ep_groups))} by team" if status.ep_groups else ""
+        yield "active slots", f"{shown} by replica{ep_groups}"
     if is_megatrons:
         guests = {f"replica {each}" for guest in status.guests for each in guest["replicas"]}
         damaged = dict.fromkeys(" ".join(place.split()[:2]) for place in status.vacant)

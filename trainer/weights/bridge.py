@@ -19,11 +19,11 @@ from everstep.trainer.config.hub import model_place
 from everstep.trainer.config.model import ModelConfig, is_for_speed
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.megatron_loop.adapter import bridge_export
-from everstep.trainer.megatron_loop.adapter.bridge_models import Mappings, without_further_tokens
+from everstep.trainer.megatron_loop.adapter.bridge_models import Mappings, without_mtp
 from everstep.trainer.weights.adapters import hf_source
 from everstep.trainer.weights.hf_names import Cut
 from everstep.trainer.weights.megatron_model import read_run_config
-from everstep.trainer.weights.sources import HuggingFace, Source
+from everstep.trainer.weights.sources import HuggingFace, WeightSource
 from everstep.trainer.weights.torch_dist import Megatron, as_megatron, megatron_names
 
 RUN_CONFIG: Final = "run_config.yaml"
@@ -62,7 +62,7 @@ class Converter:
         return [Cut(name, each.clone(), tuple(each.shape)) for name, each in found.items()]
 
 
-class Bridged(Source):
+class Bridged(WeightSource):
     """The safetensors of a model in a folder or on the hub, as Bridge converts them."""
 
     def __init__(self, name: str, model: ModelConfig, specs: Sequence[TensorSpec]) -> None:
@@ -87,11 +87,11 @@ class Bridged(Source):
         self.shapes |= {k: shape for k, shape in self._files.shapes.items() if k not in empty.asked}
 
     def cuts(self, spec: TensorSpec, whole: Tensor) -> Iterable[Cut]:
-        """See `Source.cuts`."""
+        """See `WeightSource.cuts`."""
         return self._converter.cuts(spec, whole)
 
     def fill(self, cut: Cut) -> None:
-        """See `Source.fill`."""
+        """See `WeightSource.fill`."""
         stored = _Stored(self._files, "cpu")
         cut.view.copy_(self._converter.mappings.from_hf(cut.name, cut.view, stored))
 
@@ -129,7 +129,7 @@ def bridged_config(config: RunConfig) -> dict[str, Any]:
             f"model.megatron.{changed[0]} changes the model that Megatron Bridge made of "
             "config.json, and everstep cannot say that in the export; export it --to torch_dist"
         )
-    found = without_further_tokens(json.loads(model.hf_config or ""))
+    found = without_mtp(json.loads(model.hf_config or ""))
     found.pop("quantization_config", None)
     rope = dict(found.get("rope_scaling") or found.get("rope_parameters") or {})
     # transformers 4 reads rope_theta and rope_scaling, and transformers 5 rope_parameters.

@@ -28,7 +28,7 @@ from everstep.trainer.model.megatron_import import import_megatron
 from everstep.trainer.model.request import request_of
 from everstep.trainer.weights.adapters import Adapters
 from everstep.trainer.weights.bridge import saved_by_bridge, write_bridges_checkpoint
-from everstep.trainer.weights.find_checkpoint import Place, find_checkpoint
+from everstep.trainer.weights.find_checkpoint import FoundCheckpoint, find_checkpoint
 from everstep.trainer.weights.hf_export import write_hf
 from everstep.trainer.weights.hf_tokenizer import GENERIC_CLASS, HfTokenizer
 from everstep.trainer.weights.sources import Saved
@@ -141,14 +141,14 @@ def sample(
         print(tokenizer.decode(text))
 
 
-def _whole_model(where: str | Path, step: int | None) -> Place:
+def _whole_model(where: str | Path, step: int | None) -> FoundCheckpoint:
     place = find_checkpoint(where, step)
     if place.is_megatrons and Adapters.of(Path(place.folder)):
         raise ModelRefused(f"{place.folder} has only adapters; export them --to peft")
     return place
 
 
-def _unless_for_bridge(place: Place, to: str, base: str | None) -> Weights | None:
+def _unless_for_bridge(place: FoundCheckpoint, to: str, base: str | None) -> Weights | None:
     """The weights to export; None if that is left to Megatron Bridge."""
     is_bridges = place.is_megatrons and saved_by_bridge(Path(place.folder))
     if base and not is_bridges:

@@ -25,7 +25,7 @@ CONFIG = "config.yaml"
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class FoundCheckpoint:
     """The `folder` of one of everstep's checkpoints, or of an iteration of Megatron's. `run` is the
     directory of the run that saved it, or that lies where that run would."""
 
@@ -34,31 +34,31 @@ class Place:
     run: Path | None = None
 
 
-def find_checkpoint(where: str | Path, step: int | None = None) -> Place:
+def find_checkpoint(where: str | Path, step: int | None = None) -> FoundCheckpoint:
     """The checkpoint of `step`, or else the newest one. `where` is the directory of a run, a
     location such as the folder of --save, or the checkpoint. Raises ValueError or OSError."""
     where = str(where).rstrip("/") or "/"
     if "://" in where:
-        return Place(_of_step(where, (), step))
+        return FoundCheckpoint(_of_step(where, (), step))
     if not (path := Path(where).expanduser().resolve()).is_dir():
         raise ModelRefused(f"{where} is not a directory; give that of a run, or of a checkpoint")
     if is_checkpoint(path) or save_directory(path):
-        return Place(str(_iteration(path, step)), is_megatrons=True)
+        return FoundCheckpoint(str(_iteration(path, step)), is_megatrons=True)
     if (path / CONFIG).exists():
         settings = load(path / CONFIG).checkpoint.under(path)
         location = settings.location
         # The folder of --save may have been moved, with the run's directory in it.
         if path.name == "run" and "://" not in location and not Path(location).exists():
             location = str(path.parent)
-        return Place(_of_step(location, settings.ignore, step), run=path)
+        return FoundCheckpoint(_of_step(location, settings.ignore, step), run=path)
     location_path = path.parent if checkpoint_id(path.name) else path
     for run in (location_path / "run", location_path.parent):
         try:
             ignored = load(run / CONFIG).checkpoint.ignore
         except (ValueError, OSError):
             continue  # Other programs have a config.yaml too.
-        return Place(_of_step(str(path), ignored, step), run=run)
-    return Place(_of_step(str(path), (), step))
+        return FoundCheckpoint(_of_step(str(path), ignored, step), run=run)
+    return FoundCheckpoint(_of_step(str(path), (), step))
 
 
 def _of_step(location: str, ignored: tuple[str, ...], step: int | None) -> str:

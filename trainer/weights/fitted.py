@@ -22,7 +22,7 @@ from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.weights.hf_files import LATER_LAYERS, MULTI_TOKEN, layer_of
 from everstep.trainer.weights.hf_names import Cut
-from everstep.trainer.weights.sources import Saved, Source
+from everstep.trainer.weights.sources import Saved, WeightSource
 
 NAMED: Final = 10
 
@@ -35,10 +35,12 @@ class _Rows(NamedTuple):
     trained: int
 
 
-class Fitted(Source):
+class Fitted(WeightSource):
     """A `source` for the model of a job. Raises ModelRefused if it does not fit."""
 
-    def __init__(self, source: Source, config: RunConfig, specs: Sequence[TensorSpec]) -> None:
+    def __init__(
+        self, source: WeightSource, config: RunConfig, specs: Sequence[TensorSpec]
+    ) -> None:
         self._source, self._config, self._ids = source, config, config.model.vocab_size
         self.shapes, self.version, self.unread = source.shapes, source.version, dict(source.unread)
         self._adds_zeros = bool(config.script.path) and config.train.schedule_by_samples
@@ -49,10 +51,10 @@ class Fitted(Source):
         self._drawn = {spec.name: "" for spec in specs if _is_mtp(spec.name) and not has_mtp}
         """Our tensors that are not read, each with the misfit that was allowed."""
         stored = [spec for spec in specs if spec.name not in self._drawn]
-        misfits = {}
+        validation_errors = {}
         for spec in stored:
-            for name, how in () if spec.name in self._rows else source.misfits_of(spec):
-                misfits[name] = how
+            for name, how in () if spec.name in self._rows else source.validation_errors_of(spec):
+                validation_errors[name] = how
                 self._drawn.setdefault(spec.name, f"{name} {how}")
         for name in source.left_over(stored):
             if (layer_of(name) or 0) >= self._layers:
@@ -60,9 +62,11 @@ class Fitted(Source):
             elif _is_mtp(name):
                 self.unread[name] = MULTI_TOKEN
             else:
-                misfits[name] = "is left over"
+                validation_errors[name] = "is left over"
                 self.unread[name] = "checkpoint.initial_may_differ"
-        if lines := [f"  {n} {how}\n" for n, how in misfits.items() if not self._allows(n)]:
+        if lines := [
+            f"  {n} {how}\n" for n, how in validation_errors.items() if not self._allows(n)
+        ]:
             raise ModelRefused(
                 f"checkpoint.initial: {len(lines)} of the tensors of {config.checkpoint.initial} "
                 f"do not fit:\n{''.join(lines[:NAMED])}change the model, or allow them by patterns "
@@ -70,8 +74,8 @@ class Fitted(Source):
             )
 
     def read(self, spec: TensorSpec, dtype: torch.dtype) -> Tensor | None:
-        """See `Source.read`. The row of a new token id is the mean of the trained ones, so that it
-        gets an average logit. Random rows could take most of the probability."""
+        """See `WeightSource.read`. The row of a new token id is the mean of the trained ones, so
+        that it gets an average logit. Random rows could take most of the probability."""
         if spec.name in self._drawn:
             return None
         if (rows := self._rows.get(spec.name)) is None:

@@ -20,7 +20,7 @@ from everstep.trainer.config.model import ModelConfig
 from everstep.trainer.weights.bridge import Converter
 from everstep.trainer.weights.hf_files import INDEX
 from everstep.trainer.weights.hf_names import Cut, hf_cuts
-from everstep.trainer.weights.sources import Source
+from everstep.trainer.weights.sources import WeightSource
 
 SHARD_BYTES: Final = 128 << 20
 """A shard is in memory whole while it is written."""
@@ -28,7 +28,7 @@ WRITERS: Final = 2
 
 
 def write_hf(
-    source: Source,
+    source: WeightSource,
     specs: Sequence[TensorSpec],
     model: ModelConfig,
     described: Mapping[str, Any],

@@ -20,12 +20,12 @@ from everstep.trainer.data.builder.tokenizers import Tokenizer, open_tokenizer
 from everstep.trainer.data.errors import DataError
 from everstep.trainer.data.record import SetRecord, read_record
 from everstep.trainer.data.samples import data_sets
-from everstep.trainer.model.metadata import described
+from everstep.trainer.model.metadata import model_metadata
 from everstep.trainer.model.stage_record import stage_of
 from everstep.trainer.weights.find_checkpoint import pinned
 from everstep.trainer.weights.fitted import Fitted
 from everstep.trainer.weights.hf_files import hf_initial
-from everstep.trainer.weights.sources import HuggingFace, Saved, Source
+from everstep.trainer.weights.sources import HuggingFace, Saved, WeightSource
 
 UNSEEN = (
     *("num_attention_heads", "num_query_groups", "activation_func", "layernorm_epsilon"),
@@ -79,7 +79,7 @@ def _check_rotary_base(config: RunConfig, folder: str) -> None:
     stage = stage_of(read_manifest(folder), config)
     if stage.rotary_base is None:
         return
-    ours = float(described(config).settings.get("rotary_base", config.model.rotary_base))
+    ours = float(model_metadata(config).settings.get("rotary_base", config.model.rotary_base))
     if stage.rotary_base != ours:
         raise ModelRefused(
             f"checkpoint.initial: {folder} was trained with rotary_base {stage.rotary_base}, in "
@@ -88,7 +88,7 @@ def _check_rotary_base(config: RunConfig, folder: str) -> None:
         )
 
 
-def examined(question: bytes) -> list[str]:
+def inspect_weights(question: bytes) -> list[str]:
     """`open_initial` for the launcher; returns what the user is to be told."""
     text, specs = msgspec.json.decode(question, type=tuple[str, list[TensorSpec]])
     config = RunConfig.model_validate_json(text)
@@ -146,7 +146,7 @@ def _one_extends_other(record: SetRecord, theirs: Tokenizer) -> bool:
     return False
 
 
-def _open(initial: str, config: RunConfig, specs: Sequence[TensorSpec]) -> Source:
+def _open(initial: str, config: RunConfig, specs: Sequence[TensorSpec]) -> WeightSource:
     kind, _, name = initial.partition(":")
     if kind == "megatron":
         from everstep.trainer.weights.torch_dist import Megatron

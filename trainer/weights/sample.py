@@ -14,11 +14,11 @@ from everstep.ntp.model.definition import Definition
 from everstep.ntp.model.layers import build_chunk
 from everstep.ntp.model.measure import EXACT, whole_slot
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.weights.sources import Source
+from everstep.trainer.weights.sources import WeightSource
 
 
 def whole_model(
-    model: Definition, specs: Sequence[TensorSpec], source: Source, dtype: torch.dtype
+    model: Definition, specs: Sequence[TensorSpec], source: WeightSource, dtype: torch.dtype
 ) -> nn.Module:
     """The model with the weights of `source`."""
     built = build_chunk(model, replace(EXACT, dtype=dtype), whole_slot(model))

@@ -11,10 +11,10 @@ import torch
 from torch import Tensor
 
 from everstep.elastic.checkpoint.folder import Checkpoint, join, read_manifest
-from everstep.elastic.checkpoint.manifest import RegionRecord, StateKind
+from everstep.elastic.checkpoint.manifest import ChunkRecord, StateKind
 from everstep.ntp.layout.atoms import TensorSpec, Update
 from everstep.ntp.layout.model_metadata import ModelRefused
-from everstep.trainer.checkpoint.chunk_file import read_index, read_region
+from everstep.trainer.checkpoint.chunk_file import read_chunk, read_index
 from everstep.trainer.config.families.table import FAMILIES
 from everstep.trainer.config.hf import text_model
 from everstep.trainer.config.model import ModelConfig
@@ -23,7 +23,7 @@ from everstep.trainer.weights import hf_files
 from everstep.trainer.weights.hf_names import Cut, hf_cuts
 
 
-class Source:
+class WeightSource:
     """Stored tensors, with their `shapes` by their own names."""
 
     shapes: dict[str, tuple[int, ...]]
@@ -59,14 +59,14 @@ class Source:
         assert values is not None, f"{spec.name} is missing"
         return values
 
-    def misfits(self, specs: Sequence[TensorSpec]) -> Iterator[tuple[str, str]]:
+    def validation_errors(self, specs: Sequence[TensorSpec]) -> Iterator[tuple[str, str]]:
         """The tensors that are missing, left over or of another shape, each with which it is."""
         for spec in specs:
-            yield from self.misfits_of(spec)
+            yield from self.validation_errors_of(spec)
         yield from ((name, "is left over") for name in self.left_over(specs))
 
-    def misfits_of(self, spec: TensorSpec) -> Iterator[tuple[str, str]]:
-        """The `misfits` among the stored tensors that one of ours is made of."""
+    def validation_errors_of(self, spec: TensorSpec) -> Iterator[tuple[str, str]]:
+        """The `validation_errors` among the stored tensors that one of ours is made of."""
         for name, shape in self._wanted(spec).items():
             found = self.shapes.get(name)
             if found != shape and spec.update is not Update.EXPERT_SHARES:
@@ -82,7 +82,7 @@ class Source:
         return {cut.name: cut.shape for cut in cuts}
 
 
-class Saved(Source):
+class Saved(WeightSource):
     """The parameters in the folder of one of our checkpoints, which have `dtype`."""
 
     def __init__(self, folder: str) -> None:
@@ -91,11 +91,11 @@ class Saved(Source):
         self.version = manifest.id.folder
         self.token_ids = manifest.settings.get(UNPADDED)
         self.shapes = {each.name: each.shape for each in manifest.tensors}
-        self._regions: dict[str, list[tuple[str, RegionRecord]]] = defaultdict(list)
+        self._chunks: dict[str, list[tuple[str, ChunkRecord]]] = defaultdict(list)
         for share in manifest.shares():
-            for region in read_index(self._checkpoint, share).regions:
-                self._regions[region.tensor].append((share, region))
-                self.dtype = getattr(torch, region.dtype)
+            for chunk in read_index(self._checkpoint, share).chunks:
+                self._chunks[chunk.tensor].append((share, chunk))
+                self.dtype = getattr(torch, chunk.dtype)
 
     def whole(
         self, spec: TensorSpec, dtype: torch.dtype, kind: StateKind = StateKind.MASTER
@@ -106,15 +106,15 @@ class Saved(Source):
         return values
 
     def fill(self, cut: Cut, kind: StateKind = StateKind.MASTER) -> None:
-        """See `Source.fill`."""
-        for share, region in self._regions[kind.of(cut.name)]:
-            bounds = zip(region.offsets, region.sizes, strict=True)
+        """See `WeightSource.fill`."""
+        for share, chunk in self._chunks[kind.of(cut.name)]:
+            bounds = zip(chunk.offsets, chunk.sizes, strict=True)
             place = tuple(slice(at, at + size) for at, size in bounds)
             with self._checkpoint.opener(join(self._folder, share)) as file:
-                cut.view[place] = read_region(file, region, share)
+                cut.view[place] = read_chunk(file, chunk, share)
 
 
-class HuggingFace(Source):
+class HuggingFace(WeightSource):
     """The safetensors of a language model: on the hub, in a folder, or in a file."""
 
     def __init__(self, name: str, model: ModelConfig) -> None:
@@ -142,11 +142,11 @@ class HuggingFace(Source):
                     self.shapes[own], self._places[own] = tuple(stored.get_shape()), (path, key)
 
     def cuts(self, spec: TensorSpec, whole: Tensor) -> Iterable[Cut]:
-        """See `Source.cuts`."""
+        """See `WeightSource.cuts`."""
         return hf_cuts(self._family, self._model, spec.name, whole, self.shapes)
 
     def fill(self, cut: Cut) -> None:
-        """See `Source.fill`."""
+        """See `WeightSource.fill`."""
         from safetensors import safe_open
 
         path, key = self._places[cut.name]

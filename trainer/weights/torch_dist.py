@@ -23,10 +23,10 @@ from everstep.ntp.layout.atoms import EXPERT, VOCAB_ROW, TensorSpec, Update
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.ntp.model.definition import OWN_OPTIONS
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.metadata import described
+from everstep.trainer.model.metadata import model_metadata
 from everstep.trainer.weights.hf_names import Cut
 from everstep.trainer.weights.megatron_flags import WITHOUT_FLAG, Flags, flags_of
-from everstep.trainer.weights.sources import Saved, Source
+from everstep.trainer.weights.sources import Saved, WeightSource
 from everstep.trainer.weights.torch_records import read_records
 
 FLAGS: Final = "megatron_flags.txt"
@@ -80,7 +80,7 @@ def as_megatron(spec: TensorSpec, whole: Tensor) -> Cut:
     return Cut(name, whole, (*spec.shape[:lead], *shape))
 
 
-class Megatron(Source):
+class Megatron(WeightSource):
     """The model in the folder of an iteration."""
 
     def __init__(self, folder: Path, vocabulary: int = 0) -> None:
@@ -110,7 +110,7 @@ class Megatron(Source):
                 self.shapes[name], self._keys[name] = size, (key, ())
 
     def cuts(self, spec: TensorSpec, whole: Tensor) -> Iterable[Cut]:
-        """See `Source.cuts`. The vocabulary may be padded in another way."""
+        """See `WeightSource.cuts`. The vocabulary may be padded in another way."""
         cut = as_megatron(spec, whole)
         rows = self.shapes.get(cut.name, (0,))[0]
         is_padded = spec.axis == VOCAB_ROW and rows >= self._vocabulary
@@ -118,7 +118,7 @@ class Megatron(Source):
         return [Cut(cut.name, whole.view(cut.shape), shape)]
 
     def fill(self, cut: Cut) -> None:
-        """See `Source.fill`."""
+        """See `WeightSource.fill`."""
         key, layer = self._keys[cut.name]
         for chunk in self._metadata.state_dict_metadata[key].chunks:
             bounds = [slice(at, at + n) for at, n in zip(chunk.offsets, chunk.sizes, strict=True)]
@@ -226,7 +226,7 @@ def megatron_names(name: str, names: Container[str]) -> list[str]:
 def _fields(config: RunConfig) -> dict[str, Any]:
     """Those of the model's TransformerConfig that may not have their defaults."""
     if config.model.provider:
-        return described(config).settings
+        return model_metadata(config).settings
     fields = config.model.as_megatron() | config.model.megatron
     pattern = fields.get("moe_layer_freq")
     if config.model.hf_config and isinstance(pattern, list) and all(pattern):

@@ -25,16 +25,16 @@ from everstep.trainer.config.hf import model_of
 from everstep.trainer.config.model import SIZES, ModelConfig
 from everstep.trainer.config.run import DataConfig, RunConfig, TrainConfig
 from everstep.trainer.config.script import ScriptConfig
-from everstep.trainer.model.metadata import described
+from everstep.trainer.model.metadata import model_metadata
 from everstep.trainer.model.resume_invariants import MEGATRON, VOCABULARY, softmax_rows
 from everstep.trainer.model.revisions import revised
 from everstep.trainer.model.stage_record import of_checkpoint, stage_of
 from everstep.trainer.weights.bridge import bridged_config
-from everstep.trainer.weights.find_checkpoint import CONFIG, Place
+from everstep.trainer.weights.find_checkpoint import CONFIG, FoundCheckpoint
 from everstep.trainer.weights.hf_config import hf_config
 from everstep.trainer.weights.megatron_model import hf_config_of, read_run_config, saved_settings
 from everstep.trainer.weights.megatron_tokenizer import Arguments, of_command_line
-from everstep.trainer.weights.sources import Saved, Source
+from everstep.trainer.weights.sources import Saved, WeightSource
 from everstep.trainer.weights.torch_dist import Megatron
 
 _OF_TENSORS: Final = re.compile("mtp_num_layers|columns_per_atom|moe_.*(aux_loss|balancing).*")
@@ -46,14 +46,14 @@ class Weights:
     """The tensors `specs` in `source`, of the model in `config`. `arguments` are those of a
     Megatron script, and `hf` is the config.json, without token ids, if that was asked for."""
 
-    source: Source
+    source: WeightSource
     specs: Sequence[TensorSpec]
     config: RunConfig
     arguments: Arguments
     hf: dict[str, Any]
 
 
-def open_weights(place: Place, *, as_hf: bool = False) -> Weights:
+def open_weights(place: FoundCheckpoint, *, as_hf: bool = False) -> Weights:
     """Raises ValueError or OSError, and ModelRefused if the model is of no family although that is
     needed: for `as_hf`, and where there is no run to describe it."""
     print(f"reading {place.folder}", file=sys.stderr)
@@ -86,7 +86,7 @@ def open_weights(place: Place, *, as_hf: bool = False) -> Weights:
     return Weights(source, _fitting(config, source, place.folder), config, arguments, named)
 
 
-def _job_of(place: Place, manifest: Manifest) -> RunConfig | None:
+def _job_of(place: FoundCheckpoint, manifest: Manifest) -> RunConfig | None:
     """The configuration of the run, unless the checkpoint is of another job or model."""
     if place.run is None:
         return None
@@ -221,9 +221,9 @@ def _of_megatron(folder: Path) -> Weights:
     return Weights(source, _fitting(config, source, str(folder)), config, arguments, named)
 
 
-def _fitting(config: RunConfig, source: Source, folder: str) -> Sequence[TensorSpec]:
-    specs = described(config).tensors
-    for name, how in source.misfits(specs):
+def _fitting(config: RunConfig, source: WeightSource, folder: str) -> Sequence[TensorSpec]:
+    specs = model_metadata(config).tensors
+    for name, how in source.validation_errors(specs):
         raise ModelRefused(
             f"{folder} does not have the model that its settings describe: {name} {how}"
         )

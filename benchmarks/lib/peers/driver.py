@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from benchmarks.lib.common import ROOT, BenchmarkError, log_tail
-from benchmarks.lib.faults import Recovery, Strike
+from benchmarks.lib.faults import Fault, Recovery
 from benchmarks.lib.peers.offspring import no_offspring
 from benchmarks.lib.peers.reports import Progress, Report, listen
 from benchmarks.lib.peers.systems import LOOPBACK, Command, Peer, Site
@@ -48,7 +48,7 @@ class _Running:
 
 
 def measure(
-    peer: Peer, strike: Strike, number: int, config: RunConfig, folder: Path, limit_seconds: float
+    peer: Peer, strike: Fault, number: int, config: RunConfig, folder: Path, limit_seconds: float
 ) -> Recovery:
     """Run `number` of a cell; strikes alternate between places, in time and in the replica.
 
@@ -120,20 +120,20 @@ def _reach(
     raise BenchmarkError(f"not at step {at_step} after {START_SECONDS:g} s:\n{running.log()}")
 
 
-def _strike(strike: Strike, progress: Progress, running: _Running, slot: int) -> None:
+def _strike(strike: Fault, progress: Progress, running: _Running, slot: int) -> None:
     """Strike the last replica, or the last node, which runs it."""
     node = len(running.nodes) - 1
     worker = progress.pids[node, slot]
     match strike:
-        case Strike.SIGKILL:
+        case Fault.SIGKILL:
             os.kill(worker, signal.SIGKILL)
-        case Strike.SIGSTOP:
+        case Fault.SIGSTOP:
             os.kill(worker, signal.SIGSTOP)
-        case Strike.RAISE:
+        case Fault.RAISE:
             os.kill(worker, RAISE_SIGNAL)
-        case Strike.AGENT_KILL:
+        case Fault.AGENT_KILL:
             running.nodes[node].kill()
-        case Strike.NODE_LOSS:
+        case Fault.NODE_LOSS:
             running.nodes[node].kill()
             for pid in (pid for (replica, _), pid in progress.pids.items() if replica == node):
                 # It may have died with its agent already.

@@ -18,7 +18,7 @@ from everstep.elastic.checkpoint.manifest import StateKind
 from everstep.elastic.checkpoint.verify import verify
 from everstep.ntp.layout.geometry import full_layout
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.metadata import described
+from everstep.trainer.model.metadata import model_metadata
 from everstep.trainer.step.shard_state import ShardState
 from everstep.trainer.step.weights_digest import WeightsDigest
 from tests.e2e.jobs.checks import check_survived
@@ -31,7 +31,7 @@ EVERY_5 = "checkpoint={every_steps: 5}"
 
 def digest_as_torch_reads_it(checkpoint: Checkpoint) -> str:
     """The digest of a checkpoint's weights, loaded by torch's own reader."""
-    shape = described(RunConfig.model_validate(SMALL_JOB))
+    shape = model_metadata(RunConfig.model_validate(SMALL_JOB))
     specs, whole = shape.tensors, full_layout(shape.counts, 1, 1).replicas[0]
     state = ShardState(specs, whole, 0, torch.float64, torch.device("cpu"))
     master = {

@@ -87,7 +87,7 @@ def test_two_replicas_settle_it_where_it_happens_at_rest(tmp_path: Path) -> None
     check_found(run, 2 * EVERY, 1, 1)
 
 
-def test_a_tie_goes_back_to_a_checkpoint_of_before(tmp_path: Path) -> None:
+def test_a_tie_rolls_back_to_a_checkpoint_of_before(tmp_path: Path) -> None:
     tied = [*TWO_REPLICAS, "checkpoint.every_steps=2", "checkpoint.keep=5"]
     run = run_job(tmp_path / "job", [flip(EVERY + 1, 1, 1)], tied)
     assert run.exit_code == 0, run.output

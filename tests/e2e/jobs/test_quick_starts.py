@@ -19,7 +19,7 @@ from everstep.elastic.allocation.torchrun import of_torchrun
 from everstep.elastic.allocation.torchrun_parser import parse
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.file import load
-from everstep.trainer.model.metadata import described
+from everstep.trainer.model.metadata import model_metadata
 from tests.e2e.jobs.launcher import EVERSTEP
 
 ROOT = Path(__file__).parents[3]
@@ -81,7 +81,7 @@ def prepared(tmp_path_factory):
     shell("everstep init", folder)
     job = folder / "job.yaml"
     job.write_text(job.read_text().replace("steps: 200", "steps: 2"))
-    described(load(job))
+    model_metadata(load(job))
     shell(next(each for each in commands_of(ROOT / "README.md") if "everstep run" in each), folder)
     shutil.copytree(folder / "runs/mine", folder / "runs/other")
     (folder / "faults.yaml").write_text(

@@ -17,7 +17,7 @@ def lost(replica: int, slot: int) -> dict[str, Any]:
     return {"at_step": LOST_IN, "phase": "backward", "kind": "sigkill", "target": target}
 
 
-def test_a_job_that_lost_all_copies_of_a_shard_goes_back_in_its_living_processes(
+def test_a_job_that_lost_all_copies_of_a_shard_rolls_back_in_its_living_processes(
     tmp_path: Path,
 ) -> None:
     calm = run_job(tmp_path / "calm", overrides=ONE_PIECE)

@@ -45,7 +45,7 @@ def calm(tmp_path_factory):
     ],
     ids=["one_team", "two_teams", "two_teams_at_tp2"],
 )
-def test_a_kill_in_each_phase_of_a_team_changes_nothing(tmp_path, calm, parallel):
+def test_a_kill_in_each_phase_of_a_ep_group_changes_nothing(tmp_path, calm, parallel):
     faults = [
         fault(2 + 5 * turn, phase, turn % 4, heal_at_step=3 + 5 * turn)
         for turn, phase in enumerate(PHASES)
@@ -59,7 +59,7 @@ def test_a_kill_in_each_phase_of_a_team_changes_nothing(tmp_path, calm, parallel
     assert later[-1]["moved_elements"] > 0
 
 
-def test_a_healthy_team_keeps_its_gradients_and_its_groups(tmp_path, calm):
+def test_a_healthy_ep_group_keeps_its_gradients_and_its_groups(tmp_path, calm):
     slow = fault(3, "forward", 0, kind="slow", args={"seconds": 2.0})
     faults = [fault(3, "dispatch", 3), slow]
     run = run_job(tmp_path, faults, [*JOB, *shape(replicas=4, expert=2), "train.steps=6"])
@@ -73,7 +73,7 @@ def test_a_healthy_team_keeps_its_gradients_and_its_groups(tmp_path, calm):
 @pytest.mark.parametrize(
     ("lost", "dtype"), [(1, "bfloat16"), pytest.param(2, "float64", marks=pytest.mark.chaos)]
 )
-def test_the_mirror_of_a_team_has_the_bits_of_an_owner_that_dies_after_the_vote(
+def test_the_mirror_of_a_ep_group_has_the_bits_of_an_owner_that_dies_after_the_vote(
     tmp_path, lost, dtype
 ):
     """Spares take the places, so that the layout stays, and with it every bit."""
@@ -88,7 +88,7 @@ def test_the_mirror_of_a_team_has_the_bits_of_an_owner_that_dies_after_the_vote(
 
 
 @pytest.mark.chaos
-def test_a_team_that_loses_owner_and_mirror_goes_back_to_a_checkpoint(tmp_path, calm):
+def test_a_ep_group_that_loses_owner_and_mirror_rolls_back_to_a_checkpoint(tmp_path, calm):
     node = {"at_step": 12, "phase": "backward", "target": {"node": 0}, "kind": "sigkill"}
     job = [*JOB, *shape(nodes=2, replicas=4, expert=4), "checkpoint.every_steps=5"]
     # Neighbours in the ring are on different nodes, so a node costs nothing.
@@ -99,19 +99,19 @@ def test_a_team_that_loses_owner_and_mirror_goes_back_to_a_checkpoint(tmp_path, 
     check_comparison(run.directory, calm.directory, 1e-9)
 
 
-def test_a_checkpoint_of_whole_experts_goes_on_in_a_team_and_back(tmp_path, calm):
+def test_a_checkpoint_of_whole_experts_goes_on_in_a_ep_group_and_back(tmp_path, calm):
     job = [*JOB, "checkpoint.every_steps=3", "checkpoint.keep=9"]
     assert run_job(tmp_path, overrides=[*job, *ONE_PIECE, "train.steps=3"]).exit_code == 0
     assert list_checkpoints(str(tmp_path / "run/checkpoints"))[0].manifest.format == PLAIN_FORMAT
-    team = run_job(tmp_path, overrides=[*job, *shape(replicas=4, expert=2), "train.steps=6"])
-    assert team.exit_code == 0 and team.summary["replicas_bitwise_equal"], team.output
+    ep_group = run_job(tmp_path, overrides=[*job, *shape(replicas=4, expert=2), "train.steps=6"])
+    assert ep_group.exit_code == 0 and ep_group.summary["replicas_bitwise_equal"], ep_group.output
     whole = run_job(tmp_path, overrides=[*job, *ONE_PIECE])
     assert [each["action"] for each in plans(whole)][1:] == ["RESTORE"] * 2, whole.output
     check_comparison(whole.directory, calm.directory, 1e-9)
 
 
 @pytest.mark.chaos
-def test_deepseek_v3_in_a_team_loses_two_workers_and_goes_on_at_another_layout(tmp_path):
+def test_deepseek_v3_in_a_ep_group_loses_two_workers_and_goes_on_at_another_layout(tmp_path):
     job = [f"model={json.dumps(FAMILIES['deepseek_v3'])}", *TRAIN, "train.steps=20"]
     calm = run_job(tmp_path / "calm", overrides=[*job, *ONE_PIECE])
     job += ["checkpoint.every_steps=8", "checkpoint.keep=9", *SHORT_QUARANTINE]
@@ -129,7 +129,7 @@ def test_deepseek_v3_in_a_team_loses_two_workers_and_goes_on_at_another_layout(t
 
 
 @pytest.mark.chaos
-def test_a_wrong_device_is_found_by_another_team(tmp_path, calm):
+def test_a_wrong_device_is_found_by_another_ep_group(tmp_path, calm):
     once = fault(4, None, 1, kind="nan_loss")
     always = fault(8, None, 2, kind="nan_loss", args={"persistent": True})
     run = run_job(tmp_path, [once, always], [*JOB, *shape(replicas=4, expert=2, context=2)])
@@ -140,7 +140,7 @@ def test_a_wrong_device_is_found_by_another_team(tmp_path, calm):
 
 
 @pytest.mark.chaos
-def test_a_worker_that_hangs_in_a_team_is_named_and_fenced(tmp_path, calm):
+def test_a_worker_that_hangs_in_a_ep_group_is_named_and_fenced(tmp_path, calm):
     stuck = fault(4, "dispatch", 2, kind="stuck")
     job = [*JOB, *shape(replicas=4, expert=2, context=2), "health.progress_floor_seconds=3"]
     run = run_job(tmp_path, [stuck], job)

@@ -16,7 +16,7 @@ from pathlib import Path
 import helm_python as helm
 import pytest
 
-from everstep.elastic.run_files.job_stats import Condition, JobFigures
+from everstep.elastic.run_files.job_stats import Condition, JobStats
 from everstep.elastic.run_files.run_dir import JOURNAL
 from everstep.elastic.run_files.run_reader import RunReader
 from everstep.elastic.run_files.status import JobStatus, job_status
@@ -46,7 +46,7 @@ class Job:
     config: helm.Config
     values: Values
     run_dir: Path
-    _figures: JobFigures = field(default_factory=JobFigures)
+    _figures: JobStats = field(default_factory=JobStats)
     _reader: RunReader = field(init=False)
 
     def __post_init__(self) -> None:
@@ -134,7 +134,7 @@ def test_a_drained_machine_costs_no_step(job: Job) -> None:
     assert job.machine("run1-agent-1") != machine
     assert after.generation > before.generation
     assert after.failures == before.failures
-    assert after.ledger["redo"] == before.ledger["redo"]
+    assert after.time_breakdown["redo"] == before.time_breakdown["redo"]
     job.kubectl("uncordon", machine)
 
 
@@ -147,7 +147,9 @@ def test_a_machine_that_is_to_go_is_left_until_the_sign_is_gone(job: Job) -> Non
     after = job.goes_on()
     assert job.machine("run1-agent-1") == machine
     assert after.failures == before.failures
-    assert left.ledger["redo"] == after.ledger["redo"] == before.ledger["redo"]
+    assert (
+        left.time_breakdown["redo"] == after.time_breakdown["redo"] == before.time_breakdown["redo"]
+    )
 
 
 def test_a_pod_deleted_without_grace_is_replaced(job: Job) -> None:

@@ -10,7 +10,7 @@ import torch
 from dense import named
 
 from everstep.ntp.layout.geometry import full_layout
-from everstep.ntp.layout.model_metadata import Description
+from everstep.ntp.layout.model_metadata import ModelMetadata
 from everstep.ntp.model.megatron_cpu import prepare
 from everstep.trainer.script.container import start_calculator
 from everstep.trainer.script.running import _stand_in_for_a_gpu
@@ -26,7 +26,7 @@ def losses(question):
     """The mean loss of each step of a command line, for the model of this description."""
     import megatron.training
 
-    line, model = msgspec.json.decode(question, type=tuple[list[str], Description])
+    line, model = msgspec.json.decode(question, type=tuple[list[str], ModelMetadata])
     prepare()
     stock.begin()
     _stand_in_for_a_gpu()

@@ -9,8 +9,8 @@ import pytest
 import yaml
 
 from everstep.trainer.config.file import load
-from everstep.trainer.model.in_subprocess import apart
-from everstep.trainer.model.metadata import described
+from everstep.trainer.model.in_subprocess import run_in_subprocess
+from everstep.trainer.model.metadata import model_metadata
 from everstep.trainer.weights.commands import export
 from everstep.trainer.weights.find_checkpoint import newest_checkpoint
 from everstep.trainer.weights.sources import Saved
@@ -49,7 +49,9 @@ def test_two_kills_change_nothing_and_it_is_a_plain_loop(tmp_path):
 
     model = json.loads((run.directory / "model.json").read_text())
     question = json.dumps([[str(SCRIPT), *own.split()], model]).encode()
-    plain = apart("tests.e2e.scripts.plain_loop:losses", question, list[float], "training")
+    plain = run_in_subprocess(
+        "tests.e2e.scripts.plain_loop:losses", question, list[float], "training"
+    )
     assert [step["loss"] for step in run.steps] == pytest.approx(plain, abs=1e-9, rel=0)
     assert plain[0] - plain[-1] > 0.5
 
@@ -70,18 +72,18 @@ def test_a_run_goes_on_at_another_layout_and_not_with_other_steps(tmp_path):
     assert [step["loss"] for step in again.steps] == pytest.approx(wanted, abs=1e-9, rel=0)
 
 
-def test_megatrons_degrees_of_experts_and_context_make_a_team(tmp_path):
+def test_megatrons_degrees_of_experts_and_context_make_a_ep_group(tmp_path):
     experts = "--num-experts 4 --disable-bias-linear --moe-aux-loss-coeff 0.1"
     line = (EXACT, "--set model.check=false", SCRIPT, BASE, experts)
     line += ("--train-iters 3 --global-batch-size 6 --micro-batch-size 1",)
     alone = run_script(tmp_path / "alone", *line)
     shared = "--expert-model-parallel-size 4 --context-parallel-size 2"
-    team = run_script(tmp_path / "team", *line, shared)
-    assert team.exit_code == 0, team.output
-    assert [each["teams"] for each in team.journal if each["event"] == "plan"] == [[4]]
+    ep_group = run_script(tmp_path / "team", *line, shared)
+    assert ep_group.exit_code == 0, ep_group.output
+    assert [each["teams"] for each in ep_group.journal if each["event"] == "plan"] == [[4]]
     for figure in ("loss", "grad_norm", "tokens"):
         wanted = [step[figure] for step in alone.steps]
-        assert [step[figure] for step in team.steps] == pytest.approx(wanted, abs=1e-9, rel=0)
+        assert [step[figure] for step in ep_group.steps] == pytest.approx(wanted, abs=1e-9, rel=0)
 
 
 def test_a_run_begins_from_a_checkpoint_of_megatrons_format(tmp_path):
@@ -92,7 +94,7 @@ def test_a_run_begins_from_a_checkpoint_of_megatrons_format(tmp_path):
     second = run_script(tmp_path / "second", *line, loading)
     assert second.exit_code == 0, second.output
     before, after = (Saved(newest_checkpoint(str(run.directory))) for run in (first, second))
-    for spec in described(load(first.directory / "config.yaml")).tensors:
+    for spec in model_metadata(load(first.directory / "config.yaml")).tensors:
         assert (
             before.whole(spec, before.dtype) - after.whole(spec, after.dtype)
         ).abs().max() < 1e-10

@@ -34,7 +34,7 @@ def test_the_example_with_stages_a_ramp_and_a_kill_is_one_process(tmp_path):
 
 
 @pytest.mark.chaos
-def test_a_loss_of_logits_sees_the_whole_sequence_of_a_team_with_unlike_degrees(tmp_path):
+def test_a_loss_of_logits_sees_the_whole_sequence_of_a_ep_group_with_unlike_degrees(tmp_path):
     own = "torch.nn.functional.cross_entropy(model(batch[:, :-1]).mT, labels, reduction='none')"
     script = tmp_path / "mine.py"
     script.write_text(EXAMPLE.read_text().replace("model(batch[:, :-1], labels=labels)", own))

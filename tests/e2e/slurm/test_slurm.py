@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from everstep.elastic.agent.agent import AgentFigures
+from everstep.elastic.agent.agent import AgentStats
 from everstep.elastic.agent.machine import DeviceState
 from everstep.elastic.allocation.slurm import node_states, report_broken
 from everstep.health.events import DeviceId
@@ -166,7 +166,7 @@ def test_a_broken_device_is_reported_and_its_node_is_not_left(slurm, monkeypatch
     monkeypatch.setenv("SLURM_CONF", slurm.environment["SLURM_CONF"])
     device = DeviceId(1, 5)
     injected, real = (
-        AgentFigures(1, None, {device: DeviceState.FAILED}, {(device, kind): 1}, 0.0, 0, was_struck)
+        AgentStats(1, None, {device: DeviceState.FAILED}, {(device, kind): 1}, 0.0, 0, was_struck)
         for kind, was_struck in (("process_exit", True), ("xid", False))
     )
     asyncio.run(report_broken(SimpleNamespace(figures=iter((injected, real)).__next__), "n1", 0))

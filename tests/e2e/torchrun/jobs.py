@@ -9,7 +9,7 @@ import yaml
 
 from everstep.elastic.run_files.lines import read_lines
 from everstep.trainer.config.file import load
-from everstep.trainer.model.metadata import described
+from everstep.trainer.model.metadata import model_metadata
 from tests.e2e.jobs.checks import check_comparison
 from tests.e2e.jobs.launcher import ONE_PIECE, SMALL_JOB, run_job
 
@@ -42,7 +42,7 @@ class Job:
         }
         self.config.write_text(yaml.safe_dump(SMALL_JOB | own | sections))
         # Else each node would measure it.
-        described(load(self.config))
+        model_metadata(load(self.config))
         return self
 
     @property

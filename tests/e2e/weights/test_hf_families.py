@@ -103,7 +103,7 @@ def import_job(folder):
     named = {"hf": str(folder), "check": False}
     job = open_job(folder, named, checkpoint={"initial": f"hf:{folder}"})
     job.source = HuggingFace(str(folder), job.config.model)
-    assert not list(job.source.misfits(job.specs))
+    assert not list(job.source.validation_errors(job.specs))
     return job
 
 
@@ -206,7 +206,7 @@ def test_weights_survive_both_formats(jobs, family, reader, tmp_path):
             subprocess.run(command, check=True, timeout=300)
         copies.append(Megatron(folder, 256))
     for again in copies:
-        assert not list(again.misfits(job.specs))
+        assert not list(again.validation_errors(job.specs))
         for spec in job.specs:
             pair = (each.read(spec, torch.float64) for each in (job.source, again))
             torch.testing.assert_close(*pair, rtol=0, atol=0)

@@ -10,7 +10,7 @@ from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.ntp.model.measure import measure
 from everstep.trainer.config.file import load
 from everstep.trainer.config.hf import settings_of
-from everstep.trainer.model.metadata import examine
+from everstep.trainer.model.metadata import inspect_model
 from everstep.trainer.model.provider import definition_of
 from everstep.trainer.model.request import request_of
 from everstep.trainer.weights.sample import whole_model
@@ -57,7 +57,7 @@ def difference(theirs, folder):
     config, tokens = job(folder), torch.randint(256, (1, LENGTH))
     model = definition_of(request_of(config))
     specs, source = measure(model).tensors, HuggingFace(str(folder), config.model)
-    assert not list(source.misfits(specs))
+    assert not list(source.validation_errors(specs))
     with torch.no_grad():
         logits = whole_model(model, specs, source, torch.float32)(tokens, None, None)
         return float((logits - theirs(tokens).logits).abs().max())
@@ -86,7 +86,7 @@ def test_qwen3_5_is_read_from_a_multimodal_checkpoint_with_stacked_experts(tmp_p
 @pytest.mark.parametrize("family", UNEVEN)
 def test_a_reduced_replica_computes_the_same(family, tmp_path):
     configured(family, **FIVE_GROUPS | UNEVEN[family]).save_pretrained(tmp_path)
-    found = examine(job(tmp_path))
+    found = inspect_model(job(tmp_path))
     assert found.checked, found.refusal
     # megatron-core computes parts of these layers in float32.
     assert found.checked.degree == 3 and max(found.checked.loss, found.checked.gradient) < 1e-5

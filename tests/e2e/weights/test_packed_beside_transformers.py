@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from everstep.elastic.protocol.kept_gradients import StepShare
+from everstep.elastic.protocol.kept_gradients import LocalBatch
 from everstep.ntp.layout.ranges import Range
 from everstep.ntp.model.measure import measure
 from everstep.ntp.model.pipeline import ForwardBackward
@@ -55,7 +55,7 @@ def test_the_loss_is_the_mean_over_the_learned_labels_of_each_document(tmp_path)
     config = load(job)
     model = definition_of(request_of(config))
     specs, source = measure(model).tensors, HuggingFace(str(tmp_path), config.model)
-    data, share = SimpleNamespace(read=lambda *_: samples), StepShare((), (Range(0, 5),))
+    data, share = SimpleNamespace(read=lambda *_: samples), LocalBatch((), (Range(0, 5),))
     batch = ReplicaBatch(config.train, data, share, 0, 1, 1, CPU, lambda *_: {})
     with AllInFloat64():
         ours = whole_model(model, specs, source, torch.float64)

@@ -9,7 +9,7 @@ import torch
 from everstep.elastic.checkpoint.folder import list_checkpoints
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.file import load
-from everstep.trainer.model.metadata import described
+from everstep.trainer.model.metadata import model_metadata
 from everstep.trainer.weights import commands
 from everstep.trainer.weights.initial import open_initial
 from tests.e2e.jobs.forked import run_everstep
@@ -86,7 +86,7 @@ def test_a_sample_has_the_rotary_base_of_the_stage(folder, monkeypatch):
 def test_a_new_run_from_the_weights_needs_the_rotary_base_of_the_stage(folder):
     def opened(*settings):
         config = load(folder / "job.yaml", [f"checkpoint.initial={folder / 'listed'}", *settings])
-        return open_initial(config, described(config).tensors)
+        return open_initial(config, model_metadata(config).tensors)
 
     with pytest.raises(
         ModelRefused, match="rotary_base 500, in its stage 1, and the model has 10000"

@@ -19,9 +19,13 @@ from typer.testing import CliRunner
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.file import ConfigError, load
-from everstep.trainer.model.metadata import described
+from everstep.trainer.model.metadata import model_metadata
 from everstep.trainer.weights import commands, hf_export
-from everstep.trainer.weights.find_checkpoint import Place, find_checkpoint, newest_checkpoint
+from everstep.trainer.weights.find_checkpoint import (
+    FoundCheckpoint,
+    find_checkpoint,
+    newest_checkpoint,
+)
 from everstep.trainer.weights.initial import check_tokenizer, open_initial
 
 JOB = """
@@ -43,7 +47,7 @@ def train(run, *settings):
 
 def weights(run, initial, *settings):
     config = load(run / "config.yaml", [f"checkpoint.initial={initial}", *settings])
-    specs = described(config).tensors
+    specs = model_metadata(config).tensors
     source = open_initial(config, specs)
     return torch.cat([source.read(spec, torch.float64).flatten() for spec in specs])
 
@@ -97,7 +101,7 @@ def test_the_folder_of_save_has_its_run_in_it_even_after_a_move(run, tmp_path):
     (save / "run/config.yaml").write_text(config.model_dump_json())
     newest = str(save / Path(newest_checkpoint(str(run))).name)
     for where in (save, save / "run", newest):
-        assert find_checkpoint(where) == Place(newest, run=save / "run")
+        assert find_checkpoint(where) == FoundCheckpoint(newest, run=save / "run")
     assert ".metadata" in files_of(save, tmp_path / "out", "torch_dist")
 
 
@@ -134,7 +138,7 @@ def test_torn_and_missing_shards_are_named(run, out):
 
 def test_what_is_left_over_is_refused_unless_allowed(run):
     config = load(run / "config.yaml", [f"checkpoint.initial={run}"])
-    *specs, last = described(config).tensors
+    *specs, last = model_metadata(config).tensors
     with pytest.raises(ModelRefused, match=f"{last.name} is left over"):
         open_initial(config, specs)
     allowed = [f"checkpoint.initial={run}", f"checkpoint.initial_may_differ=[{last.name}]"]
@@ -218,8 +222,8 @@ def test_padding_that_took_part_in_the_softmax_is_exported_also_without_the_run(
     flags = files_of(run, tmp_path / "dist", "torch_dist")["megatron_flags.txt"]
     assert b"--padded-vocab-size 384\n" in flags
     wanted = files_of(run, tmp_path / "out")
-    described = json.loads(wanted["config.json"])
-    assert (described["model_type"], described["vocab_size"]) == ("mixtral", 384)
+    model_metadata = json.loads(wanted["config.json"])
+    assert (model_metadata["model_type"], model_metadata["vocab_size"]) == ("mixtral", 384)
     (shard,) = (tmp_path / "out").glob("*.safetensors")
     assert load_file(shard)["lm_head.weight"][-1].any()
     alone = shutil.move(run / "checkpoints", tmp_path / "alone")

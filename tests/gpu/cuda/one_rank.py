@@ -8,7 +8,7 @@ from everstep.ntp.model.layers import build_chunk
 from everstep.ntp.model.measure import Pretended
 from everstep.ntp.model.slot import Slot
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.metadata import described
+from everstep.trainer.model.metadata import model_metadata
 from everstep.trainer.model.provider import definition_of
 from everstep.trainer.model.request import request_of
 from everstep.trainer.step.initial_weights import initialize
@@ -24,7 +24,7 @@ def described_job(model):
     """
     train = SMALL_JOB["train"] | {"dtype": "bfloat16"}
     config = RunConfig.model_validate({"model": model, "train": train})
-    return config, described(config)
+    return config, model_metadata(config)
 
 
 def first_rank(config, description, tensor=1, active=(0,)):

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import numpy as np
 import torch
 
-from everstep.elastic.protocol.kept_gradients import StepShare
+from everstep.elastic.protocol.kept_gradients import LocalBatch
 from everstep.ntp.layout.ranges import Range
 from everstep.ntp.model.pipeline import ForwardBackward
 from everstep.trainer.data.replica_batch import ReplicaBatch
@@ -27,7 +27,7 @@ def computed(job, first_token=0):
         each.tokens[0] = first_token
     train = job[0].train.model_copy(update={"seq_length": LENGTH, "micro_batch_size": 2})
     data = SimpleNamespace(read=lambda *_: dict(enumerate(samples)))
-    share, model, losses = StepShare((), (Range(0, 3),)), first_rank(*job), []
+    share, model, losses = LocalBatch((), (Range(0, 3),)), first_rank(*job), []
     passes = ForwardBackward([model], model.slot.group, None, device)
     model.register_forward_hook(lambda _, _given, output: losses.append(output.detach()))
     for _ in range(2):

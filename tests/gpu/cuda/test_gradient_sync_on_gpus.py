@@ -71,7 +71,7 @@ def the_own_gather_is_aborted(rank):
         return False
     gather(slot)
     wait_until_busy(1)
-    groups.sever()
+    groups.abort()
     # The stream continues without an error, and without the other shard.
     torch.cuda.synchronize()
     store.set("aborted", "")
@@ -83,13 +83,13 @@ def a_peer_is_aborted_before_it_confirms(rank):
     if rank.rank == 1:
         slot.begin(Drill(1, ONE), held=lambda: True)
         store.wait(["gathered"])
-        groups.sever()
+        groups.abort()
         return slot.sync.unmixed
     gather(slot)
     torch.cuda.current_stream().synchronize()
     store.set("gathered", "")
     # The only kernel that can be running now is that of the receipt.
-    told = threading.Thread(target=lambda: (wait_until_busy(1), groups.sever()))
+    told = threading.Thread(target=lambda: (wait_until_busy(1), groups.abort()))
     told.start()
     is_kept = slot.sync.unmixed
     told.join()

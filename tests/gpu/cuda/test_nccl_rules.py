@@ -28,14 +28,14 @@ from everstep.elastic.rendezvous.client import RendezvousStore
 from everstep.elastic.wire.client import MessageConnection
 from everstep.elastic.worker.events import Order
 from everstep.elastic.worker.runtime import Worker
-from everstep.elastic.worker.stack_snapshot import FlightRecorder, whereabouts
+from everstep.elastic.worker.stack_snapshot import FlightRecorder, stack_snapshot
 from everstep.health.events import DeviceId
 from everstep.ntp.comm import communicator, exchange, nccl, process_groups
 from everstep.ntp.comm.collective_log import Milestone
-from everstep.ntp.comm.communicator import GroupSevered
+from everstep.ntp.comm.communicator import GroupAborted
 from everstep.ntp.comm.exchange import Message
 from everstep.ntp.comm.process_groups import ProcessGroups, is_connection_error
-from everstep.ntp.comm.sentinel_exchange import MarkedExchange
+from everstep.ntp.comm.sentinel_exchange import SentinelExchange
 from everstep.ntp.comm.stable_group import StableGroup
 from everstep.ntp.layout.groups import GroupAxis, GroupSpec
 from tests.e2e.jobs.launcher import wait_until_gone
@@ -132,7 +132,7 @@ def messages_are_one_batch(rank: Rank) -> None:
     group = connected(rank, WORLD).world
     mine, theirs = torch.full((5,), float(rank.rank), device="cuda"), torch.empty(5, device="cuda")
     peer = 1 - rank.rank
-    messages = MarkedExchange(group, [Message(peer, mine)], [Message(peer, theirs)], 7)
+    messages = SentinelExchange(group, [Message(peer, mine)], [Message(peer, theirs)], 7)
     messages.receive()
     same(group.read(theirs), peer)
 
@@ -146,9 +146,9 @@ def a_failed_batch_is_ended(rank: Rank) -> None:
     same(group.read(both), 2)
 
 
-def severed_soon(groups: ProcessGroups) -> threading.Thread:
+def aborted_soon(groups: ProcessGroups) -> threading.Thread:
     """Severs all groups once an operation is under way."""
-    thread = threading.Thread(target=lambda: (wait_until_busy(1), groups.sever()))
+    thread = threading.Thread(target=lambda: (wait_until_busy(1), groups.abort()))
     thread.start()
     return thread
 
@@ -158,11 +158,11 @@ def numbers_that_were_never_reduced_are_not_read(rank: Rank) -> None:
     if rank.rank == 1:
         return
     mine = torch.ones(1, device="cuda")
-    severing = severed_soon(groups)
+    severing = aborted_soon(groups)
     dist.all_reduce(mine, group=groups.world)
     try:
         groups.world.read(mine)
-    except GroupSevered:
+    except GroupAborted:
         severing.join()
         return
     raise Mismatch(f"{mine.tolist()} was taken for a sum")
@@ -179,11 +179,11 @@ def what_an_aborted_peer_passes_on_is_not_believed(rank: Rank) -> None:
             dist.all_reduce(stale, group=group, async_op=True)
         return
     dist.all_reduce(vote.fill_(1), group=group)
-    with suppress(GroupSevered):
+    with suppress(GroupAborted):
         raise Mismatch(f"{group.read_together(vote).tolist()} came from a stale buffer")
 
 
-def groups_that_hang_are_severed_at_once(rank: Rank) -> None:
+def groups_that_hang_are_aborted_at_once(rank: Rank) -> None:
     groups = connected(rank, WORLD, TENSOR, operation_timeout_seconds=LIMIT_SECONDS)
     if rank.rank == 1:
         return
@@ -194,8 +194,8 @@ def groups_that_hang_are_severed_at_once(rank: Rank) -> None:
     wait_until_busy(2)
     began = time.monotonic()
     # As for two failures, one right after the other.
-    groups.sever(keep=frozenset({(TENSOR.axis, TENSOR.index)}))
-    groups.sever()
+    groups.abort(keep=frozenset({(TENSOR.axis, TENSOR.index)}))
+    groups.abort()
     if time.monotonic() - began > LIMIT_SECONDS / 2:
         raise Mismatch("one abort waited for the other group")
     for work in works:
@@ -208,7 +208,7 @@ def a_rank_whose_peer_is_lost_lives_on(rank: Rank) -> None:
     if rank.rank == 1:
         return
     work = dist.all_reduce(torch.ones(1, device="cuda"), group=groups.world, async_op=True)
-    groups.sever()
+    groups.abort()
     work.wait()
     torch.cuda.synchronize()
 
@@ -225,7 +225,7 @@ def a_host_that_ran_ahead_of_a_hung_collective_is_freed(rank: Rank) -> None:
     assert not torch.cuda.current_stream().query()
     # The queue is full, so the next launch blocks.
     host = in_background(lambda: groups.world.read(mine + 1))
-    groups.sever()
+    groups.abort()
     ends_as_after_a_lost_peer(host, "the host still waits for the GPU")
 
 
@@ -248,7 +248,7 @@ def a_first_message_to_a_dead_peer_is_ended(rank: Rank, *, sends: bool) -> None:
         )
         is_connecting.wait()
     assert not host.done()
-    groups.sever()
+    groups.abort()
     ends_as_after_a_lost_peer(host, "the host is still connecting")
 
 
@@ -272,10 +272,10 @@ def a_barrier_is_passed_by_all_or_none(rank: Rank) -> None:
     groups = connected(rank, WORLD)
     if rank.rank == 1:
         return
-    severing = severed_soon(groups)
+    severing = aborted_soon(groups)
     try:
         idle_worker(groups)._perform(Order.PASS_BARRIER)
-    except GroupSevered:
+    except GroupAborted:
         severing.join()
         return
     raise Mismatch("the old state goes, and a peer has not received its own")
@@ -285,12 +285,12 @@ def an_aborted_backward_pass_has_not_computed(rank: Rank) -> None:
     groups = connected(rank, WORLD, TENSOR)
     if rank.rank == 1:
         return
-    severing = severed_soon(groups)
+    severing = aborted_soon(groups)
     dist.all_reduce(torch.ones(1, device="cuda"), group=groups.tensor)
     severing.join()
     try:
         idle_worker(groups)._wait_for(groups.tensor)
-    except GroupSevered:
+    except GroupAborted:
         return
     raise Mismatch("gradients of an aborted pass are kept")
 
@@ -302,7 +302,7 @@ def ahead_of_a_hung_backward_pass(groups: ProcessGroups, on_wait: Callable[[], A
     worker.run_ahead(groups.tensor)
     dist.all_reduce(torch.ones(1, device="cuda"), group=groups.world)
     wait_until_busy(1)
-    observer = SimpleNamespace(wait=lambda _: (on_wait(), groups.sever()), resume=lambda _: None)
+    observer = SimpleNamespace(wait=lambda _: (on_wait(), groups.abort()), resume=lambda _: None)
     groups.world.observer = groups.tensor.observer = observer
     return worker
 
@@ -311,23 +311,23 @@ def a_hang_is_located_where_the_gpu_stands(rank: Rank) -> None:
     groups, seen = connected(rank, WORLD, TENSOR), []
     if rank.rank == 1:
         return
-    locate = partial(whereabouts, DeviceId(0, 0), groups, FlightRecorder())
+    locate = partial(stack_snapshot, DeviceId(0, 0), groups, FlightRecorder())
     ahead_of_a_hung_backward_pass(groups, lambda: seen.append(locate()))
-    with suppress(GroupSevered):
+    with suppress(GroupAborted):
         groups.world.read(torch.ones(1, device="cuda"))
     if (seen[0].wait.channel, seen[0].begun["world group"]) != ("tensor group 0", 0):
         raise Mismatch(f"it seems to have reached the vote: {seen}")
 
 
 def an_interrupted_worker_awaits_its_backward_pass(rank: Rank) -> None:
-    groups, was_severed = connected(rank, WORLD, TENSOR), []
+    groups, was_aborted = connected(rank, WORLD, TENSOR), []
     if rank.rank == 1:
         return
     worker = ahead_of_a_hung_backward_pass(groups, lambda: None)
-    worker.handle = lambda _event: was_severed.append(groups.tensor.is_severed)
-    worker.interrupted(GroupSevered())
-    groups.sever()
-    if was_severed != [True]:
+    worker.handle = lambda _event: was_aborted.append(groups.tensor.is_aborted)
+    worker.interrupted(GroupAborted())
+    groups.abort()
+    if was_aborted != [True]:
         raise Mismatch("a group with a hung collective would be reported as intact")
 
 
@@ -397,7 +397,7 @@ def unchecked_read(self: StableGroup, tensor: torch.Tensor) -> torch.Tensor:
 
 def one_after_the_other(communicators: Any) -> None:
     for each in communicators:
-        each.severed = True
+        each.aborted = True
         each.end()
 
 
@@ -497,8 +497,8 @@ FAULTS: dict[str, tuple[Story, Callable[[], Any], str]] = {
         "two questions on one connection",
     ),
     "groups are aborted one after the other": (
-        groups_that_hang_are_severed_at_once,
-        lambda: patch.object(communicator, "sever", one_after_the_other),
+        groups_that_hang_are_aborted_at_once,
+        lambda: patch.object(communicator, "abort", one_after_the_other),
         "one abort waited for the other group",
     ),
     "the watchdog ends the process": (

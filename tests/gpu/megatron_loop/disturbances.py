@@ -14,12 +14,12 @@ def lose_memory_with_workers(*nodes):
     """When the first fault strikes, the agents of `nodes` begin anew, without workers or memory."""
     from everstep.elastic.agent.events import Notice
     from everstep.elastic.agent.machine import AgentMachine
-    from everstep.elastic.protocol.messages import Struck
+    from everstep.elastic.protocol.messages import FaultFiredNotice
 
     handle = AgentMachine.handle
 
     def handling(machine, event):
-        is_lost = event == Struck(1) and machine.record.node in nodes
+        is_lost = event == FaultFiredNotice(1) and machine.record.node in nodes
         return handle(machine, Notice.RECORD_GONE if is_lost else event)
 
     AgentMachine.handle = handling

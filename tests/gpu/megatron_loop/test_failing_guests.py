@@ -186,7 +186,7 @@ def test_the_node_of_a_guest_is_drained_without_redoing_a_step(check, tmp_path):
 
 
 @pytest.mark.chaos
-def test_wrong_numbers_beside_a_guest_and_in_it_reach_no_update(check, tmp_path):
+def test_numerical_faults_beside_a_guest_and_in_it_reach_no_update(check, tmp_path):
     def in_guest(step, **args):
         return kill(step, "forward", **GUEST, kind="nan_loss", args=args)
 

@@ -54,9 +54,9 @@ def test_without_other_gpus_the_job_saves_and_asks_for_them(tmp_path):
 
 def spoil_the_data():
     """A patch: whoever has rank 1 computes NaN in step 3."""
-    from everstep.trainer.megatron_loop.faults import Strikes
+    from everstep.trainer.megatron_loop.faults import RankFaults
 
-    Strikes.wrong_factor = lambda self, step: float(
+    RankFaults.wrong_factor = lambda self, step: float(
         "nan" if (self._assignment.rank, step) == (1, 3) else 1
     )
 

@@ -98,9 +98,13 @@ def test_status_report_and_summary_fit_the_loop(job):
     summary = job.run.summary
     assert (summary["loop"], summary["first_step"], summary["lost_steps"]) == ("megatron", 0, 0)
     assert [line["step"] for line in job.run.steps if "save_seconds" in line] == [2, 4]
-    ledger, journal = summary["ledger"], job.run.journal
-    assert all(ledger[state] > 0 for state in ("startup", "redo", "rebuild", "reshard", "resume"))
-    assert sum(ledger.values()) == pytest.approx(journal[-1]["at"] - journal[0]["at"], abs=0.01)
+    time_breakdown, journal = summary["ledger"], job.run.journal
+    assert all(
+        time_breakdown[state] > 0 for state in ("startup", "redo", "rebuild", "reshard", "resume")
+    )
+    assert sum(time_breakdown.values()) == pytest.approx(
+        journal[-1]["at"] - journal[0]["at"], abs=0.01
+    )
 
 
 def test_tensorboard_has_each_iteration_once(job):

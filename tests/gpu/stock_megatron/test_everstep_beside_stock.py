@@ -4,7 +4,7 @@ import pytest
 
 from benchmarks.lib.common import DEMO_CONFIG
 from everstep.trainer.config.file import load
-from everstep.trainer.model.metadata import described
+from everstep.trainer.model.metadata import model_metadata
 from tests.e2e.jobs.launcher import ONE_PIECE
 from tests.e2e.scripts.command import run_script
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL
@@ -42,4 +42,4 @@ def test_a_model_with_experts_has_megatrons_flops(stock):
     ffn_hidden_size=48 num_moe_experts=4 moe_ffn_hidden_size=16 moe_router_topk=2"""
     config = load(DEMO_CONFIG, [*ONE_PIECE, *(f"model.{each}" for each in sizes.split())])
     theirs = stock(SMALL, LOCAL_LAYERS, flags)
-    assert 8 * 16 * described(config).flops_per_token(16) == theirs.ranks[0].flops
+    assert 8 * 16 * model_metadata(config).flops_per_token(16) == theirs.ranks[0].flops

@@ -143,7 +143,7 @@ def test_stock_megatron_has_the_loss_of_the_exported_model(
     )
     assert theirs.losses == pytest.approx([float(ours)], abs=1e-5, rel=0)
     again = Megatron(out / "release", IDS)
-    assert not list(again.misfits(specs))
+    assert not list(again.validation_errors(specs))
     for spec in specs:
         assert torch.equal(again.read(spec, torch.float32), source.read(spec, torch.float32))
 

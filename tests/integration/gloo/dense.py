@@ -28,7 +28,7 @@ from everstep.ntp.layout.geometry import (
 )
 from everstep.ntp.layout.roles import Holders
 from everstep.ntp.model.binding import tensors_of
-from everstep.ntp.model.local_shards import LocalShards, Placement
+from everstep.ntp.model.local_shards import BufferPlacement, LocalShards
 from everstep.ntp.model.megatron_cpu import prepare
 from everstep.ntp.reshard.plan import ReshardPlan
 from everstep.trainer.step.optim import AdamSettings, Optimizer
@@ -189,7 +189,7 @@ def run_of(tensor: Tensor, elements: range) -> Tensor:
     return tensor.flatten()[elements.start : elements.stop]
 
 
-def _copy(shards: LocalShards, placement: Placement, run: Tensor) -> Tensor:
+def _copy(shards: LocalShards, placement: BufferPlacement, run: Tensor) -> Tensor:
     return (run if shards.part else run.view(placement.shape)).clone()
 
 

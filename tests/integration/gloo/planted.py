@@ -22,7 +22,7 @@ import everstep.trainer.step.layout_switch
 from everstep.elastic.protocol.plan import Plan
 from everstep.ntp.comm.exchange import Message
 from everstep.ntp.comm.pipeline_link import Neighbours, Pair
-from everstep.ntp.comm.sentinel_exchange import MarkedExchange
+from everstep.ntp.comm.sentinel_exchange import SentinelExchange
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.model.experts import ExpertShard
 from everstep.ntp.model.local_shards import common_views
@@ -151,13 +151,13 @@ def piece_added_twice() -> None:
 def added_before_arrival() -> None:
     """A host adds what its buffer holds before the guest's gradients are in it."""
 
-    class Hasty(MarkedExchange):
+    class Hasty(SentinelExchange):
         def __init__(self, group: Any, sends: Any, receives: Any, tag: int) -> None:
             self.late = lambda: None
             if tag == TO_HOST_TAG:
                 pieces = receives
                 receives = ()
-                self.late = lambda: MarkedExchange(group, (), pieces, tag).receive()
+                self.late = lambda: SentinelExchange(group, (), pieces, tag).receive()
             super().__init__(group, sends, receives, tag)
 
         def send(self) -> None:
@@ -165,13 +165,13 @@ def added_before_arrival() -> None:
             late()
             super().send()
 
-    everstep.ntp.sync.bucket_sync.MarkedExchange = Hasty  # type: ignore[misc]
+    everstep.ntp.sync.bucket_sync.SentinelExchange = Hasty  # type: ignore[misc]
 
 
 def returned_to_another() -> None:
     """A host returns the sums for one rank of a guest to another one."""
 
-    def swapped(group: Any, sends: Sequence[Message], receives: Any, tag: int) -> MarkedExchange:
+    def swapped(group: Any, sends: Sequence[Message], receives: Any, tag: int) -> SentinelExchange:
         sends = list(sends)
         if tag == SUMS_TAG:
             for size in {message.tensor.numel() for message in sends}:
@@ -179,9 +179,9 @@ def returned_to_another() -> None:
                 peers = [sends[i].peer for i in reversed(alike)]
                 for i, peer in zip(alike, peers, strict=True):
                     sends[i] = replace(sends[i], peer=peer)
-        return MarkedExchange(group, sends, receives, tag)
+        return SentinelExchange(group, sends, receives, tag)
 
-    everstep.ntp.sync.bucket_sync.MarkedExchange = swapped  # type: ignore[misc, assignment]
+    everstep.ntp.sync.bucket_sync.SentinelExchange = swapped  # type: ignore[misc, assignment]
 
 
 def sent_after_one_pass() -> None:

@@ -49,7 +49,7 @@ JOBS = {
         {"tensor": 2, "replicas": 2, "expert": 4, "expert_atoms": 1, "context": 2},
         EXPERTS,
         {},
-        {GroupAxis.WORLD, GroupAxis.TENSOR, GroupAxis.TEAM, GroupAxis.HOME},
+        {GroupAxis.WORLD, GroupAxis.TENSOR, GroupAxis.EP_GROUP, GroupAxis.HOME},
     ),
     # The other stage of the dropped replica is a donor, and so there is a meeting group.
     "pipeline parallelism with tied embeddings": Job(
@@ -62,7 +62,7 @@ JOBS = {
         {"replicas": 4, "expert": 2, "expert_atoms": 1},
         EXPERTS,
         {"shard_optimizer": True},
-        {GroupAxis.TEAM, GroupAxis.EXPERT_HOME, GroupAxis.INSTANCE},
+        {GroupAxis.EP_GROUP, GroupAxis.EXPERT_HOME, GroupAxis.INSTANCE},
     ),
 }
 

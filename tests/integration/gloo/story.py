@@ -25,10 +25,10 @@ from everstep.elastic.agent.processes import WorkerSpec
 from everstep.elastic.faults.in_worker import FaultHook
 from everstep.elastic.planning.planner import plan_generation
 from everstep.elastic.planning.situation import Answers, Situation
-from everstep.elastic.protocol.kept_gradients import Salvage
+from everstep.elastic.protocol.kept_gradients import KeptGradients
 from everstep.elastic.protocol.messages import Adopt, Quiesce, Quiesced, StepDone
 from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.protocol.session import Standing
+from everstep.elastic.protocol.session import StepProgress
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.worker.heartbeat import HeartbeatSender
 from everstep.elastic.worker.runtime import StepAborted, Worker
@@ -109,13 +109,13 @@ def story_of(
                 workers[place] = Member(DeviceId(0, number), incarnations[place])
         gone = {place: member for place, member in before.items() if place not in workers}
         lost.append(tuple(gone.values()) if turn.inside else ())
-        team = config.parallel.team
-        incomplete = {place.replica // team for place in gone}
+        ep_group = config.parallel.ep_group
+        incomplete = {place.replica // ep_group for place in gone}
         answers = [
             Quiesced(
                 generation,
                 member,
-                Standing(
+                StepProgress(
                     place.slot_ref,
                     committed=step - 1,
                     begun=step if turn.inside else step - 1,
@@ -125,7 +125,7 @@ def story_of(
                     layout_generation=generation - 1,
                     pending_generation=0,
                     kept=generation - 1
-                    if turn.inside and place.replica // team not in incomplete
+                    if turn.inside and place.replica // ep_group not in incomplete
                     else 0,
                 )
                 if before.get(place) == member
@@ -186,9 +186,10 @@ class Line:
         """Whether `member` hears of a loss only behind its backward pass: every other one does,
         unless its own team is hit."""
         assert self.chapter is not None
-        teams = {other: plan.team_of(place.replica) for place, other in plan.placement}
+        ep_groups = {other: plan.ep_group_of(place.replica) for place, other in plan.placement}
         return (
-            teams[member] not in map(teams.get, self.chapter.lost) and member.device.index % 2 > 0
+            ep_groups[member] not in map(ep_groups.get, self.chapter.lost)
+            and member.device.index % 2 > 0
         )
 
     def strike(self, member: Member, generation: int) -> None:
@@ -294,7 +295,7 @@ def story_rank(
             generation=rank.generation + number + 1,
             source_generation=layout_from,
             rendezvous=rank.address,
-            salvage=_renumbered(chapter.plan.salvage, rank.generation),
+            kept_gradients=_renumbered(chapter.plan.kept_gradients, rank.generation),
         )
         worker.handle(Adopt(plan))
         if worker.machine.awaits_plan:
@@ -312,8 +313,8 @@ def story_rank(
     return Told(line.done, snapshots)
 
 
-def _renumbered(salvage: Salvage | None, by: int) -> Salvage | None:
-    if salvage is None:
+def _renumbered(kept_gradients: KeptGradients | None, by: int) -> KeptGradients | None:
+    if kept_gradients is None:
         return None
-    kept = tuple(replace(each, generation=each.generation + by) for each in salvage.kept)
-    return replace(salvage, kept=kept)
+    kept = tuple(replace(each, generation=each.generation + by) for each in kept_gradients.kept)
+    return replace(kept_gradients, kept=kept)

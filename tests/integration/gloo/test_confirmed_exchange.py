@@ -10,7 +10,7 @@ import pytest
 import torch
 from harness import TIMEOUT_SECONDS, Cluster, Rank
 
-from everstep.ntp.comm.acked_exchange import ConfirmedExchange
+from everstep.ntp.comm.acked_exchange import AckedExchange
 from everstep.ntp.comm.exchange import Message
 from everstep.ntp.comm.process_groups import is_connection_error
 from everstep.ntp.layout.groups import GroupAxis, GroupSpec
@@ -36,7 +36,7 @@ def one_message(rank: Rank, sender: int, victim: int | None) -> tuple[str, bool]
     Returns the error, if any, and whether the message came as it was sent.
     """
     group = connect(rank)
-    exchange = ConfirmedExchange(group, TAG, timedelta(seconds=TIMEOUT_SECONDS))
+    exchange = AckedExchange(group, TAG, timedelta(seconds=TIMEOUT_SECONDS))
     ready = torch.zeros(1)
     peer = 1 - rank.rank
     size = BYTES if victim is None else LONG_BYTES
@@ -78,7 +78,7 @@ def test_a_message_arrives(cluster: Cluster) -> None:
 def exchange_batches(rank: Rank, batches: int) -> list[int]:
     """All ranks send to each other, in several batches at a time; returns the sums received."""
     group = connect(rank)
-    exchange = ConfirmedExchange(group, TAG, timedelta(seconds=TIMEOUT_SECONDS))
+    exchange = AckedExchange(group, TAG, timedelta(seconds=TIMEOUT_SECONDS))
     peers = [peer for peer in range(rank.size) if peer != rank.rank]
     received = [[torch.zeros(5) for _ in peers] for _ in range(batches)]
     for number, tensors in enumerate(received):

@@ -16,7 +16,7 @@ from everstep.ntp.sync.bucket_sync import BucketSync
 from everstep.ntp.sync.ddp import DdpBucket
 from everstep.trainer.model.fit import fitting
 from everstep.trainer.model.job_shape import element_bytes, job_shape
-from everstep.trainer.model.metadata import described
+from everstep.trainer.model.metadata import model_metadata
 from everstep.trainer.step.training import Training
 
 DENSE = configuration(1, 1).model.model_dump(exclude_unset=True)
@@ -86,7 +86,7 @@ def test_a_job_that_loses_a_worker_is_one_process_and_frozen_weights_cost_nothin
         assert ours.figures.loss == pytest.approx(theirs.loss, abs=1e-9)
         assert ours.figures.grad_norm == pytest.approx(theirs.grad_norm, rel=1e-9)
 
-    tensors = described(config).tensors
+    tensors = model_metadata(config).tensors
     frozen = {each.name for each in tensors if each.is_frozen}
     first, last = (
         {seen[step]["place"]: seen[step] for _, seen in ranks if step in seen}

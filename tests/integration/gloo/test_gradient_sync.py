@@ -379,7 +379,7 @@ def holding_rank(rank: Rank, job: Job, held: bool) -> Held:
         torch.cuda.current_stream().synchronize()
     assert slot.sync.unmixed
     meet_in_the_store(rank)
-    groups.sever()
+    groups.abort()
     slot.sync.abandon()
     assert not slot.sync.unmixed
     slot.check_unmixed(drill)
@@ -412,7 +412,7 @@ def bereft_rank(rank: Rank, job: Job, after: Job, lost: SlotRef, reports: int, s
         os._exit(1)
 
     # Over NCCL nothing ends by itself. A worker aborts its groups when it is told of the loss.
-    told = threading.Thread(target=lambda: (rank.store().wait(["lost"]), groups.sever()))
+    told = threading.Thread(target=lambda: (rank.store().wait(["lost"]), groups.abort()))
     if rank.device.type == "cuda" and slot.ref != lost:
         told.start()
     for count, _ in enumerate(slot.backward(drill)):
@@ -425,7 +425,7 @@ def bereft_rank(rank: Rank, job: Job, after: Job, lost: SlotRef, reports: int, s
     if told.ident:
         told.join()
     assert is_connection_error(caught.value), caught.value
-    groups.sever()
+    groups.abort()
     slot = joined(rank, groups, after, slot.ref, size, 2)
     slot.compute(Drill(1, size))
     return slot.finish()
@@ -485,7 +485,7 @@ def giving_up_rank(rank: Rank, job: Job, ends: tuple[int, ...]) -> Held:
             slot.sync.finish(between=_interrupt)
         except (Interrupted, RuntimeError) as error:
             assert isinstance(error, Interrupted) or is_connection_error(error)
-        groups.sever()
+        groups.abort()
         slot.sync.abandon()
         slot.sync.abandon()
         slot.reconnect(generation)

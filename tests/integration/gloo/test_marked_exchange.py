@@ -15,7 +15,7 @@ from everstep.elastic.linux.system_calls import pidfd_open
 from everstep.health.probes.process import is_stopped
 from everstep.ntp.comm.exchange import Message
 from everstep.ntp.comm.process_groups import ProcessGroups, is_connection_error
-from everstep.ntp.comm.sentinel_exchange import MarkedExchange
+from everstep.ntp.comm.sentinel_exchange import SentinelExchange
 
 BIG = 64 * 1024 * 1024
 """Elements of a message that no buffers of a connection hold."""
@@ -44,7 +44,7 @@ def everyone_to_everyone(rank: Rank) -> list[tuple[list[float], float]]:
                 sends.append(Message(peer, torch.full((size,), value + 10.0 * rank.rank)))
                 receives.append(Message(peer, torch.empty(size)))
                 arriving.append((receives[-1].tensor, value + 10.0 * peer))
-        exchanges.append(MarkedExchange(groups.world, sends, receives, tag))
+        exchanges.append(SentinelExchange(groups.world, sends, receives, tag))
     for exchange in reversed(exchanges):
         exchange.receive()
     arrived = [(tensor.unique().tolist(), value) for tensor, value in arriving]
@@ -73,7 +73,7 @@ def sender_dies(rank: Rank) -> tuple[bool, str]:
         store.wait(["death is watched"])
         while not is_stopped(int(store.get("pid 1"))):
             pass
-        MarkedExchange(groups.world, [Message(1, tensor)], [], 11)
+        SentinelExchange(groups.world, [Message(1, tensor)], [], 11)
         os.kill(os.getpid(), signal.SIGKILL)
     if rank.rank == 2:
         sender = pidfd_open(int(store.get("pid 0")))
@@ -81,7 +81,7 @@ def sender_dies(rank: Rank) -> tuple[bool, str]:
         select.select([sender], [], [])
         os.kill(int(store.get("pid 1")), signal.SIGCONT)
         return False, ""
-    exchange = MarkedExchange(groups.world, [], [Message(0, tensor)], 11)
+    exchange = SentinelExchange(groups.world, [], [Message(0, tensor)], 11)
     os.kill(os.getpid(), signal.SIGSTOP)
     with pytest.raises(RuntimeError) as caught:
         exchange.receive()

@@ -21,7 +21,7 @@ from everstep.trainer.cli.main import app
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.inspection import check
 from everstep.trainer.inspection import model as examination
-from everstep.trainer.model.metadata import examine
+from everstep.trainer.model.metadata import inspect_model
 from everstep.trainer.model.provider import definition_of
 from everstep.trainer.model.request import request_of
 from everstep.trainer.step.initial_weights import own_values
@@ -87,7 +87,7 @@ def check_story(cluster, model, trap=None, train=(), tolerance=1e-9, **parallel)
 
 
 @pytest.mark.chaos
-def test_counts_and_further_tokens_with_stages_parts_and_recomputation(cluster):
+def test_counts_and_mtp_with_stages_parts_and_recomputation(cluster):
     model = FAMILIES["deepseek_v3"]
     more = {"moe_router_load_balancing_type": "aux_loss", "mtp_num_layers": 2}
     model = model | {"megatron": model["megatron"] | more, "recompute_granularity": "full"}
@@ -118,7 +118,7 @@ def test_an_expert_bias_that_is_not_resharded_is_found(cluster):
 
 @pytest.mark.parametrize("name", OTHERS)
 def test_uneven_shards_are_the_model_in_one_piece(name):
-    found = examine(job(OTHERS[name]))
+    found = inspect_model(job(OTHERS[name]))
     assert found.checked, found.refusal
     assert found.checked.degree == 3 and max(found.checked.loss, found.checked.gradient) < 1e-10
 

@@ -14,7 +14,7 @@ from planted import TRAPS
 from test_dense_reference import CASES, check_case
 from test_gradient_sync import JOBS, check_sync
 from test_reshard import LOST, check_stages, stages_of
-from test_salvage_equivalence import check_salvage
+from test_salvage_equivalence import check_kept_gradients
 from test_training_equivalence import check_training
 from test_uneven_layers import ACTIVE, STAGED, VARIANTS, check_layers
 
@@ -55,11 +55,11 @@ def tied(cluster: Cluster, trap: str | None) -> None:
 
 
 def salvaged(cluster: Cluster, trap: str | None) -> None:
-    check_salvage(cluster, "second_failure", trap)
+    check_kept_gradients(cluster, "second_failure", trap)
 
 
 def salvaged_tied(cluster: Cluster, trap: str | None) -> None:
-    check_salvage(cluster, "tied_across_stages", trap)
+    check_kept_gradients(cluster, "tied_across_stages", trap)
 
 
 PLANTED: list[tuple[str, Check]] = [

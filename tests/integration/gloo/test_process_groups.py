@@ -21,7 +21,7 @@ from harness import SETTINGS, TIMEOUT_SECONDS, Cluster, Rank
 from benchmarks.lib.layouts import places
 from everstep.elastic.rendezvous.client import RendezvousStore
 from everstep.ntp.comm import gloo
-from everstep.ntp.comm.communicator import GroupSevered
+from everstep.ntp.comm.communicator import GroupAborted
 from everstep.ntp.comm.gloo import STAR_LIMIT_BYTES
 from everstep.ntp.comm.process_groups import ProcessGroups, is_connection_error
 from everstep.ntp.comm.stable_group import StableGroup
@@ -70,7 +70,7 @@ def sum_of_ones(group: dist.ProcessGroup, elements: int = SMALL) -> float:
     return ones[0].item()
 
 
-def severed_rank(rank: Rank, elements: int) -> str | None:
+def aborted_rank(rank: Rank, elements: int) -> str | None:
     """Ranks 0 and 1 block, as rank 2 does not take part; then somebody severs.
 
     In the star rank 1 waits for rank 0, which alone severs. In gloo's ring it may wait for rank 2,
@@ -83,9 +83,9 @@ def severed_rank(rank: Rank, elements: int) -> str | None:
         store.wait(["ended/0", "ended/1"], timedelta(seconds=TIMEOUT_SECONDS))
         return None
 
-    def sever() -> None:
+    def abort() -> None:
         store.wait(["begun/0", "begun/1"], timedelta(seconds=TIMEOUT_SECONDS))
-        groups.sever()
+        groups.abort()
 
     ones = torch.ones(elements, dtype=torch.float64)
     if elements == LARGE:
@@ -100,7 +100,7 @@ def severed_rank(rank: Rank, elements: int) -> str | None:
     other_store = rank.store()
     other_store.set(f"begun/{rank.rank}", "")
     severs = rank.rank == 0 or elements == LARGE
-    thread = threading.Thread(target=sever if severs else bool)
+    thread = threading.Thread(target=abort if severs else bool)
     thread.start()
     text = ends_promptly(wait)
     thread.join()
@@ -111,8 +111,8 @@ def severed_rank(rank: Rank, elements: int) -> str | None:
 
 
 @pytest.mark.parametrize("elements", [SMALL, LARGE])
-def test_sever_ends_blocked_operations_on_both_ends(cluster: Cluster, elements: int) -> None:
-    texts = cluster.run(severed_rank, 3, elements)
+def test_abort_ends_blocked_operations_on_both_ends(cluster: Cluster, elements: int) -> None:
+    texts = cluster.run(aborted_rank, 3, elements)
     assert all(texts[:2])
     assert not any("imed out" in text for text in texts[:2])
 
@@ -127,11 +127,11 @@ def killed_rank(rank: Rank, elements: int) -> tuple[str, float]:
         store.set("dying", "")
         os.kill(os.getpid(), signal.SIGKILL)
 
-    def sever() -> None:
+    def abort() -> None:
         store.wait(["dying"], timedelta(seconds=TIMEOUT_SECONDS))
-        groups.sever()
+        groups.abort()
 
-    thread = threading.Thread(target=sever)
+    thread = threading.Thread(target=abort)
     rank.store().set(f"begun/{rank.rank}", "")
     thread.start()
     text = ends_promptly(lambda: sum_of_ones(groups.world, elements))
@@ -187,7 +187,7 @@ def generations_rank(rank: Rank) -> list[tuple[int, int]]:
             groups.close()
         else:
             ends_promptly(lambda: sum_of_ones(groups.world))
-            groups.sever()
+            groups.abort()
     return counts
 
 
@@ -208,7 +208,7 @@ def kept_rank(rank: Rank) -> list[float]:
     key = (GroupAxis.TENSOR, (0, 0))
     kept = frozenset({key}) if slot.replica == 0 else frozenset()
     served = groups._live[GroupAxis.TENSOR, (slot.replica, 0)]
-    groups.sever(keep=kept)
+    groups.abort(keep=kept)
     sums = [sum_of_ones(groups.tensor)] if kept else []
     ends_promptly(lambda: sum_of_ones(groups.world))
     if kept:
@@ -377,7 +377,7 @@ def unbound_rank(rank: Rank) -> list[bool]:
     recognised = []
     for group in (never, world):
         for operation in (group.rank, group.size, lambda group=group: sum_of_ones(group)):
-            with pytest.raises(GroupSevered) as caught:
+            with pytest.raises(GroupAborted) as caught:
                 operation()
             recognised.append(is_connection_error(caught.value))
     return recognised

@@ -22,7 +22,7 @@ from test_training_equivalence import configuration
 from benchmarks.lib.layouts import vacate
 from everstep.elastic.checkpoint.folder import Checkpoint, read_manifest
 from everstep.elastic.checkpoint.manifest import MANIFEST, StateKind, encode
-from everstep.elastic.checkpoint.node_local import Source
+from everstep.elastic.checkpoint.node_local import CheckpointSource
 from everstep.elastic.planning.job_shape import home_devices
 from everstep.elastic.planning.planner import plan_generation
 from everstep.elastic.planning.situation import Answers, Situation
@@ -72,7 +72,7 @@ def restoring_plan(config: RunConfig, checkpoint: Checkpoint, *absent: Coordinat
     workers = {device: Member(device, 1) for device in devices if device not in missing}
     situation = Situation(1, workers, Answers(), {}, "", homes, checkpoint=checkpoint.manifest.id)
     plan = plan_generation(shape, situation)
-    assert isinstance(plan, Plan) and plan.goes_back, plan
+    assert isinstance(plan, Plan) and plan.rolls_back, plan
     return plan
 
 
@@ -241,7 +241,7 @@ def read_from_agents_that_ended(rank: Rank, config: RunConfig, plan: Plan) -> No
     ):
         ports = [each.getsockname()[1] for each in (one, two)]
     for port in ports:
-        source = Source(f"127.0.0.1:{port}", "node0/it", ("s0-r0-t0.distcp",))
+        source = CheckpointSource(f"127.0.0.1:{port}", "node0/it", ("s0-r0-t0.distcp",))
         served = replace(plan, sources=(source,))
         with pytest.raises(RuntimeError, match="Connection refused") as lost:
             training.reshard(served, place)

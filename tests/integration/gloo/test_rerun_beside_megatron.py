@@ -19,7 +19,7 @@ import torch
 from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis
 from everstep.trainer.rerun.machine import Next, RerunMachine, RerunState
-from everstep.trainer.rerun.results import ShareResult, StepResult
+from everstep.trainer.rerun.results import LocalBatchResult, StepResult
 
 FINE, WRONG, LARGE, LARGER = 2.0, math.nan, 90.0, 95.0
 SCRIPTS = [
@@ -127,8 +127,8 @@ def ours(script: tuple[float, float, float]) -> Story:
     if following is Next.RUN_ELSEWHERE:
         machine.begin()
         story.states.append(machine.state)
-        mine, others = ShareResult(script[1], 1.0), ShareResult(script[2], 1.0)
-        fine = ShareResult(FINE, 1.0)
+        mine, others = LocalBatchResult(script[1], 1.0), LocalBatchResult(script[2], 1.0)
+        fine = LocalBatchResult(FINE, 1.0)
         ruling = machine.compare([mine, fine], [others, fine])
         story.statuses += [ruling.status] if ruling.status else []
     if ruling.finding is not None:

@@ -20,7 +20,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from benchmarks.lib.layouts import plan_reshard, vacate
 from benchmarks.lib.switches import CPU, Exchange
-from everstep.ntp.comm.acked_exchange import ConfirmedExchange
+from everstep.ntp.comm.acked_exchange import AckedExchange
 from everstep.ntp.comm.process_groups import is_connection_error
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, with_active
 from everstep.ntp.reshard.chunks import TransferLimits
@@ -234,7 +234,7 @@ def lossy_rank(rank: Rank, dies_at: int) -> AfterLoss:
         assert is_connection_error(caught), caught
         error = str(caught)
         # Wakes those that wait for this rank.
-        groups.sever()
+        groups.abort()
     changed, kept_alive = bool(differences("source", held, before)), meter.now > CONFIRMATION_BYTES
     wrong = False
     smaller = vacate(reduced, VICTIM)
@@ -252,15 +252,15 @@ def _die_at_window(number: int) -> None:
     """Have this process killed when it has posted its window `number`."""
     posted = 0
 
-    def post(self: ConfirmedExchange, *arguments: Any) -> None:
+    def post(self: AckedExchange, *arguments: Any) -> None:
         nonlocal posted
         original(self, *arguments)
         if posted == number:
             os.kill(os.getpid(), signal.SIGKILL)
         posted += 1
 
-    original = ConfirmedExchange.post
-    ConfirmedExchange.post = post
+    original = AckedExchange.post
+    AckedExchange.post = post
 
 
 @pytest.mark.parametrize("dies_at", [0, 2])

@@ -87,7 +87,7 @@ def chapters_of(config: RunConfig, case: Case) -> list[Chapter]:
     return story_of(config, [*turns, Turn(STEP + 2, ())])
 
 
-def check_salvage(cluster: Cluster, name: str, trap: str | None = None) -> None:
+def check_kept_gradients(cluster: Cluster, name: str, trap: str | None = None) -> None:
     """Raise Mismatch unless the run of a case has the steps of one replica in one piece."""
     case = CASES[name]
     whole = configuration(1, 1, batch=case.batch, **case.model)
@@ -101,7 +101,7 @@ def check_salvage(cluster: Cluster, name: str, trap: str | None = None) -> None:
     )
     chapters = chapters_of(config, case)
     plans = [chapter.plan for chapter in chapters]
-    salvages = [plan.salvage for plan in plans if plan.salvage is not None]
+    salvages = [plan.kept_gradients for plan in plans if plan.kept_gradients is not None]
     assert tuple(s.kept_samples for s in salvages) == case.kept
     assert tuple(s.shares for s in salvages) == case.shares
     wanted = run_story(cluster, whole, story(whole, {}))
@@ -113,4 +113,4 @@ def check_salvage(cluster: Cluster, name: str, trap: str | None = None) -> None:
 def test_a_step_that_is_taken_up_again_is_the_step_of_a_calm_run(
     cluster: Cluster, name: str
 ) -> None:
-    check_salvage(cluster, name)
+    check_kept_gradients(cluster, name)

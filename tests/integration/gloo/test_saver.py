@@ -22,12 +22,18 @@ from benchmarks.lib.shapes import ModelShape, atom_counts, tensor_specs
 from everstep.elastic.checkpoint.folder import list_checkpoints
 from everstep.elastic.checkpoint.manifest import CheckpointId, StateKind, Tier, share_file
 from everstep.elastic.checkpoint.verify import verify
-from everstep.elastic.protocol.messages import SaveFailed, SaveReport, Seal, Sealed, ShareWritten
+from everstep.elastic.protocol.messages import (
+    Finalize,
+    Finalized,
+    SaveFailed,
+    SaveReport,
+    ShardWritten,
+)
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout
 from everstep.ntp.layout.groups import Coordinate
-from everstep.trainer.checkpoint.chunk_file import held_regions, read_regions
+from everstep.trainer.checkpoint.chunk_file import held_chunks, read_chunks
 from everstep.trainer.checkpoint.saved_job import SavedJob, SlotState
 from everstep.trainer.checkpoint.saver import Saver
 from everstep.trainer.checkpoint.staging import new_memory
@@ -109,8 +115,8 @@ def test_each_save_has_the_state_of_its_own_step(cluster: Cluster, tmp_path: Pat
     for checkpoint, digest in zip(found, reversed(digests), strict=True):
         assert verify(str(tmp_path), checkpoint.manifest.id) == ()
         state = ShardState(tensor_specs(shape), whole, 0, torch.float64, torch.device("cpu"))
-        targets = held_regions(state.shards, state.persistent)
-        read_regions(checkpoint, targets)
+        targets = held_chunks(state.shards, state.persistent)
+        read_chunks(checkpoint, targets)
         for target in targets:
             saved = numbered(shape, target.kind, target.spec) + checkpoint.manifest.step
             assert torch.equal(target.values, saved), target.name
@@ -131,11 +137,11 @@ def save_twice(rank: Rank, location: Path) -> list[int]:
             slot.set(shape, checkpoint.step)
             slot.save(checkpoint)
         reports = [slot.reports.get() for slot in made]
-        assert all(isinstance(each, ShareWritten) for each in reports), reports
+        assert all(isinstance(each, ShardWritten) for each in reports), reports
         assert not any(slot.saver.is_busy for slot in made)
         digests.append(sum(each.weights_digest for each in reports) % 2**64)  # type: ignore[union-attr]
-        made[0].saver.seal(layout, Seal(checkpoint, digests[-1]))
-        assert isinstance(made[0].reports.get(), Sealed)
+        made[0].saver.finalize(layout, Finalize(checkpoint, digests[-1]))
+        assert isinstance(made[0].reports.get(), Finalized)
     return digests
 
 
@@ -144,7 +150,7 @@ def check_next_save(slot: Slot, shape: ModelShape, location: Path) -> None:
     slot.set(shape, 7)
     slot.save(SECOND)
     report = slot.reports.get()
-    assert isinstance(report, ShareWritten) and report.checkpoint == SECOND, report
+    assert isinstance(report, ShardWritten) and report.checkpoint == SECOND, report
     assert (location / SECOND.folder / share_file(0, slot.ref)).exists()
 
 
@@ -241,28 +247,30 @@ def save_in_two_tiers(rank: Rank, directory: Path) -> None:
         slot.set(shape, checkpoint.step)
         slot.save(checkpoint, due)
         tiers = {Tier.LOCAL, due}
-        written, sealed = set(), set()
-        while sealed < tiers:
+        written, finalized = set(), set()
+        while finalized < tiers:
             # One tier may be sealed before the other is written.
             report = slot.reports.get()
-            if isinstance(report, ShareWritten):
+            if isinstance(report, ShardWritten):
                 written.add(report.tier)
-                slot.saver.seal(slot.layout, Seal(checkpoint, report.weights_digest, report.tier))
+                slot.saver.finalize(
+                    slot.layout, Finalize(checkpoint, report.weights_digest, report.tier)
+                )
             else:
-                assert isinstance(report, Sealed) and report.tier in written, report
-                sealed.add(report.tier)
+                assert isinstance(report, Finalized) and report.tier in written, report
+                finalized.add(report.tier)
         assert written == tiers
 
 
-def test_what_is_on_the_disk_is_sealed_while_the_location_hangs(
+def test_what_is_on_the_disk_is_finalized_while_the_location_hangs(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    cluster.run(seal_beside_a_location_that_hangs, 1, tmp_path)
+    cluster.run(finalize_beside_a_location_that_hangs, 1, tmp_path)
     assert verify(str(tmp_path / "disk" / "node0"), FIRST) == ()
     assert list_checkpoints(str(tmp_path / "location")) == ()
 
 
-def seal_beside_a_location_that_hangs(rank: Rank, directory: Path) -> None:
+def finalize_beside_a_location_that_hangs(rank: Rank, directory: Path) -> None:
     slot, _, _ = lone_slot(directory / "location", disk=directory / "disk")
     share = directory / "location" / FIRST.folder / share_file(0, slot.ref)
     share.parent.mkdir(parents=True)
@@ -270,10 +278,10 @@ def seal_beside_a_location_that_hangs(rank: Rank, directory: Path) -> None:
     os.mkfifo(f"{share}.partial")
     slot.save(FIRST, *Tier)
     written = slot.reports.get()
-    assert isinstance(written, ShareWritten) and written.tier is Tier.LOCAL, written
-    slot.saver.seal(slot.layout, Seal(FIRST, written.weights_digest, Tier.LOCAL))
-    sealed = slot.reports.get()
-    assert isinstance(sealed, Sealed) and sealed.tier is Tier.LOCAL, sealed
+    assert isinstance(written, ShardWritten) and written.tier is Tier.LOCAL, written
+    slot.saver.finalize(slot.layout, Finalize(FIRST, written.weights_digest, Tier.LOCAL))
+    finalized = slot.reports.get()
+    assert isinstance(finalized, Finalized) and finalized.tier is Tier.LOCAL, finalized
     assert slot.saver.is_busy
 
 
@@ -290,7 +298,7 @@ def save_beside_a_broken_disk(rank: Rank, directory: Path) -> str:
     slot.save(FIRST, *Tier)
     failed, written = slot.reports.get(), slot.reports.get()
     assert isinstance(failed, SaveFailed) and failed.tier is Tier.LOCAL, failed
-    assert isinstance(written, ShareWritten) and written.tier is Tier.SHARED, written
+    assert isinstance(written, ShardWritten) and written.tier is Tier.SHARED, written
     return failed.reason
 
 
@@ -315,9 +323,9 @@ def save_beside_a_disk_that_damages(rank: Rank, directory: Path) -> None:
     slot.save(FIRST, *Tier)
     slot.reports.get()
     written = slot.reports.get()
-    assert isinstance(written, ShareWritten) and written.tier is Tier.SHARED, written
-    slot.saver.seal(slot.layout, Seal(FIRST, written.weights_digest, Tier.SHARED))
-    assert isinstance(slot.reports.get(), Sealed)
+    assert isinstance(written, ShardWritten) and written.tier is Tier.SHARED, written
+    slot.saver.finalize(slot.layout, Finalize(FIRST, written.weights_digest, Tier.SHARED))
+    assert isinstance(slot.reports.get(), Finalized)
 
 
 def failure(rank: Rank, location: Path) -> str:

@@ -14,7 +14,7 @@ from soak import DENSE, JOBS, soak, usage
 from story import story, story_rank
 from test_process_groups import LAYOUTS
 
-from everstep.ntp.comm.communicator import GroupSevered
+from everstep.ntp.comm.communicator import GroupAborted
 from everstep.ntp.layout.groups import GroupAxis
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.step.training import Training
@@ -42,7 +42,7 @@ def pending_work_rank(rank):
     groups.close()
     assert usage().descriptors == descriptors
     assert storage() is None
-    with pytest.raises(GroupSevered, match="world group of this operation was closed"):
+    with pytest.raises(GroupAborted, match="world group of this operation was closed"):
         pending.wait()
 
 

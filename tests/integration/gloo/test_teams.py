@@ -96,10 +96,14 @@ def check_slot(snapshot, whole, specs, plan):
 
 def check_copies(reports, plan):
     """All teams, and all mirrors, have the same bits."""
-    teams = [
-        [e.expert_digests for e in reports if plan.team_of(e.replica) == n] for n in plan.by_team
+    ep_groups = [
+        [e.expert_digests for e in reports if plan.ep_group_of(e.replica) == n]
+        for n in plan.by_ep_group
     ]
-    if len({sum(copy) % 2**64 for team in teams for copy in zip(*team, strict=True)}) > 1:
+    if (
+        len({sum(copy) % 2**64 for ep_group in ep_groups for copy in zip(*ep_group, strict=True)})
+        > 1
+    ):
         raise Mismatch("the copies of the experts differ")
 
 
@@ -110,7 +114,7 @@ def test_expert_blocks_are_adopted_within_a_replica(cluster):
 
 
 @pytest.mark.parametrize("atoms", [1, 4])
-def test_six_experts_on_a_team_of_four_with_unequal_shares(cluster, atoms):
+def test_six_experts_on_a_ep_group_of_four_with_unequal_shares(cluster, atoms):
     check(
         cluster,
         SIX,
@@ -123,35 +127,37 @@ def test_six_experts_on_a_team_of_four_with_unequal_shares(cluster, atoms):
     )
 
 
-def test_one_team_goes_on_from_its_mirrors(cluster):
+def test_one_ep_group_goes_on_from_its_mirrors(cluster):
     _, reduced, _ = check(cluster, SIX, [(1, 0, 0)], replicas=4, expert=4)
-    assert reduced.salvage is None and len(reduced.experts.layout.replicas[0].active) == 3
+    assert reduced.kept_gradients is None and len(reduced.experts.layout.replicas[0].active) == 3
 
 
 @pytest.mark.parametrize("sequence_parallel", [pytest.param(False, marks=RARELY), True])
-def test_a_team_with_tensor_parallelism(cluster, sequence_parallel):
+def test_a_ep_group_with_tensor_parallelism(cluster, sequence_parallel):
     shape = {"tensor": 2, "replicas": 2, "expert": 4, "sequence_parallel": sequence_parallel}
     _, reduced, _ = check(cluster, DEEPSEEK, [(0, 0, 1)], **shape)
     assert reduced.degrees() == ((1,), (2,))
 
 
 @pytest.mark.parametrize("is_sharded", [pytest.param(False, marks=RARELY), True])
-def test_a_healthy_team_keeps_its_gradients_and_groups(cluster, is_sharded):
+def test_a_healthy_ep_group_keeps_its_gradients_and_groups(cluster, is_sharded):
     train = {"shard_optimizer": is_sharded}
     whole, reduced, _ = check(cluster, SIX, [(3, 0, 0)], train, replicas=4, expert=2)
     assert bool(whole.holders) == is_sharded
-    assert [each.replica for each in reduced.salvage.kept] == [0, 1] == [*reduced.kept_replicas]
+    assert (
+        [each.replica for each in reduced.kept_gradients.kept] == [0, 1] == [*reduced.kept_replicas]
+    )
 
 
 @pytest.mark.parametrize("chunks", [1, pytest.param(2, marks=RARELY)])
-def test_a_team_with_stages(cluster, chunks):
+def test_a_ep_group_with_stages(cluster, chunks):
     model = DEEPSEEK | {"recompute_granularity": "full"}
     if chunks > 1:
         model = SIX | {"num_layers": 4}
     check(cluster, model, [(1, 1, 0)], pipeline=2, virtual_pipeline=chunks, replicas=3, expert=3)
 
 
-def test_workers_take_experts_to_another_stage_and_team(cluster):
+def test_workers_take_experts_to_another_stage_and_ep_group(cluster):
     lost = [(0, 0, 0), (3, 0, 0)]
     assert check(cluster, SIX, lost, pipeline=2, replicas=4, expert=2)[1].movers
 
@@ -165,7 +171,7 @@ def test_a_context_is_cut_unevenly_and_anew(cluster, context):
 def test_a_context_between_unlike_degrees(cluster, sequence_parallel):
     shape = {"tensor": 3, "replicas": 2, "context": 2, "sequence_parallel": sequence_parallel}
     _, reduced, _ = check(cluster, FAMILIES["llama_3_1"], [(0, 0, 1)], **shape)
-    fewer, more = reduced.teams.positions(reduced.layout.replicas, 13)
+    fewer, more = reduced.ep_groups.positions(reduced.layout.replicas, 13)
     assert reduced.degrees() == ((2,), (3,)) and sum(map(len, fewer)) < sum(map(len, more))
 
 
@@ -175,10 +181,10 @@ def test_a_context_with_cut_kv_groups(cluster):
 
 
 @RARELY
-def test_a_context_with_stages_and_a_healthy_team(cluster):
+def test_a_context_with_stages_and_a_healthy_ep_group(cluster):
     model = FAMILIES["llama_3_1"] | {"recompute_granularity": "selective"}
     _, reduced, _ = check(cluster, model, [(0, 1, 0)], pipeline=2, replicas=4, context=2)
-    assert [each.replica for each in reduced.salvage.kept] == [2, 3]
+    assert [each.replica for each in reduced.kept_gradients.kept] == [2, 3]
 
 
 @pytest.mark.parametrize("name", ["gpt_oss", "gpt_2", "llama_4"])
@@ -205,7 +211,7 @@ def test_context_and_experts_with_every_other_parallelism(cluster):
         ("positions_from_zero", {"replicas": 2, "context": 2}),
     ],
 )
-def test_a_bug_that_is_planted_in_a_team_is_found(cluster, trap, parallel):
+def test_a_bug_that_is_planted_in_a_ep_group_is_found(cluster, trap, parallel):
     with pytest.raises(Mismatch):
         check(cluster, SIX, [], trap=trap, **parallel)
 
@@ -235,7 +241,7 @@ def flipped_rank(rank, plan, wrong, copy):
 
 
 @pytest.mark.parametrize(("replicas", "expert", "copy"), [(6, 2, 0), (3, 3, 1)])
-def test_a_flipped_bit_in_the_experts_of_a_team_is_found(cluster, replicas, expert, copy):
+def test_a_flipped_bit_in_the_experts_of_a_ep_group_is_found(cluster, replicas, expert, copy):
     (chapter,) = story(job(SIX, {"optimizer_mirrors": 2}, replicas=replicas, expert=expert), {})
     assert set(cluster.run(flipped_rank, replicas, chapter.plan, None, copy)) == {None}
     found = cluster.run(flipped_rank, replicas, chapter.plan, 1, copy)

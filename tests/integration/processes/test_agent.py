@@ -29,6 +29,7 @@ from everstep.elastic.protocol.messages import (
     AgentRecord,
     Failed,
     FaultFired,
+    FaultFiredNotice,
     Fence,
     ForkServerLost,
     ForkServerReady,
@@ -43,7 +44,6 @@ from everstep.elastic.protocol.messages import (
     StepDone,
     Stop,
     StoreMessage,
-    Struck,
     WorkerHeartbeat,
     WorkerMessage,
     WriteSnapshot,
@@ -381,11 +381,13 @@ def test_a_fault_that_struck_is_known_to_all_before_the_failure_it_caused(tmp_pa
         assert struck.spec.faults == FAULTS
         struck.send(FaultFired(1, Member(first, 1), 3, "vote", 0.0))
         struck.kill()
-        written = [await node.written(lambda m: isinstance(m, Struck | Failed)) for _ in range(2)]
-        assert written[0] == Struck(1) and written[1].fault == 1
+        written = [
+            await node.written(lambda m: isinstance(m, FaultFiredNotice | Failed)) for _ in range(2)
+        ]
+        assert written[0] == FaultFiredNotice(1) and written[1].fault == 1
         await node.received(second)
         # One of another node's workers was struck.
-        await node.command(Struck(2))
+        await node.command(FaultFiredNotice(2))
         await node.received(second)
         node.spawner.workers[second].kill()
         await node.written(lambda m: isinstance(m, AgentRecord) and Member(second, 2) in m.ready)
@@ -426,7 +428,7 @@ def test_what_its_fork_server_did_not_fork_is_forked_by_the_next(tmp_path: Path)
         failed = await node.written(lambda m: isinstance(m, Failed))
         assert failed.failure.device == first
         # A message to all workers comes in between.
-        await node.command(Struck(2))
+        await node.command(FaultFiredNotice(2))
         await node.received(second)
         spawner.tell(ForkServerEnded("killed"))
         (connection,) = spawner.asked.values()
@@ -482,7 +484,7 @@ def test_snapshots_are_reported_and_fenced_with_the_answers_and_end_with_the_lif
             # Ranks that are asked to pause still take their snapshots.
             for step in (0, 1):
                 writer.memory(step, 8)
-                writer.seal(step, step, b"")
+                writer.finalize(step, step, b"")
             for device in node.devices:
                 node.spawner.workers[device].send(answer(Member(device, 1)))
             report = await node.written(lambda m: isinstance(m, NodeReport))

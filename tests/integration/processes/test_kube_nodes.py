@@ -35,7 +35,7 @@ OURS = "Kubernetes: taint x on gpu-7"
         ({}, {1: "a person wants it"}, []),
     ],
 )
-def test_only_own_requests_are_taken_back(
+def test_only_own_requests_are_discarded(
     states: dict[str, NodeState], asked: dict[int, str], requests: list[DrainRequested]
 ) -> None:
     kube_nodes = {0: "gpu-6", 1: "gpu-7"}

@@ -27,17 +27,17 @@ from everstep.elastic.checkpoint.manifest import (
     index_file,
 )
 from everstep.elastic.checkpoint.node_directory import (
+    finalize_part,
     list_parts,
     node_folder,
     remove_parts,
-    seal_part,
 )
-from everstep.elastic.checkpoint.node_local import Part, sources, whole_checkpoints
+from everstep.elastic.checkpoint.node_local import LocalCheckpoint, sources, whole_checkpoints
 from everstep.elastic.checkpoint.served_files import FileServer, open_served, served_checkpoint
 from everstep.elastic.checkpoint.verify import verify
 from everstep.ntp.layout.geometry import full_layout
 from everstep.ntp.layout.guest_routes import Box
-from everstep.trainer.checkpoint.chunk_file import StateRegion, read_regions
+from everstep.trainer.checkpoint.chunk_file import StateChunk, read_chunks
 
 SHAPE = model_shape(layers=1)
 LAYOUT = full_layout(atom_counts(SHAPE), 2, 2)
@@ -60,7 +60,7 @@ def write_parts(root: Path, step: int = ID.step) -> list[Path]:
             if f"-r{node}-" in share:
                 shutil.copy(whole / share, folder)
                 shutil.copy(whole / index_file(share), folder)
-        seal_part(str(folder), replace(saved.manifest, files=()))
+        finalize_part(str(folder), replace(saved.manifest, files=()))
     shutil.rmtree(root / "whole")
     return disks
 
@@ -79,8 +79,11 @@ def test_nodes_have_a_checkpoint_if_they_have_all_of_its_shares(tmp_path: Path) 
 
 def test_a_share_is_read_from_one_node_only() -> None:
     parts = {
-        "a": [Part(ID, "node0/x", ("one", "two"), 3, 5)],
-        "b": [Part(ID, "node1/x", ("two", "three"), 3, 5), Part(ID, "node0/x", ("one",), 3, 5)],
+        "a": [LocalCheckpoint(ID, "node0/x", ("one", "two"), 3, 5)],
+        "b": [
+            LocalCheckpoint(ID, "node1/x", ("two", "three"), 3, 5),
+            LocalCheckpoint(ID, "node0/x", ("one",), 3, 5),
+        ],
     }
     found = sources(parts, ID)
     assert [(each.address, each.shares) for each in found] == [
@@ -149,7 +152,7 @@ def with_servers(disks: list[Path], use: Callable[[list[str]], Result]) -> Resul
 def test_state_is_read_from_the_nodes_that_have_it(tmp_path: Path) -> None:
     disks = write_parts(tmp_path)
     targets = [
-        StateRegion(
+        StateChunk(
             kind,
             spec,
             Box((0,) * len(spec.shape), spec.shape),
@@ -165,12 +168,12 @@ def test_state_is_read_from_the_nodes_that_have_it(tmp_path: Path) -> None:
         parts = {a: list_parts(str(d)).parts for a, d in zip(addresses, disks, strict=True)}
         found = sources(parts, ID)
         checkpoint = served_checkpoint(ID, found, SILENCE_SECONDS, TOKEN)
-        read_regions(checkpoint, targets)
+        read_chunks(checkpoint, targets)
         # What is gone is damage, which names the file.
         for share in (disks[1] / "node1" / ID.folder).glob("*.distcp"):
             share.unlink()
         with pytest.raises(DamagedCheckpoint, match=r"s0-r1-t\d\.distcp is missing"):
-            read_regions(checkpoint, targets)
+            read_chunks(checkpoint, targets)
 
     with_servers(disks, read)
     for target in targets:

@@ -31,9 +31,9 @@ from everstep.elastic.snapshots.channel import (
     CopySlot,
     Described,
     Done,
+    FinalizeSlot,
     OpenSlot,
     ReadBlocks,
-    SealSlot,
 )
 from everstep.elastic.snapshots.checksums import BLOCK_BYTES, checksums_of
 from everstep.elastic.snapshots.client import SnapshotLost, SnapshotReader, SnapshotWriter
@@ -55,7 +55,7 @@ def state(step: int, rank: int = 0, size: int = SIZE) -> bytes:
 def take(writer: SnapshotWriter, step: int, rank: int = 0, size: int = SIZE) -> mmap.mmap:
     memory = writer.memory(step % SLOTS, size)
     memory[:size] = state(step, rank, size)
-    writer.seal(step % SLOTS, step, f"index {step} {rank}".encode())
+    writer.finalize(step % SLOTS, step, f"index {step} {rank}".encode())
     return memory
 
 
@@ -135,7 +135,7 @@ def nodes() -> Iterator[Nodes]:
 
 
 @pytest.mark.parametrize("size", [0, 1, BLOCK_BYTES, SIZE])
-def test_a_sealed_share_is_on_both_nodes(nodes: Nodes, size: int) -> None:
+def test_a_finalized_share_is_on_both_nodes(nodes: Nodes, size: int) -> None:
     take(nodes.writer(), 0, size=size)
     for node, server in enumerate(nodes.servers):
         assert server.fence(2) == (HeldSnapshot(FIRST, 1, (0,)),)
@@ -148,7 +148,7 @@ def test_a_single_node_holds_the_only_copy_with_a_large_index(nodes: Nodes) -> N
     plan, index = SnapshotPlan(servers=nodes.addresses, buddies={}), state(1, size=1 << 20) * 30
     with closing(SnapshotWriter(plan, 0, TOKEN, 1, 0, 1)) as writer:
         writer.memory(0, 8)
-        writer.seal(0, 0, index)
+        writer.finalize(0, 0, index)
         writer.release(0)
     assert nodes.steps() == [[0], []]
     assert nodes.reader(0).index(0) == index
@@ -186,7 +186,7 @@ def test_the_committed_share_is_never_overwritten(nodes: Nodes) -> None:
     with pytest.raises(ConnectionError, match="committed snapshot of step 0"):
         writer.memory(0, SIZE)
     with pytest.raises(ConnectionError, match="slot 0 of rank 0 was not opened"):
-        writer.seal(0, 1, b"")
+        writer.finalize(0, 1, b"")
     to_buddy = nodes.connect(1)
     to_buddy.send(CopySlot(SlotId(1, 0, 0), 1, 1, SIZE, 0))
     with pytest.raises(ConnectionError, match="committed snapshot of step 0"):
@@ -200,7 +200,9 @@ def test_too_little_memory_is_refused_and_is_no_lost_connection(
     writer = nodes.writer()
     writer.memory(0, SIZE)
     monkeypatch.setattr(host_memory, "RESERVE_BYTES", 1 << 60)
-    for node, ask in enumerate([lambda: writer.memory(1, SIZE), lambda: writer.seal(0, 0, b"")]):
+    for node, ask in enumerate(
+        [lambda: writer.memory(1, SIZE), lambda: writer.finalize(0, 0, b"")]
+    ):
         with pytest.raises(OSError, match=f"Node {node} has no room .* 2.0 MiB more") as raised:
             ask()
         assert raised.value.errno == errno.ENOMEM
@@ -237,7 +239,7 @@ def test_shares_outlive_a_writer_that_is_killed_while_it_fills_a_slot(nodes: Nod
     assert whole(nodes.reader(0, snapshot=SnapshotId(1, 2)), size=4096) == bytes([2]) * 4096
 
 
-def test_a_seal_or_a_copy_that_breaks_off_is_not_held(nodes: Nodes) -> None:
+def test_a_finalize_or_a_copy_that_breaks_off_is_not_held(nodes: Nodes) -> None:
     slot = SlotId(1, 0, 0)
     with closing(nodes.writer()) as writer:
         writer.memory(0, SIZE)
@@ -245,7 +247,7 @@ def test_a_seal_or_a_copy_that_breaks_off_is_not_held(nodes: Nodes) -> None:
         rank.send(OpenSlot(slot, SIZE))
         rank.answer(Done)
         os.close(rank.receive_descriptor())
-        rank.send(SealSlot(slot, 0, 1, 100, ""))
+        rank.send(FinalizeSlot(slot, 0, 1, 100, ""))
         rank.send_bytes(bytes(50))
     with closing(nodes.connect(1)) as agent:
         agent.send(CopySlot(slot, 0, 1, SIZE, 0))
@@ -255,7 +257,7 @@ def test_a_seal_or_a_copy_that_breaks_off_is_not_held(nodes: Nodes) -> None:
     assert nodes.steps() == [[], []]
 
 
-def test_a_lost_buddy_fails_the_seal_and_leaves_the_own_copies(nodes: Nodes) -> None:
+def test_a_lost_buddy_fails_the_finalize_and_leaves_the_own_copies(nodes: Nodes) -> None:
     buddy = nodes.python(BUDDY, TOKEN, HOST)
     assert buddy.stdout is not None
     nodes.addresses[1] = buddy.stdout.readline().strip()
@@ -273,12 +275,12 @@ def test_a_buddy_that_hangs_holds_up_no_other_slot_and_no_new_generation(nodes: 
     with ThreadPoolExecutor() as pool, socket.create_server((HOST, 0)) as hanging:
         nodes.addresses[1] = f"{HOST}:{hanging.getsockname()[1]}"
         writer = nodes.writer()
-        sealing = pool.submit(take, writer, 0)
+        finalizing = pool.submit(take, writer, 0)
         with hanging.accept()[0]:
             assert len(writer.memory(1, SIZE)) == SIZE
-            assert not sealing.done()
+            assert not finalizing.done()
             nodes.servers[0].fence(2)
-            assert isinstance(sealing.exception(TIMEOUT_SECONDS), ConnectionError)
+            assert isinstance(finalizing.exception(TIMEOUT_SECONDS), ConnectionError)
 
 
 def test_a_reader_turns_to_the_other_node_if_one_is_gone(nodes: Nodes) -> None:
@@ -338,7 +340,7 @@ def test_a_buddy_refuses_a_copy_that_arrives_damaged(nodes: Nodes) -> None:
     "late",
     [
         lambda writer: writer.memory(0, SIZE),
-        lambda writer: writer.seal(2, 2, b""),
+        lambda writer: writer.finalize(2, 2, b""),
         lambda writer: writer.release(1),
     ],
     ids=["overwrite", "add", "drop"],

@@ -18,7 +18,7 @@ from everstep.elastic.faults.schema import (
     FaultInjection,
     SlotTarget,
 )
-from everstep.elastic.launch.component_faults import DOWN_SECONDS, ComponentStrikes
+from everstep.elastic.launch.component_faults import DOWN_SECONDS, ComponentFaults
 from everstep.elastic.protocol.keys import decode, encode, job_prefix, key_of, leader_key
 from everstep.elastic.protocol.messages import AgentRecord, ComponentFault
 from everstep.elastic.store.memory import MemoryStore
@@ -56,7 +56,7 @@ class Scene:
         self.processes = {name: FakeProcess() for name in ("controller0", "controller1", "agent1")}
         processes: Any = self.processes
         clock = job_clock(lambda: self.now)
-        self.strikes = ComponentStrikes(
+        self.strikes = ComponentFaults(
             faults, "job", self.store, processes, None, Loopback(), clock
         )
 

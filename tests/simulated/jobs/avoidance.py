@@ -58,10 +58,14 @@ class Avoidance:
         Each replica with a complete slot counts. Where several teams own experts, each team counts
         once, since its replicas hold different experts.
         """
-        shape, teams = self._shape, self._shape.teams
+        shape, ep_groups = self._shape, self._shape.ep_groups
         if shape.replicas == 1:
             return 2
-        size = teams.size if teams and teams.atoms and teams.size < shape.replicas else 1
+        size = (
+            ep_groups.size
+            if ep_groups and ep_groups.atoms and ep_groups.size < shape.replicas
+            else 1
+        )
         left = Counter(p.slot_ref for p, member in plan.placement if member not in members)
         return len({ref.replica // size for ref, count in left.items() if count == shape.stages})
 

@@ -249,7 +249,7 @@ class FaultInjector:
 
     def _give_up(self, worker: SimWorker) -> None:
         if worker.hung and not worker.dead:
-            self._world.sever(worker)
+            self._world.abort(worker)
 
     def _fence_if_hung(self, worker: SimWorker) -> None:
         if worker.hung and not worker.dead:

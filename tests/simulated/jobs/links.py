@@ -50,7 +50,7 @@ class Comm:
         self._rendezvous = rendezvous
         self._star = star
         self._ranks = {member: rank for rank, member in enumerate(members)}
-        self._severed: set[int] = set()
+        self._aborted: set[int] = set()
         self._cut: set[int] = set()
         self._count = [0] * len(members)
         self._given: dict[int, dict[int, Any]] = {}
@@ -63,7 +63,7 @@ class Comm:
 
     def holds(self, member: Member) -> bool:
         """Whether the member did not sever its end, which is all that it can know."""
-        return self._ranks[member] not in self._severed
+        return self._ranks[member] not in self._aborted
 
     # As waits of a member's task.
 
@@ -88,10 +88,10 @@ class Comm:
         """The next result does not reach the member; `lost` is called, and returns for how long."""
         self._losing[self._ranks[member]] = lost
 
-    def sever(self, member: Member) -> None:
+    def abort(self, member: Member) -> None:
         """The member ends this communicator on its side."""
         me = self._ranks[member]
-        self._severed.add(me)
+        self._aborted.add(me)
         self.cut(member)
         for waiting in (self._waiting, self._receiving):
             if me in waiting:
@@ -133,7 +133,7 @@ class Comm:
         self._count[me] += 1
         self._waiting[me] = (task, token, index)
         self._since[me] = self._clock.now
-        if me in self._severed:
+        if me in self._aborted:
             self._fail_soon(me, token, "severed here")
             return
         given = self._given.setdefault(index, {})
@@ -170,7 +170,7 @@ class Comm:
         wanted = frozenset(self._ranks[source] for source in sources)
         self._receiving[me] = (task, token, wanted)
         self._since[me] = self._clock.now
-        if me in self._severed:
+        if me in self._aborted:
             self._fail_soon(me, token, "severed here")
             return
         self._posted[me] = messages

@@ -46,7 +46,7 @@ class MegatronOracle(Oracle):
     def __init__(self, world: MegatronWorld) -> None:
         super().__init__(world.clock, world.disk, world.shape, world.location, NO_SAVES)
         # It knows everstep's own checkpoints only.
-        self.saves.went_back = lambda plan: None
+        self.saves.rolled_back = lambda plan: None
         self.avoidance.planned = lambda *_: None
         self.is_stopped = False
         self._world = world
@@ -157,7 +157,7 @@ class MegatronOracle(Oracle):
         check(is_local or shape.rules.tensor_across_nodes, "a tensor-parallel group spans nodes")
         owed = self._owed()
         check(plan.resume_step > owed, "step %d was committed, and is lost: %s", owed, plan.reason)
-        if not plan.snapshots.holders or plan.goes_back:
+        if not plan.snapshots.holders or plan.rolls_back:
             self._snapshot = None
         self._reported_step = min(self._reported_step, plan.resume_step - 1)
         self._sound_before = None
@@ -191,7 +191,7 @@ class MegatronOracle(Oracle):
     def noted(self, process: Process, note: JournalEntry) -> None:
         super().noted(process, note)
         if note.event == "checkpoint":
-            self.saves.sealed_ones += 1
+            self.saves.finalized_ones += 1
 
     # The end.
 

@@ -157,9 +157,9 @@ class MegatronWorld(World):
             self._collectives[plan.generation] = Collectives(self, members)
         return self._collectives[plan.generation]
 
-    def sever(self, worker: SimSupervisor) -> None:
+    def abort(self, worker: SimSupervisor) -> None:
         if worker.rank is not None:
-            worker.rank.sever()
+            worker.rank.abort()
 
     def copy_seconds(self, node: int) -> float:
         """How much longer than usual the node takes to copy a share to its buddy."""

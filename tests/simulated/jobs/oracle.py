@@ -35,11 +35,11 @@ from everstep.elastic.protocol.messages import (
     CheckpointRefused,
     Failed,
     Fence,
+    Finalized,
     NodeProgress,
     NodeReport,
     Order,
     Quiesce,
-    Sealed,
     Stop,
     WholePlan,
 )
@@ -48,7 +48,7 @@ from everstep.elastic.protocol.plan_delta import PlanChange, changed
 from everstep.elastic.protocol.plan_history import generation_of, newest_return
 from everstep.elastic.protocol.session import StepPoint
 from everstep.elastic.protocol.topology import Member
-from everstep.elastic.run_files.job_stats import JobFigures
+from everstep.elastic.run_files.job_stats import JobStats
 from everstep.elastic.run_files.run_reader import RunReader
 from everstep.health.events import DeviceId, FaultKind
 from everstep.ntp.layout.atoms import USUAL_AXES
@@ -165,7 +165,7 @@ class Oracle:
             case Quiesce(generation):
                 self.announcements.add(generation)
                 self.saves.disturbed()
-                if value.sever_all:
+                if value.abort_all:
                     self.result_lost_until = 0.0
                 check(
                     generation > self._announced or value == before,
@@ -184,9 +184,9 @@ class Oracle:
                 failed = {("failure", str(each.member)) for each in plan.participants}
                 check(not failed & self.journaled, f"failed {failed & self.journaled} are placed")
                 self._check_plan(plan)
-                if plan.goes_back:
+                if plan.rolls_back:
                     self._returns[plan.generation] = plan
-                    self.saves.went_back(plan)
+                    self.saves.rolled_back(plan)
                 self.plans[plan.generation] = plan
             case Failed():
                 member = Member(value.failure.device, value.failure.incarnation)
@@ -196,7 +196,7 @@ class Oracle:
                 for report in value.reports:
                     if isinstance(report, CheckpointRefused):
                         self.saves.refused(report.tier, report.checkpoint)
-                    if isinstance(report, Sealed):
+                    if isinstance(report, Finalized):
                         self.saves.reported(report.checkpoint)
             case NodeReport():
                 for answer in value.workers:
@@ -256,7 +256,7 @@ class Oracle:
                     answered is None or answered > seen,
                     f"{message.member} is fenced, but answered {self._announced}",
                 )
-            case Quiesce() if message.sever_all:
+            case Quiesce() if message.abort_all:
                 for member in {member for _, member in self.plans[max(self.plans)].placement}:
                     worker = self._processes[member]
                     waits = worker.machine.awaits_plan or worker.groups.waits_since() is not None
@@ -330,15 +330,17 @@ class Oracle:
                     len(owners) == whole and set(owners.values()) <= {1},
                     f"{axis} of replica {replica.replica}: {owners}",
                 )
-        for each in plan.salvage.kept if plan.salvage else ():
-            team, then = plan.team_of(each.replica), self.plans[each.generation]
+        for each in plan.kept_gradients.kept if plan.kept_gradients else ():
+            ep_group, then = plan.ep_group_of(each.replica), self.plans[each.generation]
             check(
-                plan.team_row(team) == then.team_row(team)
-                and all(plan.kept_from(r.replica) == each.generation for r in plan.by_team[team]),
-                f"team {team} goes on from gradients that are not those of all its replicas",
+                plan.ep_group_row(ep_group) == then.ep_group_row(ep_group)
+                and all(
+                    plan.kept_from(r.replica) == each.generation for r in plan.by_ep_group[ep_group]
+                ),
+                f"team {ep_group} goes on from gradients that are not those of all its replicas",
             )
         since = newest_return(self.plans)
-        if plan.goes_back:
+        if plan.rolls_back:
             answered = [m for generation, m in self._answered if generation == plan.generation]
             workers = [w for w in map(self._processes.__getitem__, answered) if not w.dead]
             whole = any(self._is_held(layout, workers) for layout in _layouts(workers, since))
@@ -443,7 +445,7 @@ class Oracle:
         self._clock.check(not wrong, "%s holds %s too much or too little", worker.member, wrong)
         committed = self._committed[worker.member] = worker.machine.session.committed
         self._clock.check(
-            not plan.goes_back or committed == plan.resume_step - 1,
+            not plan.rolls_back or committed == plan.resume_step - 1,
             "%s goes on behind step %d, restored for step %d",
             *(worker.member, committed, plan.resume_step),
         )
@@ -595,7 +597,7 @@ class Oracle:
                 abs(spent - length) < 0.01 or self._disk.has_failed,
                 f"the ledger has {spent} of {length} s",
             )
-        figures = JobFigures()
+        figures = JobStats()
         for event, fields in RunReader(run_dir).read():
             figures.add(event, fields)
         check(not figures.unknown, f"a reader would not know {figures.unknown}")

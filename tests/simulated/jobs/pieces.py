@@ -18,7 +18,7 @@ from everstep.elastic.protocol.topology import Member
 from everstep.ntp.layout.atoms import EXPERT, Axis
 from everstep.ntp.layout.geometry import SlotRef
 from everstep.ntp.layout.groups import Coordinate
-from everstep.ntp.layout.optimizer_shards import Part
+from everstep.ntp.layout.optimizer_shards import OptimizerShard
 from everstep.ntp.layout.ranges import Range, common
 
 Piece = tuple[int, Axis | None, int]
@@ -34,7 +34,7 @@ def mix(value: int, step: int, tokens: float) -> int:
     return (value * 6364136223846793005 + (step + 1) * 1442695040888963407 + int(tokens)) % 2**64
 
 
-def elements(shape: JobShape, part: Part | None = None) -> range:
+def elements(shape: JobShape, part: OptimizerShard | None = None) -> range:
     """Those of each atom that are in a shard. Every shard has some, as in a real model."""
     copies = shape.optimizer_copies
     count = max(ELEMENTS, shape.most_replicas // copies) if copies else 1
@@ -53,7 +53,11 @@ def pieces_of(shape: JobShape) -> list[Piece]:
     found = [REPLICATED]
     for axis in shape.counts.axes:
         found += _pieces(elements(shape), axis, [Range(0, shape.counts.of(axis))])
-    experts = _experts([Range(0, shape.teams.atoms)]) if shape.teams and shape.teams.atoms else []
+    experts = (
+        _experts([Range(0, shape.ep_groups.atoms)])
+        if shape.ep_groups and shape.ep_groups.atoms
+        else []
+    )
     return found + experts
 
 
@@ -68,8 +72,8 @@ def owned(shape: JobShape, plan: Plan, slot: SlotRef) -> list[Piece]:
     pieces, own = [REPLICATED], elements(shape, plan.part_of(slot.replica))
     for shards in plan.layout.replica(slot.replica).shards.axes:
         pieces += _pieces(own, shards.axis, shards.owned[slot.slot])
-    for team_slot in plan.experts.held[slot] if plan.experts else ():
-        pieces += _experts(plan.experts.atoms(team_slot))
+    for ep_rank in plan.experts.held[slot] if plan.experts else ():
+        pieces += _experts(plan.experts.atoms(ep_rank))
     return pieces
 
 
@@ -100,7 +104,7 @@ def experts_sent(
     given = [(places[move.target.replica], [move.atoms]) for move in moves]
     stays = rank < len(plan.placement) and places[rank].stage == old.stage
     if stays and plan.survives(member):
-        was = SlotRef(old.replica % plan.teams.replicas, old.slot)
+        was = SlotRef(old.replica % plan.ep_groups.replicas, old.slot)
         before, now = plan.source_experts, plan.experts
         copies = zip(before.held[was], now.held[places[rank].slot_ref], strict=False)
         given += [(places[rank], common(before.atoms(a), now.atoms(b))) for a, b in copies]

@@ -50,8 +50,8 @@ class SavesOracle:
         self._shape = shape
         self._settings = settings
         self._reference = reference
-        self._calm_since = self._sealed_at = self._led_since = 0.0
-        self.sealed_ones = 0
+        self._calm_since = self._finalized_at = self._led_since = 0.0
+        self.finalized_ones = 0
         self._reported: set[CheckpointId] = set()
         self._refused: set[tuple[Tier, CheckpointId]] = set()
         self._returns: list[Plan] = []
@@ -81,11 +81,11 @@ class SavesOracle:
         late = self._clock.now - self._calm_since - interval - SAVE_SECONDS
         self._clock.check(late < 0.0, "no checkpoint is complete for %.1f s too long", late)
 
-    def sealed(self, checkpoint: CheckpointId) -> None:
+    def finalized(self, checkpoint: CheckpointId) -> None:
         """A manifest appeared."""
         self._clock.log("%s is complete", checkpoint.folder)
-        self.sealed_ones += 1
-        self._sealed_at = self._clock.now
+        self.finalized_ones += 1
+        self._finalized_at = self._clock.now
         self.disturbed()
         folder, check = self._location.folders[checkpoint], self._clock.check
         held: dict[tuple[int, Piece], int] = {}
@@ -115,7 +115,7 @@ class SavesOracle:
         """The worker that sealed a checkpoint has said so."""
         self._reported.add(checkpoint)
 
-    def went_back(self, plan: Plan) -> None:
+    def rolled_back(self, plan: Plan) -> None:
         """The job goes back: what was saved of the steps that it takes again is of no use."""
         self._returns.append(plan)
         check, checkpoint = self._clock.check, plan.checkpoint
@@ -168,7 +168,7 @@ class SavesOracle:
             "completed, but the checkpoints are %s: %s",
             *(complete, finished.reason),
         )
-        if self._sealed_at < self._led_since + LIST_SECONDS:
+        if self._finalized_at < self._led_since + LIST_SECONDS:
             # Its leader may not have known yet what was there.
             return
         # If who sealed one was lost before it said so, a leader may hear of it too late.

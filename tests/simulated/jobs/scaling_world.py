@@ -52,15 +52,15 @@ class Scaled:
 
     def draw_shape(self) -> JobShape:
         shape, rng = super().draw_shape(), self._scaling_rng
-        teams, rules = shape.teams, shape.megatron
-        self._together = teams.size if teams else rules.replicas_together if rules else 1
-        further = 0 if teams and teams.mirrors else rng.choice((0, 1, 2, 2))
+        ep_groups, rules = shape.ep_groups, shape.megatron
+        self._together = ep_groups.size if ep_groups else rules.replicas_together if rules else 1
+        further = 0 if ep_groups and ep_groups.mirrors else rng.choice((0, 1, 2, 2))
         most = shape.replicas + further * self._together
         return replace(
             shape,
             steps=shape.steps + STEPS_TO_SETTLE,
             global_batch_size=shape.global_batch_size * -(-most // shape.replicas),
-            teams=teams and replace(teams, replicas=most),
+            ep_groups=ep_groups and replace(ep_groups, replicas=most),
             scaling=ReplicaRange(shape.replicas, rules.fewest_replicas if rules else 1, most),
         )
 

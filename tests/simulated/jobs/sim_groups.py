@@ -73,17 +73,17 @@ class Groups:
 
     def stop(self, keep: Collection[GroupKey]) -> None:
         """End all but these on this member's side, and the wait for one that is being made."""
-        self.sever(keep)
+        self.abort(keep)
         if self.building is not None:
-            self.building.sever(self._member)
+            self.building.abort(self._member)
 
-    def sever(self, keep: Collection[GroupKey] = ()) -> None:
+    def abort(self, keep: Collection[GroupKey] = ()) -> None:
         """End all but these on this member's side."""
         for key, comm in self.comms.items():
             if key not in keep:
-                comm.sever(self._member)
+                comm.abort(self._member)
 
     def close(self, keep: Collection[GroupKey] = ()) -> None:
         """End all but these, and forget them."""
-        self.sever(keep)
+        self.abort(keep)
         self.comms = {key: comm for key, comm in self.comms.items() if key in keep}

@@ -18,7 +18,7 @@ from sim_snapshots import Share
 
 from everstep.elastic.protocol.messages import GuestsRefused, RecoveryPhase, StepDone
 from everstep.elastic.protocol.plan import Plan
-from everstep.health.hangs import Whereabouts
+from everstep.health.hangs import StackSnapshot
 from everstep.ntp.layout.groups import Coordinate
 
 if TYPE_CHECKING:
@@ -69,9 +69,9 @@ class _Linked(SimRank):
         self._meeting = self._world.meeting(plan)
         self._orders, self._next_step = 0, plan.resume_step
 
-    def whereabouts(self) -> Whereabouts:
+    def stack_snapshot(self) -> StackSnapshot:
         guest = self.plan.guest_of(self.place.replica)
-        return Whereabouts(
+        return StackSnapshot(
             self.member.device,
             rank=self.number,
             is_waiting=self.waits_since is not None and not self.is_stuck,
@@ -100,8 +100,8 @@ class WholeRank(_Linked):
         super().__init__(worker, plan, place)
         self._committed: list[StepDone] = []
 
-    def sever(self) -> None:
-        super().sever()
+    def abort(self) -> None:
+        super().abort()
         self._meeting.link.cut()
         if self.number == 0:
             self._meeting.orders.cut()
@@ -152,7 +152,7 @@ class GuestRank(_Linked):
         super().__init__(worker, plan, place)
         self._has_computed = False
 
-    def sever(self) -> None:
+    def abort(self) -> None:
         self._meeting.link.cut()
 
     def raises(self, step: int, error: str) -> None:

@@ -14,7 +14,7 @@ from pieces import Values
 from sim_location import Folder
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
-from everstep.elastic.checkpoint.node_local import Part, Source
+from everstep.elastic.checkpoint.node_local import CheckpointSource, LocalCheckpoint
 from everstep.elastic.protocol.messages import RemoveOld
 from everstep.elastic.protocol.plan import Plan
 
@@ -38,7 +38,9 @@ class SimNodeDisk:
         self._host.world.clock.log("node %d loses its disk", self._host.node)
         self.folders.clear()
 
-    def values(self, checkpoint: CheckpointId, source: Source, stage: int) -> Values | None:
+    def values(
+        self, checkpoint: CheckpointId, source: CheckpointSource, stage: int
+    ) -> Values | None:
         """What the shares of a source have of a stage; None: they cannot be read."""
         folder = self.folders.get(checkpoint)
         if self._host.process.dead or folder is None or folder.is_damaged:
@@ -58,10 +60,10 @@ class SimNodeDisk:
     async def serve(self, host: str) -> str:
         return str(self._host.node)
 
-    async def list(self) -> tuple[Part, ...]:
+    async def list(self) -> tuple[LocalCheckpoint, ...]:
         await asyncio.sleep(0.1 * self.rng.random())
         return tuple(
-            Part(
+            LocalCheckpoint(
                 each,
                 f"node{self._host.node}/{each.folder}",
                 tuple(sorted(map(str, folder.shares))),

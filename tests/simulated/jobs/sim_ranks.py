@@ -27,6 +27,7 @@ from everstep.elastic.protocol.messages import (
     Anomaly,
     CheckpointRefused,
     ConnectionLost,
+    Finalized,
     PhaseDone,
     Quiesce,
     Quiesced,
@@ -35,9 +36,8 @@ from everstep.elastic.protocol.messages import (
     SaveRequested,
     ScriptEnded,
     ScriptRaised,
-    Sealed,
     StepDone,
-    StepFigures,
+    StepMetrics,
     WorkerMessage,
 )
 from everstep.elastic.protocol.plan import Plan
@@ -48,8 +48,8 @@ from everstep.elastic.protocol.topology import Member
 from everstep.elastic.snapshots.commits import Commits
 from everstep.elastic.snapshots.held_shards import Refused, SlotId
 from everstep.elastic.worker import restarts
+from everstep.health.hangs import StackSnapshot
 from everstep.health.hangs import Wait as Operation
-from everstep.health.hangs import Whereabouts
 from everstep.ntp.layout.groups import Coordinate
 
 if TYPE_CHECKING:
@@ -57,7 +57,7 @@ if TYPE_CHECKING:
 
 PAUSE_SECONDS = LIMITS.pause_timeout_seconds * 2 / 3
 POLL_SECONDS = 0.2
-FIGURES = StepFigures(0.0, 0.0, 1, "")
+FIGURES = StepMetrics(0.0, 0.0, 1, "")
 SAVE, EXIT, PAUSE = "save", "exit", "pause"
 DETECTED_AFTER = 2
 """Corrupt state shows so many steps later, or in the last step."""
@@ -113,12 +113,12 @@ class SimSupervisor:
         """Since when its rank has been waiting for others, if it is."""
         return self.rank.waits_since if self.rank is not None else None
 
-    def doing(self) -> tuple[int, int, bool, Whereabouts | None] | None:
+    def doing(self) -> tuple[int, int, bool, StackSnapshot | None] | None:
         """As `SimWorker.doing`. No step is cold, so that a stall is noticed soon."""
         rank = self.rank
         if rank is None or rank.is_idle:
             return None
-        return self.step + 1, rank.plan.generation, False, rank.whereabouts()
+        return self.step + 1, rank.plan.generation, False, rank.stack_snapshot()
 
     @property
     def awaits_step(self) -> bool:
@@ -250,17 +250,17 @@ class SimRank:
         self.is_dead = self.is_idle = True
         self.waits_since = None
         self.task.cancel()
-        self.sever()
+        self.abort()
 
-    def sever(self) -> None:
+    def abort(self) -> None:
         """Its connections break."""
         self._group.cut()
 
-    def whereabouts(self) -> Whereabouts:
+    def stack_snapshot(self) -> StackSnapshot:
         """Where its heartbeats say that it is."""
         is_waiting = self.waits_since and not self.is_stuck
         wait = Operation("world", self.begun, "all_reduce") if is_waiting else None
-        return Whereabouts(self.member.device, wait=wait, begun={"world": self.begun})
+        return StackSnapshot(self.member.device, wait=wait, begun={"world": self.begun})
 
     def get_stuck(self) -> None:
         """Its GPU hangs, which looks like a wait for others."""
@@ -361,7 +361,7 @@ class SimRank:
             if step == last or (is_early := EXIT in agreed):
                 break
             if self._saved == step:
-                yield from self._seal()
+                yield from self._finalize()
             if PAUSE in agreed:
                 yield from self._commit_now()
                 yield from self._leave(pauses=True)
@@ -375,7 +375,7 @@ class SimRank:
         world.oracle.script_ended(self.state, is_early)
         self._report(self.state.step, is_saved=self._saved == self.state.step)
         if self._saved == self.state.step:
-            yield from self._seal()
+            yield from self._finalize()
         if self._speaks_for_all:
             ended = ScriptEnded(self.plan.generation, self.member, self.state.step, is_early)
             self._worker.link.send(ended)
@@ -434,13 +434,13 @@ class SimRank:
         yield from self._meet(("saved", step))
         self._saved = step
 
-    def _seal(self) -> Body:
+    def _finalize(self) -> Body:
         self._report(self._saved, is_saved=True)
         if self.number == 0:
             self._world.injector.happened("sealing")
             yield self._sleep(0.1)
             checkpoint = CheckpointId(self._saved, self.plan.generation)
-            self._worker.link.send(Sealed(checkpoint, self.member, 100))
+            self._worker.link.send(Finalized(checkpoint, self.member, 100))
 
     # Snapshots and votes.
 

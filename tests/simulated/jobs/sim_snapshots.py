@@ -1,7 +1,7 @@
 """Simulated snapshot memory of an agent, and the --save directory of a job on Megatron's loop.
 
-What a node holds is decided by the product's `Shares`. Simulated are the time that copies take and
-the network that they cross. A share has no tensors: it says after which step it was taken.
+What a node holds is decided by the product's `HeldShards`. Simulated are the time that copies take
+and the network that they cross. A share has no tensors: it says after which step it was taken.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from everstep.elastic.protocol.messages import (
     WriteSnapshot,
 )
 from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId
-from everstep.elastic.snapshots.held_shards import Shares, SlotId
+from everstep.elastic.snapshots.held_shards import HeldShards, SlotId
 
 if TYPE_CHECKING:
     from megatron_world import MegatronWorld
@@ -66,7 +66,7 @@ class SimMemory:
         self, host: SimAgent, notify: Callable[[SnapshotDamaged | SnapshotWritten], None]
     ) -> None:
         self.node, self.process = host.node, host.process
-        self.shares: Shares[Share] = Shares()
+        self.shares: HeldShards[Share] = HeldShards()
         self.damaged: set[tuple[SnapshotId, int]] = set()
         self.address = ""
         self._host, self._notify = host, notify

@@ -65,12 +65,12 @@ def _heartbeat(worker: SimWorker) -> Heartbeat:
     activity = Activity.AWAITING_PLAN if doing is None else Activity.COMPUTING
     if doing is not None and getattr(worker, "awaits_step", False):
         activity = Activity.AWAITING_STEP
-    step, generation, cold, whereabouts = doing or (0, 0, False, None)
+    step, generation, cold, stack_snapshot = doing or (0, 0, False, None)
     return Heartbeat(
         worker.member.device,
         worker.member.incarnation,
         Span(activity, step, generation, cold, 0.0, 0.0),
         worker.world.clock.now - since if since is not None else None,
         _LEARNED,
-        whereabouts=whereabouts,
+        stack_snapshot=stack_snapshot,
     )

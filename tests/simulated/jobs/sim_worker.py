@@ -31,7 +31,7 @@ from everstep.elastic.protocol.messages import (
     AgentMessage,
     Quiesce,
     Ready,
-    StepFigures,
+    StepMetrics,
     Stop,
 )
 from everstep.elastic.protocol.plan import Plan
@@ -129,10 +129,10 @@ class SimWorker:
             message = Adopt(plan)
         for effect in self.machine.receive(message):
             match effect:
-                case events.SeverGroups(keep):
+                case events.AbortGroups(keep):
                     self.groups.stop(keep)
-                case events.WriteManifest(plan, seal):
-                    self.writer.seal(plan, seal)
+                case events.WriteManifest(plan, finalize):
+                    self.writer.finalize(plan, finalize)
         self._inbox.put(message)
 
     # The training thread.
@@ -175,8 +175,8 @@ class SimWorker:
                 self.link.send(message)
             case events.SendLater(message):
                 self.link.send_later(message)
-            case events.SeverGroups(keep):
-                self.groups.sever(keep)
+            case events.AbortGroups(keep):
+                self.groups.abort(keep)
             case Order.CLOSE_GROUPS:
                 self.groups.close()
             case Order.PROMOTE:
@@ -288,7 +288,7 @@ class SimWorker:
         self.clock.check(vote[0] == size, "step %d had %s samples", step, vote[0])
         for piece, value in self.values.items():
             self.values[piece] = mix(value, step, self.world.shape.global_batch_size)
-        figures = StepFigures(0.0, 0.0, int(vote[0]), "")
+        figures = StepMetrics(0.0, 0.0, int(vote[0]), "")
         return events.StepApplied(
             StepOutcome(figures, None, None), 0.0, self.world.own_seconds(self, step)
         )
@@ -302,9 +302,11 @@ class SimWorker:
         pipeline = self.groups.comms.get((GroupAxis.PIPELINE, (place.replica, place.slot)))
         if pipeline is not None:
             inside.append(pipeline)
-        if plan.teams is not None:
+        if plan.ep_groups is not None:
             inside.append(
-                self.groups.comms[GroupAxis.TEAM, (plan.team_of(place.replica), place.stage)]
+                self.groups.comms[
+                    GroupAxis.EP_GROUP, (plan.ep_group_of(place.replica), place.stage)
+                ]
             )
         self._decide(Progress.STEP_BEGUN)
         run = 0

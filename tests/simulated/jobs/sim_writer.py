@@ -14,7 +14,13 @@ from typing import TYPE_CHECKING
 from sim_location import Folder, LocationTrouble, Share
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
-from everstep.elastic.protocol.messages import SaveFailed, SaveReport, Seal, Sealed, ShareWritten
+from everstep.elastic.protocol.messages import (
+    Finalize,
+    Finalized,
+    SaveFailed,
+    SaveReport,
+    ShardWritten,
+)
 from everstep.elastic.protocol.plan import Plan
 
 if TYPE_CHECKING:
@@ -67,24 +73,24 @@ class SimWriter:
 
             def end(tier: Tier = tier) -> SaveReport:
                 self._folder(tier, checkpoint).shares[place] = share
-                return ShareWritten(checkpoint, worker.member, 25, 3, 0.01, 0.5, tier)
+                return ShardWritten(checkpoint, worker.member, 25, 3, 0.01, 0.5, tier)
 
             self._add(_Order(checkpoint, tier, True, end))
 
-    def seal(self, plan: Plan, seal: Seal) -> None:
+    def finalize(self, plan: Plan, finalize: Finalize) -> None:
         """Write the manifest, which names the shares of all places."""
-        worker, checkpoint, tier = self._worker, seal.checkpoint, seal.tier
+        worker, checkpoint, tier = self._worker, finalize.checkpoint, finalize.tier
 
         def end() -> SaveReport:
             folder = self._folder(tier, checkpoint)
             folder.manifest = frozenset(place for place, _ in plan.placement)
-            folder.next_sample = seal.next_sample
+            folder.next_sample = finalize.next_sample
             if tier is Tier.SHARED:
                 folder.is_damaged = self._location.rng.random() < 0.1
-                worker.oracle.saves.sealed(checkpoint)
+                worker.oracle.saves.finalized(checkpoint)
             else:
                 folder.is_damaged = self._disk.rng.random() < 0.1
-            return Sealed(checkpoint, worker.member, 100, tier)
+            return Finalized(checkpoint, worker.member, 100, tier)
 
         self._add(_Order(checkpoint, tier, False, end))
 

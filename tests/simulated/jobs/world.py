@@ -45,7 +45,7 @@ from everstep.elastic.protocol.topology import Member
 from everstep.elastic.snapshots.server import SnapshotServer
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import EXPERT, AtomCounts
-from everstep.ntp.layout.expert_parallel import Teams
+from everstep.ntp.layout.expert_parallel import EpGroups
 from everstep.ntp.layout.groups import GroupKey
 
 STUCK_SECONDS = 120.0
@@ -58,7 +58,7 @@ MIRRORED_GRIDS = (
     *((1, 1, 6), (1, 1, 6), (1, 2, 4), (2, 2, 2)),
 )
 """The same for jobs with mirrors, most of which have enough replicas for two optimizer shards."""
-TEAMS = (
+EP_GROUPS = (
     *((2, 1, 2, 2, 1, True), (1, 1, 4, 2, 1, True), (1, 2, 4, 2, 1, True), (2, 2, 2, 2, 1, True)),
     *((1, 1, 4, 4, 2, True), (2, 1, 4, 2, 2, True), (2, 1, 3, 3, 3, False), (1, 2, 4, 2, 2, False)),
 )
@@ -119,7 +119,7 @@ class World:
     def draw_shape(self) -> JobShape:
         """The job."""
         shape, seed = _shape(self.clock), self.clock.seed
-        return _in_teams(shape, Random(f"{seed} teams")) if seed % 5 == 4 else shape
+        return _in_ep_groups(shape, Random(f"{seed} teams")) if seed % 5 == 4 else shape
 
     def draw_devices(self) -> tuple[DeviceId, ...]:
         """Its cluster."""
@@ -176,9 +176,9 @@ class World:
             finished.outcome,
             finished.reason,
             max(self.oracle.plans, default=0),
-            sum(plan.salvage is not None for plan in self.oracle.plans.values()),
+            sum(plan.kept_gradients is not None for plan in self.oracle.plans.values()),
             self._terms,
-            self.oracle.saves.sealed_ones,
+            self.oracle.saves.finalized_ones,
             self.oracle.restores,
             clock.now,
         )
@@ -227,9 +227,9 @@ class World:
         if not worker.dead:
             self.clock.log("%s dies in step %d", worker.member, worker.step)
             worker.process.dead = True
-            self.sever(worker)
+            self.abort(worker)
 
-    def sever(self, worker: SimWorker) -> None:
+    def abort(self, worker: SimWorker) -> None:
         """The connections of a worker are gone."""
         for comm in self._communicators.values():
             comm.cut(worker.member)
@@ -313,9 +313,9 @@ def _shape(clock: Clock) -> JobShape:
     )
 
 
-def _in_teams(shape: JobShape, rng: Random) -> JobShape:
+def _in_ep_groups(shape: JobShape, rng: Random) -> JobShape:
     """A fifth of the jobs share experts, sequences or both."""
-    tensor, stages, replicas, size, context, shares_experts = rng.choice(TEAMS)
+    tensor, stages, replicas, size, context, shares_experts = rng.choice(EP_GROUPS)
     atoms = rng.randint(size * tensor, 12) * shares_experts
     mirrors = rng.choice((1, 1, 1, 2, 0)) if atoms and size == replicas else 0
     return replace(
@@ -326,9 +326,11 @@ def _in_teams(shape: JobShape, rng: Random) -> JobShape:
         sizes=(replace(shape.sizes[0], expert=4),) * stages,
         global_batch_size=max(shape.global_batch_size, replicas // context),
         split_batch_by=rng.choice((SplitBatchBy.DEGREE, SplitBatchBy.EQUAL)),
-        rules=replace(shape.rules, packs_teams=rng.random() < 0.5),
+        rules=replace(shape.rules, packs_ep_groups=rng.random() < 0.5),
         optimizer_copies=min(replicas, shape.optimizer_copies),
-        teams=Teams(replicas, size, context, EXPERT, atoms, mirrors, tuple(range(tensor + 1))),
+        ep_groups=EpGroups(
+            replicas, size, context, EXPERT, atoms, mirrors, tuple(range(tensor + 1))
+        ),
     )
 
 

@@ -14,7 +14,7 @@ from everstep.elastic.controller.draining import Draining
 from everstep.elastic.controller.events import Effect, ForgetPlan
 from everstep.elastic.controller.generations import Job
 from everstep.elastic.controller.membership import Membership
-from everstep.elastic.controller.phases import Move
+from everstep.elastic.controller.phases import Transition
 from everstep.elastic.controller.stalls import Stalls
 from everstep.elastic.controller.takeover import JobSnapshot, newest_plan_entries
 from everstep.elastic.protocol.messages import Adopt
@@ -31,7 +31,7 @@ def test_a_take_over_that_counts_on_the_living_alone_is_found(
     def go_on(job: Job, recorded: JobSnapshot, now: float) -> list[Effect]:
         """Nobody looks who was lost while nobody led."""
         job.adoption = Adoption(job.involved() & job.members.alive())
-        job.phases.move(Move.PLAN)
+        job.phases.move(Transition.PLAN)
         return [*newest_plan_entries(recorded, job.shape.sizes)]
 
     monkeypatch.setattr("everstep.elastic.controller.takeover._continue_adoption", go_on)

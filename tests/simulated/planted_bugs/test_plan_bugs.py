@@ -18,7 +18,7 @@ from everstep.elastic.planning import (
     recoverable_state,
     reshard_moves,
 )
-from everstep.elastic.protocol.session import Resume, Standing, decide_resume
+from everstep.elastic.protocol.session import Resume, StepProgress, decide_resume
 from everstep.elastic.protocol.shard_moves import Holding, Recut
 from everstep.elastic.protocol.topology import Member
 from everstep.ntp.layout.geometry import SlotRef
@@ -27,9 +27,13 @@ from everstep.ntp.reshard.senders import Living
 
 
 def test_a_vote_that_is_ignored_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    def blind(standings: Sequence[Standing], counts: Sequence[int]) -> Resume:
-        lowest = min(standing.committed for standing in standings if standing.layout_generation)
-        resume = decide_resume(standings, counts)
+    def blind(step_progresses: Sequence[StepProgress], counts: Sequence[int]) -> Resume:
+        lowest = min(
+            step_progress.committed
+            for step_progress in step_progresses
+            if step_progress.layout_generation
+        )
+        resume = decide_resume(step_progresses, counts)
         return replace(resume, resume_step=lowest + 1, vote=None)
 
     monkeypatch.setattr(recoverable_state, "decide_resume", blind)

@@ -26,7 +26,9 @@ def test_going_back_although_memory_helps_is_found(monkeypatch: pytest.MonkeyPat
     assert "goes back, but all is held" in first_violation()[0]
 
 
-def test_a_successor_whose_counts_do_not_go_back_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_successor_whose_counts_do_not_roll_back_is_found(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("everstep.elastic.controller.takeover.newest_return", lambda plans: 0)
     found = first_violation()[0]
     assert found.startswith("step ") and "counts, but" in found

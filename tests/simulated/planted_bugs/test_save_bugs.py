@@ -10,20 +10,20 @@ from violations import first_violation
 from everstep.elastic.checkpoint.manifest import CheckpointId, newest_first
 from everstep.elastic.controller.events import CleanCheckpoints, Effect, Send
 from everstep.elastic.controller.saves import Saves
-from everstep.elastic.protocol.messages import Seal, ShareWritten
+from everstep.elastic.protocol.messages import Finalize, ShardWritten
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
 
 SEEDS = 1000
 
 
-def test_a_seal_with_a_share_missing_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    def add(saves: Saves, share: ShareWritten, now: float) -> list[Effect]:
+def test_a_finalize_with_a_share_missing_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    def add(saves: Saves, share: ShardWritten, now: float) -> list[Effect]:
         """All but one are enough."""
         effects = add_share(saves, share, now)
         save = saves._under_way.get(share.checkpoint)
         if save is not None and len(save.awaited) == 1 and not effects:
-            return [Send(Seal(share.checkpoint, 0))]
+            return [Send(Finalize(share.checkpoint, 0))]
         return effects
 
     add_share = Saves._add_share
@@ -32,14 +32,14 @@ def test_a_seal_with_a_share_missing_is_found(monkeypatch: pytest.MonkeyPatch) -
     assert "names replica" in found and "not whole" in found
 
 
-def test_a_seal_with_shares_of_two_steps_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    def add(saves: Saves, share: ShareWritten, now: float) -> list[Effect]:
+def test_a_finalize_with_shares_of_two_steps_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    def add(saves: Saves, share: ShardWritten, now: float) -> list[Effect]:
         """Whatever a worker wrote counts for the oldest save."""
         for checkpoint, save in saves._under_way.items():
             if checkpoint != share.checkpoint and share.member in save.awaited:
                 save.awaited.remove(share.member)
                 if not save.awaited:
-                    return [Send(Seal(checkpoint, 0))]
+                    return [Send(Finalize(checkpoint, 0))]
         return add_share(saves, share, now)
 
     add_share = Saves._add_share
@@ -47,7 +47,7 @@ def test_a_seal_with_shares_of_two_steps_is_found(monkeypatch: pytest.MonkeyPatc
     assert "not whole" in first_violation(seeds=SEEDS)[0]
 
 
-def test_the_newest_removed_before_the_next_is_sealed_is_found(
+def test_the_newest_removed_before_the_next_is_finalized_is_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def clean(saves: Saves, before: CheckpointId | None = None) -> list[Effect]:

@@ -85,11 +85,11 @@ def test_received_shards_that_an_answer_leaves_out_are_found(
     def leave_out(decided: WorkerMachine, event: Event, effects: list[Effect]) -> list[Effect]:
         (answer,) = effects
         assert isinstance(answer, events.Send) and isinstance(answer.message, Quiesced)
-        held = answer.message.standing
+        held = answer.message.step_progress
         if held is None:
             return effects
         less = replace(held, pending_generation=0)
-        return [events.Send(msgspec.structs.replace(answer.message, standing=less))]
+        return [events.Send(msgspec.structs.replace(answer.message, step_progress=less))]
 
     plant(monkeypatch, Activity.AWAITING_PLAN, Quiesce, leave_out)
     found = first_violation(since=345)[0]
@@ -160,7 +160,7 @@ def test_a_group_that_is_kept_although_everybody_waits_in_it_is_found(
 
     def keep(decided: WorkerMachine, message: object) -> list[Effect]:
         if isinstance(message, Quiesce):
-            message = msgspec.structs.replace(message, sever_all=False)
+            message = msgspec.structs.replace(message, abort_all=False)
         return receive(decided, message)
 
     monkeypatch.setattr(WorkerMachine, "receive", keep)

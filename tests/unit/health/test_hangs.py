@@ -5,19 +5,23 @@ from dataclasses import replace
 from builders import limits
 
 from everstep.health.events import DeviceId
-from everstep.health.hangs import Wait, Whereabouts, diagnose
+from everstep.health.hangs import StackSnapshot, Wait, diagnose
 from everstep.health.heartbeat import Activity, Heartbeat, Span
 from everstep.health.liveness import Liveness
 
 
 def voting(node, slot, tensor=9):
     begun = {f"tensor group {node}": tensor, "world group": 4}
-    return Whereabouts(DeviceId(node, slot), ("vote",), Wait("world group", 4, "allreduce"), begun)
+    return StackSnapshot(
+        DeviceId(node, slot), ("vote",), Wait("world group", 4, "allreduce"), begun
+    )
 
 
 def computing(slot, number=9):
     wait = Wait("tensor group 1", number, "allreduce")
-    return Whereabouts(DeviceId(1, slot), ("mlp",), wait, {wait.channel: number, "world group": 3})
+    return StackSnapshot(
+        DeviceId(1, slot), ("mlp",), wait, {wait.channel: number, "world group": 3}
+    )
 
 
 def named(*second):
@@ -42,8 +46,8 @@ def test_one_that_waits_for_nobody():
 
 
 def test_mates_whose_queues_are_full_are_not_blamed():
-    standing = (replace(computing(slot, n), wait=None) for slot, n in enumerate((7, 2, 7)))
-    assert named(*standing) == ("stuck", [1])
+    step_progress = (replace(computing(slot, n), wait=None) for slot, n in enumerate((7, 2, 7)))
+    assert named(*step_progress) == ("stuck", [1])
 
 
 def test_where_nothing_tells_nobody_is_named():
@@ -58,12 +62,12 @@ def test_deadlines_know_compilation_and_come_before_the_timeout_of_a_first_step(
     device, liveness = DeviceId(0, 0), Liveness(limits(), 0.0)
     liveness.started(device, 1, 0.0)
     usual = Span(Activity.COMPUTING, 5, 1, False, 0.1, 0.1)
-    compiling = Whereabouts(device, is_rare=True)
+    compiling = StackSnapshot(device, is_rare=True)
     liveness.observe(
         Heartbeat(device, 1, replace(usual, own_seconds=60), None, (usual,), compiling), 0
     )
     assert not liveness.expired(0.0, ())
-    waiting = Whereabouts(device, wait=Wait("world group", 1, "allreduce", limit_seconds=30))
+    waiting = StackSnapshot(device, wait=Wait("world group", 1, "allreduce", limit_seconds=30))
     liveness.observe(Heartbeat(device, 1, replace(usual, cold=True), 25.0, (), waiting), 0.0)
     assert liveness.stalled().workers == (waiting,)
 
@@ -71,7 +75,9 @@ def test_deadlines_know_compilation_and_come_before_the_timeout_of_a_first_step(
 def rank(number, is_waiting=True, **begun):
     """A rank of Megatron's loop, of which each node has two."""
     device = DeviceId(*divmod(number, 2))
-    return Whereabouts(device, (f"line {number}",), None, begun, rank=number, is_waiting=is_waiting)
+    return StackSnapshot(
+        device, (f"line {number}",), None, begun, rank=number, is_waiting=is_waiting
+    )
 
 
 def ranks_named(*ranks):
@@ -96,7 +102,7 @@ def test_a_rank_whose_host_waits_for_a_collective_is_not_named():
     assert ranks_named(rank(0, False, gloo=4), rank(1, False, gloo=3)) == ("stuck", [1])
 
 
-def test_no_rank_is_named_in_doubt():
+def test_no_rank_is_named_rerun_pending():
     assert ranks_named(rank(0, a=2), rank(1, a=1)) == ("network", [])
     assert ranks_named(rank(0, False), rank(1, False)) == ("stuck", [])
     assert ranks_named(rank(0, False), rank(1), rank(2, False), rank(3)) == ("stuck", [])

@@ -12,7 +12,7 @@ from everstep.elastic.planning.job_shape import SplitBatchBy
 from everstep.health.events import DeviceId
 from everstep.health.signals import Reading
 from everstep.health.stragglers import Stragglers
-from everstep.health.throttle_reasons import Brakes
+from everstep.health.throttle_reasons import ThrottleReasons
 
 DEVICES = [DeviceId(node, index) for node in range(2) for index in range(4)]
 ONE = DEVICES[5]
@@ -64,14 +64,16 @@ def test_noise_lengths_uneven_work_and_what_is_short_or_small_are_no_cause(kind)
 
 
 def test_readings_say_why_while_it_lasts():
-    brakes = Brakes()
+    throttle_reasons = ThrottleReasons()
     for capped, clock, why in (
         (7, 1, None),
         (9, 0.5, "at its power cap, its clock is at 50%"),
         (9, 1, None),
     ):
-        brakes.observe([Reading("power_cap", ONE, capped), Reading("clock_share", ONE, clock)])
-        assert dict(brakes.by_device()).get(ONE) == why
+        throttle_reasons.observe(
+            [Reading("power_cap", ONE, capped), Reading("clock_share", ONE, clock)]
+        )
+        assert dict(throttle_reasons.by_device()).get(ONE) == why
 
 
 def test_one_that_heals_unseen_while_it_is_relieved_is_tried_again():

@@ -13,7 +13,7 @@ from everstep.elastic.controller.stalls import Stalls
 from everstep.elastic.protocol.snapshots import Guest, SnapshotPlan
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
-from everstep.health.hangs import Whereabouts, diagnose
+from everstep.health.hangs import StackSnapshot, diagnose
 from everstep.health.heartbeat import Activity, Heartbeat, Span
 from everstep.health.liveness import Liveness
 from everstep.trainer.megatron_loop.stand_in import StandIn
@@ -24,7 +24,7 @@ SETTINGS = HealthConfig(progress_floor_seconds=10.0, progress_initial_seconds=60
 def whole(rank, is_waiting=True, **begun):
     """One of the three ranks of a whole replica on node 0, in or after step 4."""
     at = DeviceId(0, rank), (f"line {rank}",)
-    return Whereabouts(*at, begun=begun, rank=rank, is_waiting=is_waiting, step=4, next_step=5)
+    return StackSnapshot(*at, begun=begun, rank=rank, is_waiting=is_waiting, step=4, next_step=5)
 
 
 def guest(rank, is_waiting=True, **begun):
@@ -113,7 +113,7 @@ def test_the_long_waits_of_a_guest_do_not_delay_the_report_of_a_hang():
 def test_a_guest_that_is_too_busy_for_heartbeats_has_not_ignored_its_order():
     stand_in = StandIn(1.0)
     stand_in.heard(beat(awaiting(3, 4), Activity.AWAITING_STEP, 0.1), 0.0)
-    assert not diagnose([*WAITING, stand_in.heartbeat(5.0, cpu_seconds=5.0).whereabouts]).named
+    assert not diagnose([*WAITING, stand_in.heartbeat(5.0, cpu_seconds=5.0).stack_snapshot]).named
 
 
 def slow_slots(seconds):

@@ -23,7 +23,7 @@ from everstep.elastic.config.limits import (
     too_many_json_values,
 )
 from everstep.trainer.data.errors import DataError
-from everstep.trainer.data.formats import HEAD_BYTES, KINDS, Source, source_of
+from everstep.trainer.data.formats import HEAD_BYTES, KINDS, InputFile, source_of
 
 PIECE: Final = 1 << 18
 """Characters that are read, and tokenised, at once."""
@@ -82,7 +82,9 @@ Document = str | Iterator[str]
 Record = str | Conversation | Broken
 
 
-def documents(source: Source, field: Field, start: int, stop: int) -> Iterator[Document | Record]:
+def documents(
+    source: InputFile, field: Field, start: int, stop: int
+) -> Iterator[Document | Record]:
     """What the records have in `field`; of a file that can be cut, in the lines that begin at byte
     `start` or later, and before `stop`. Raises DataError if the file cannot be read at all."""
     if field.is_chat and source.kind not in CHAT_KINDS:
@@ -112,7 +114,7 @@ def field_of(path: Path, kind: str | None, key: str) -> Field:
     return best
 
 
-def _whole(source: Source) -> Document | Broken:
+def _whole(source: InputFile) -> Document | Broken:
     if source.kind != "text":
         return Broken(f"which is {KINDS[source.kind]}, and no text")
     lines, count, piece = 1, 0, ""
@@ -123,7 +125,7 @@ def _whole(source: Source) -> Document | Broken:
     return _pieces(source) if count > 1 else piece
 
 
-def _pieces(source: Source) -> Iterator[str]:
+def _pieces(source: InputFile) -> Iterator[str]:
     with source.text() as file:
         while piece := file.read(PIECE):
             yield piece
@@ -133,7 +135,7 @@ def _no_text(line: int, character: str) -> Broken:
     return Broken(f"line {line}: byte {ord(character) & 0xFF:#04x} is no text in UTF-8")
 
 
-def _some_lines(source: Source, field: Field, start: int, stop: int) -> Iterator[Record]:
+def _some_lines(source: InputFile, field: Field, start: int, stop: int) -> Iterator[Record]:
     with source.unpacked() as file:
         if start:
             # The line that the byte before belongs to is in an earlier part.
@@ -160,7 +162,7 @@ def _bounded_lines(file: TextIO) -> Iterator[str]:
             line = file.readline(PIECE)
 
 
-def _lines(source: Source, field: Field) -> Iterator[Record]:
+def _lines(source: InputFile, field: Field) -> Iterator[Record]:
     with source.text() as file:
         for number, line in enumerate(_bounded_lines(file), start=1):
             yield _line(line.encode(errors="surrogateescape"), field, f"line {number}, ")
@@ -198,7 +200,7 @@ def _content(record: object, field: Field, place: str) -> Record:
     return text if text.isascii() else text.encode(errors="replace").decode().lstrip(MARK)
 
 
-def _values(source: Source, field: Field) -> Iterator[Record]:
+def _values(source: InputFile, field: Field) -> Iterator[Record]:
     with source.text() as text:
         prefix = "item" if text.read(HEAD_BYTES).lstrip().startswith("[") else ""
     with source.text() as text:
@@ -252,7 +254,7 @@ class _LimitedJson:
         return piece
 
 
-def _rows(source: Source, key: str) -> Iterator[str | Broken]:
+def _rows(source: InputFile, key: str) -> Iterator[str | Broken]:
     csv.field_size_limit(MOST_RECORD_BYTES)
     with source.text() as text:
         file = map(_whole_line, _bounded_lines(text))
@@ -304,7 +306,7 @@ def _whole_line(line: str) -> str:
     return line
 
 
-def _parquet(source: Source, field: Field) -> Iterator[Record]:
+def _parquet(source: InputFile, field: Field) -> Iterator[Record]:
     with source.unpacked() as file:
         from pyarrow.parquet import ParquetFile
 
@@ -317,7 +319,7 @@ def _parquet(source: Source, field: Field) -> Iterator[Record]:
             yield _content(row, field, f"row {number}")
 
 
-def _column(source: Source, names: Sequence[str], key: str) -> int:
+def _column(source: InputFile, names: Sequence[str], key: str) -> int:
     """The place of the column `key`; failing that, of the one that differs by case and spaces."""
     if key not in names:
         key = next((name for name in names if name.strip().lower() == key.lower()), key)

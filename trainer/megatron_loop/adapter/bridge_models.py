@@ -29,7 +29,7 @@ _FAST_PATHS: Final = (
 """Bridge turns these on. As for any other model.hf, the job does that with model.megatron."""
 
 
-def without_further_tokens(config: Mapping[str, Any]) -> dict[str, Any]:
+def without_mtp(config: Mapping[str, Any]) -> dict[str, Any]:
     """A config.json without multi-token prediction, whose weights everstep does not convert."""
     counts = ("num_nextn_predict_layers", "num_mtp_layers", "mtp_num_hidden_layers")
     return {**config, **dict.fromkeys(filter(config.get, counts), 0)}
@@ -121,7 +121,7 @@ def _bridge_of(config: Mapping[str, Any]) -> Any:
         )
     # The code that comes with a model is never run, so its configuration is read as plain keys.
     reader: Any = CONFIG_MAPPING[kind] if kind in CONFIG_MAPPING else PretrainedConfig  # noqa: SIM401
-    return AutoBridge.from_hf_config(reader.from_dict(without_further_tokens(config)))
+    return AutoBridge.from_hf_config(reader.from_dict(without_mtp(config)))
 
 
 def _provider_of(bridge: Any) -> Any:

@@ -26,7 +26,7 @@ PRIVATE = (
 )
 
 
-class Striker(Protocol):
+class FaultInjector(Protocol):
     """What carries out the faults. `run` counts the runs of a step in this process, from 1."""
 
     @property
@@ -54,9 +54,9 @@ class Striker(Protocol):
 class FaultPoints:
     """Make it after everstep's other wrappers, so that a step ends with its snapshot under way."""
 
-    def __init__(self, striker: Striker, first_step: int) -> None:
+    def __init__(self, striker: FaultInjector, first_step: int) -> None:
         self._striker, self._step, self._run = striker, first_step, 0
-        self._unsealed: int | None = None
+        self._unfinalized: int | None = None
         self._loop = loop = library.current()
         loop.around("setup_model_and_optimizer", self._set_up)
         loop.around("train_step", self._train_step)
@@ -137,34 +137,34 @@ class FaultPoints:
         return call()
 
     def _save(self, call: Call) -> Any:
-        self._unsealed = self._loop.iteration(call) - 1
+        self._unfinalized = self._loop.iteration(call) - 1
         self._strike_in_save(SaveMoment.STAGING)
         result = call()
         if self._loop.is_saving():
-            self._strike_in_save(SaveMoment.WRITING, SaveMoment.SEALING)
-        self._strike_if_sealed()
+            self._strike_in_save(SaveMoment.WRITING, SaveMoment.FINALIZING)
+        self._strike_if_finalized()
         return result
 
     def _before_tracker(self, call: Call) -> Any:
         if not self._loop.arguments().async_save:
-            self._strike_in_save(SaveMoment.WRITING, SaveMoment.SEALING)
+            self._strike_in_save(SaveMoment.WRITING, SaveMoment.FINALIZING)
         return call()
 
     def _end_step(self, call: Call) -> Any:
         should_exit = call()
-        self._strike_if_sealed()
+        self._strike_if_finalized()
         self._strike(FaultPhase.VOTE)
         return should_exit
 
-    def _strike_if_sealed(self) -> None:
-        if self._unsealed is not None and not self._loop.is_saving():
-            self._strike_in_save(SaveMoment.SEALED)
-            self._unsealed = None
+    def _strike_if_finalized(self) -> None:
+        if self._unfinalized is not None and not self._loop.is_saving():
+            self._strike_in_save(SaveMoment.FINALIZED)
+            self._unfinalized = None
 
     def _strike_in_save(self, *moments: SaveMoment) -> None:
-        if self._unsealed is not None:
+        if self._unfinalized is not None:
             for moment in moments:
-                self._striker.strike(FaultPhase.CHECKPOINT, self._unsealed, moment=moment)
+                self._striker.strike(FaultPhase.CHECKPOINT, self._unfinalized, moment=moment)
 
 
 def _master_weights(optimizer: Any) -> Tensor:

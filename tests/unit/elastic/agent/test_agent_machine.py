@@ -9,18 +9,18 @@ from everstep.elastic.agent import events
 from everstep.elastic.agent.events import Departure, Effect, Event, InjectedFault, Notice, Timer
 from everstep.elastic.agent.machine import AgentMachine, State
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
-from everstep.elastic.checkpoint.node_local import Part
+from everstep.elastic.checkpoint.node_local import LocalCheckpoint
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.protocol.messages import (
     FaultFired,
+    FaultFiredNotice,
+    Finalized,
     ForkServerLost,
     HealRequested,
     NodeProgress,
     Ready,
     RemoveOld,
-    Sealed,
     Stop,
-    Struck,
 )
 from everstep.elastic.protocol.topology import INCARNATIONS_PER_LIFE, Member
 from everstep.health.classify import ProcessExited
@@ -88,8 +88,8 @@ def test_a_lost_device_is_used_again_from_the_step_at_which_it_heals(
 
 def test_a_fault_that_struck_may_strike_again_only_elsewhere_and_if_it_strikes_several() -> None:
     machine = serving()
-    machine.handle(Struck(1))
-    machine.handle(Struck(2))
+    machine.handle(FaultFiredNotice(1))
+    machine.handle(FaultFiredNotice(2))
     (spawn,) = started(machine.handle(ended(Member(DEVICE, 1))))
     assert spawn.faults == {2}
     other = Member(OTHER, 1)
@@ -149,12 +149,12 @@ def test_an_event_out_of_order_names_itself_and_the_state() -> None:
         serving().handle(events.Recorded(()))
 
 
-def test_the_record_has_what_the_disk_has_once_a_part_is_sealed_or_removed() -> None:
+def test_the_record_has_what_the_disk_has_once_a_part_is_finalized_or_removed() -> None:
     machine = serving()
     worker, saved = Member(DEVICE, 1), CheckpointId(4, 1)
-    part = Part(saved, "node0/it", ("share",), 2, 100)
-    sealed = events.WorkerWrote(worker, Sealed(saved, worker, 100, Tier.LOCAL))
-    assert machine.handle(sealed) == [events.LookAtDisk()]
+    part = LocalCheckpoint(saved, "node0/it", ("share",), 2, 100)
+    finalized = events.WorkerWrote(worker, Finalized(saved, worker, 100, Tier.LOCAL))
+    assert machine.handle(finalized) == [events.LookAtDisk()]
     assert machine.record.parts == ()
     assert machine.handle(events.DiskListed((part,))) == [events.Write(machine.record)]
     assert machine.record.parts == (part,)
@@ -162,7 +162,7 @@ def test_the_record_has_what_the_disk_has_once_a_part_is_sealed_or_removed() -> 
     order = RemoveOld((), CheckpointId(9, 1))
     assert machine.handle(order) == [events.LookAtDisk(order)]
     # The common location is no business of the node.
-    shared = events.WorkerWrote(worker, Sealed(saved, worker, 100))
+    shared = events.WorkerWrote(worker, Finalized(saved, worker, 100))
     assert machine.handle(shared) == [events.WriteProgress()]
 
 

@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 from everstep.elastic.allocation import node_rendezvous
 from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.allocation.node_membership import (
-    Card,
     End,
-    Roll,
+    NodeInfo,
+    NodeMembership,
     reachable,
     verdict,
     without_unfit,
@@ -72,7 +72,7 @@ def test_options_of_torchrun_and_variables_of_pods():
 
 def cards(**last):
     usual = {"version": "1", "host": "10.0.0.1"}
-    return [Card(n, f"n{n}", **usual | (last if n == 2 else {})) for n in range(3)]
+    return [NodeInfo(n, f"n{n}", **usual | (last if n == 2 else {})) for n in range(3)]
 
 
 @pytest.mark.parametrize(
@@ -99,7 +99,7 @@ def test_nodes_that_do_not_come():
 
 
 def test_a_job_that_has_run_goes_on_without_a_bad_spare():
-    bad = Card(3, "n3", "1", problem="no GPU")
+    bad = NodeInfo(3, "n3", "1", problem="no GPU")
     assert bad in without_unfit([*cards(), bad], 4, 3)
     assert bad in without_unfit([*cards(saved=7), bad], 4, 4)
     fit = without_unfit([*cards(saved=7), bad], 4, 3)
@@ -127,8 +127,10 @@ def test_all_nodes_get_one_roll_and_a_dead_start_is_not_joined(tmp_path, monkeyp
     folder = node_rendezvous.current_start(tmp_path)
 
     def attend(node):
-        card = Card(node, "n", "1")
-        return folder.attend(GIVEN, card, 100.0, lambda cards: Roll("a", node, tuple(cards)))
+        card = NodeInfo(node, "n", "1")
+        return folder.attend(
+            GIVEN, card, 100.0, lambda cards: NodeMembership("a", node, tuple(cards))
+        )
 
     with ThreadPoolExecutor(34) as threads:
         (roll,) = set(threads.map(attend, range(34)))

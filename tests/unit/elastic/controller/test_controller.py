@@ -331,7 +331,7 @@ def test_a_job_of_which_only_the_store_is_left_goes_on_from_its_checkpoint() -> 
     saved = CheckpointId(3, 1)
     stage.steps(3)
     stage.written(saved, stage.placed)
-    stage.sealed(saved)
+    stage.finalized(saved)
     for node in (0, 1):
         del stage.stored[agent_key("job", node)]
     stage.journaled.clear()
@@ -370,7 +370,7 @@ def test_the_workers_that_are_replaced_go_on_without_one_that_is_not(gives_up: b
     else:
         stage.wait(LIMITS.spawn_timeout_seconds)
     assert stage.placed == [stage.member(0, 0, 2)]
-    assert stage.plan.goes_back
+    assert stage.plan.rolls_back
 
 
 def test_a_recovery_does_not_take_the_time_that_a_drain_leaves_for_the_checkpoint() -> None:

@@ -48,7 +48,7 @@ def refuse(stage: Stage, member: Member, checkpoint: CheckpointId) -> list[Effec
     return stage.handle(NodeProgress(0, (refused,)))
 
 
-def test_all_that_counts_steps_goes_back() -> None:
+def test_all_that_counts_steps_rolls_back() -> None:
     stage = saved(OLD, NEW)
     (plan,) = entries(forget(stage), "plan")
     assert (plan.fields["action"], plan.fields["resume_step"]) == ("RESTORE", 5)
@@ -99,7 +99,7 @@ def test_a_refused_checkpoint_is_passed_by_at_once_and_blames_no_device(successo
     refuse(stage, reader, OLD)
     stage.answers(dict.fromkeys(stage.placed))
     assert (stage.plan.state_source, stage.plan.resume_step) == (StateSource.INITIALIZE, 0)
-    assert stage.plan.goes_back
+    assert stage.plan.rolls_back
 
 
 def test_a_new_leader_in_the_middle_counts_as_its_predecessor_did() -> None:
@@ -117,7 +117,7 @@ def test_a_new_leader_in_the_middle_counts_as_its_predecessor_did() -> None:
     assert stage.controller._job.step_in_flight() == 6
 
 
-def test_what_was_saved_of_steps_that_were_taken_back_is_of_no_use() -> None:
+def test_what_was_saved_of_steps_that_were_discarded_is_of_no_use() -> None:
     stage = saved(OLD)
     forget(stage)
     assert stage.plan.checkpoint == OLD
@@ -141,7 +141,7 @@ def test_generations_grow_over_a_restart_of_everything() -> None:
     assert later.plan.generation == 9 and later.plan.resume_step == 5
 
 
-def test_a_job_whose_last_steps_were_taken_back_is_not_complete() -> None:
+def test_a_job_whose_last_steps_were_discarded_is_not_complete() -> None:
     stage = saved(NEW)
     for step in range(8, 20):
         stage.steps(step)

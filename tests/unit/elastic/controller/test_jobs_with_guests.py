@@ -108,7 +108,7 @@ def test_a_guest_that_is_ready_does_not_make_the_loaded_snapshot_committed():
 
 def test_only_whole_replicas_end_the_job(start):
     stage = with_guest(start())
-    stage.seal(999)
+    stage.finalize(999)
     stage.script_ends(999, GUEST_RANK)
     assert stage.finish is None
     stage.script_ends(999)

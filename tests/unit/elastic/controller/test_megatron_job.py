@@ -29,7 +29,7 @@ from everstep.elastic.protocol.messages import (
 from everstep.elastic.protocol.plan import Action, StateSource
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.health.events import DeviceId, FaultKind
-from everstep.health.hangs import Wait, Whereabouts
+from everstep.health.hangs import StackSnapshot, Wait
 
 GPU = DeviceId(1, 0)
 RIGID = shape_of(fewest_replicas=3, why_not_fewer="its loader is external")
@@ -119,7 +119,7 @@ def test_without_a_node_and_its_buddy_the_newest_checkpoint_is_loaded(start):
     stage = start()
     for step in (1, 3):
         stage.commit(step)
-        stage.seal(step)
+        stage.finalize(step)
     stage.commit(6)
     stage.lose_node(1)
     stage.lose_node(2)
@@ -134,7 +134,7 @@ def test_without_a_node_and_its_buddy_the_newest_checkpoint_is_loaded(start):
 def test_a_checkpoint_that_is_newer_than_the_snapshot_is_loaded(start):
     stage = start()
     stage.commit(4)
-    stage.seal(5)
+    stage.finalize(5)
     restart(stage)
     assert (stage.plan.checkpoint, stage.plan.snapshots.restore) == (CheckpointId(5, 1), None)
 
@@ -331,9 +331,9 @@ def test_a_rank_for_which_all_wait_while_they_start_is_fenced():
     stage = MegatronStage(runs=False)
     for node in range(3):
         workers = tuple(
-            Whereabouts(d, begun={"world": 0})
+            StackSnapshot(d, begun={"world": 0})
             if d == GPU
-            else Whereabouts(d, wait=Wait("world", 1, "barrier"), begun={"world": 1})
+            else StackSnapshot(d, wait=Wait("world", 1, "barrier"), begun={"world": 1})
             for d in stage.devices
             if d.node == node
         )
@@ -357,20 +357,20 @@ def test_the_journal_says_when_snapshots_become_less_frequent():
 def test_the_script_alone_ends_the_job(start):
     stage = start()
     stage.commit(999)
-    stage.seal(999)
+    stage.finalize(999)
     stage.wait()
     assert stage.finish is None
     stage.script_ends(999)
     assert stage.finish.outcome == "completed"
 
 
-@pytest.mark.parametrize(("sealed", "outcome"), [(4, "saved"), (3, "interrupted")])
-def test_an_early_exit_awaits_the_checkpoint_of_the_first_rank(start, sealed, outcome):
+@pytest.mark.parametrize(("finalized", "outcome"), [(4, "saved"), (3, "interrupted")])
+def test_an_early_exit_awaits_the_checkpoint_of_the_first_rank(start, finalized, outcome):
     stage = start()
     stage.commit(4)
     stage.script_ends(4, rank=-1, is_early=True)
     assert stage.finish is None
-    stage.seal(sealed)
+    stage.finalize(finalized)
     stage.script_ends(4, is_early=True)
     assert stage.finish.outcome == outcome
 
@@ -380,7 +380,7 @@ def test_a_stop_has_the_ranks_save_and_exit(start):
     stage.commit(4)
     stage.handle(StopRequested("SIGTERM", save=True))
     stage.commit(6)
-    stage.seal(6)
+    stage.finalize(6)
     (request,) = stage.sent(SaveRequested)
     assert (request.generation, request.last, stage.finish) == (1, True, None)
     stage.script_ends(6, is_early=True)
@@ -396,7 +396,7 @@ def test_after_a_failure_during_a_stop_the_snapshot_is_written_and_then_saved(st
     write(stage, problem)
     assert stage.plan.snapshots.saves_first
     stage.run()
-    stage.seal(4)
+    stage.finalize(4)
     stage.script_ends(4, is_early=True)
     assert stage.finish.outcome == "saved"
 
@@ -444,7 +444,7 @@ def test_a_halt_after_too_many_recoveries_saves_first():
         stage.replace(stage.kill(stage.devices[attempt], starting=True))
         stage.answer()
     assert stage.plan.snapshots.saves_first
-    stage.seal(4)
+    stage.finalize(4)
     stage.script_ends(4, is_early=True)
     assert stage.finish.outcome == "halted"
     assert "recoveries in a row without a committed step" in stage.finish.reason
@@ -463,7 +463,7 @@ def test_an_error_that_repeats_halts_the_job_after_a_save_and_blames_nobody(star
     stage.run()
     stage.raises(6, *ranks)
     assert stage.plan.snapshots.saves_first
-    stage.seal(4)
+    stage.finalize(4)
     stage.script_ends(4, is_early=True)
     assert stage.finish.outcome == "halted"
     assert "ValueError: bad sample" in stage.finish.reason
@@ -510,13 +510,13 @@ def test_an_error_before_anything_was_loaded_halts_the_second_time(start):
 # Megatron's rerun state machine.
 
 
-def test_a_step_in_doubt_runs_on_other_devices_until_it_is_settled(start):
+def test_a_step_rerun_pending_runs_on_other_devices_until_it_is_settled(start):
     stage = start()
     stage.commit(4)
     anomaly(stage, 6, Diagnosis.UNDECIDED, Remedy.REDO, (stage.ready[GPU],))
     stage.answer()
     for step in (5, 6):
-        assert (stage.plan.doubt.step, stage.plan.doubt.has_moved) == (6, True)
+        assert (stage.plan.pending_rerun.step, stage.plan.pending_rerun.has_moved) == (6, True)
         stage.run()
         assert stage.controller.phase is Phase.RUNNING
         stage.commit(step)
@@ -532,7 +532,7 @@ def test_a_result_that_is_wrong_everywhere_ends_the_job_with_a_checkpoint(start)
     anomaly(stage, 5, Diagnosis.CORRECT, Remedy.HALT)
     stage.answer()
     assert stage.plan.snapshots.saves_first
-    stage.seal(4)
+    stage.finalize(4)
     stage.script_ends(4, is_early=True)
     assert stage.finish.outcome == "failed_on_result_validation"
 
@@ -541,7 +541,7 @@ def test_a_rollback_voids_newer_snapshots_and_checkpoints_though_a_failure_came_
     stage = start()
     for step in (1, 3):
         stage.commit(step)
-        stage.seal(step)
+        stage.finalize(step)
     stage.commit(6)
     stage.replace(stage.kill(GPU, starting=True))
     anomaly(stage, 7, Diagnosis.PERSISTENT, Remedy.ROLLBACK, sound_before=3)

@@ -16,6 +16,6 @@ def test_a_stop_leaves_all_of_the_grace_period_to_megatrons_save(successors):
     stage.handle(StopRequested("SIGTERM", save=True))
     stage.wait(0.9 * SAVES.grace_seconds)
     assert not stage.sent(Quiesce)
-    stage.seal(4)
+    stage.finalize(4)
     stage.script_ends(4, is_early=True)
     assert stage.finish.outcome == "saved"

@@ -15,7 +15,7 @@ from everstep.elastic.controller.controller import (
     Controller,
 )
 from everstep.elastic.controller.events import Event
-from everstep.elastic.controller.phases import NEXT, OVER, Move, Phase, ProtocolError
+from everstep.elastic.controller.phases import NEXT, OVER, Transition, Phase, ProtocolError
 from everstep.elastic.controller.takeover import TakeOver
 from everstep.elastic.protocol.messages import StopRequested
 
@@ -39,7 +39,7 @@ def test_a_move_that_the_row_does_not_allow_is_a_protocol_error_that_names_it(
 ) -> None:
     shape = job_shape()
     controller = Controller(shape, devices_of(shape), LIMITS, 0.0)
-    monkeypatch.delitem(NEXT[Phase.QUIESCING], Move.HALT)
+    monkeypatch.delitem(NEXT[Phase.QUIESCING], Transition.HALT)
     with pytest.raises(ProtocolError, match="halt in phase quiescing"):
         controller.handle(StopRequested("enough"), 0.0)
     assert controller.phase is Phase.QUIESCING

@@ -15,7 +15,7 @@ from everstep.elastic.controller.events import (
     Send,
 )
 from everstep.elastic.controller.phases import Phase
-from everstep.elastic.protocol.messages import SaveRequested, Seal
+from everstep.elastic.protocol.messages import Finalize, SaveRequested
 
 
 def saving(steps: int = 20, **settings: object) -> Stage:
@@ -40,12 +40,12 @@ def requests(stage: Stage) -> list[SaveRequested]:
     ]
 
 
-def test_the_seal_has_the_sum_of_the_digests_and_comes_once() -> None:
+def test_the_finalize_has_the_sum_of_the_digests_and_comes_once() -> None:
     stage = saving(every_steps=2)
     saved = CheckpointId(1, 1)
     assert not stage.written(saved, stage.placed[:3])
     assert not stage.written(saved, stage.placed[:3])
-    assert stage.written(saved, stage.placed[3:]) == [Send(Seal(saved, 12))]
+    assert stage.written(saved, stage.placed[3:]) == [Send(Finalize(saved, 12))]
     assert not stage.written(saved, stage.placed)
 
 
@@ -54,20 +54,20 @@ def test_a_successor_goes_on_with_the_shares_that_it_finds() -> None:
     saved = CheckpointId(1, 1)
     stage.written(saved, stage.placed[:3])
     stage.succeed()
-    assert stage.written(saved, stage.placed[3:]) == [Send(Seal(saved, 12))]
+    assert stage.written(saved, stage.placed[3:]) == [Send(Finalize(saved, 12))]
     # It is told once, and who succeeds now waits for the answer.
     assert not any(isinstance(effect, Send) for effect in stage.succeed())
-    stage.sealed(saved)
+    stage.finalized(saved)
     assert [note.fields["bytes"] for note in notes(stage, "checkpoint")] == [100]
     assert not any(isinstance(effect, Send) for effect in stage.succeed())
 
 
-def test_a_successor_seals_what_its_predecessor_could_not() -> None:
+def test_a_successor_finalizes_what_its_predecessor_could_not() -> None:
     stage = saving(every_steps=2)
     saved = CheckpointId(1, 1)
     stage.written(saved, stage.placed)
     del stage.stored["/everstep/job/commands/seal/shared"]
-    assert Send(Seal(saved, 12)) in stage.succeed()
+    assert Send(Finalize(saved, 12)) in stage.succeed()
 
 
 def test_a_checkpoint_that_nobody_reported_is_found_at_the_location() -> None:
@@ -89,7 +89,7 @@ def test_a_successor_asks_for_the_next_save_in_time() -> None:
     assert [request.after for request in requests(stage)] == [-1]
     stage.steps(0)
     stage.written(CheckpointId(0, 1), stage.placed)
-    stage.sealed(CheckpointId(0, 1))
+    stage.finalized(CheckpointId(0, 1))
     stage.now += 60
     stage.succeed()
     stage.wait(39)
@@ -114,7 +114,7 @@ def test_nothing_is_removed_as_long_as_it_is_not_known_what_is_there() -> None:
     stage.succeed()
     saved = CheckpointId(1, 1)
     stage.written(saved, stage.placed)
-    stage.sealed(saved)
+    stage.finalized(saved)
     assert not any(isinstance(effect, CleanCheckpoints) for effect in stage.effects)
     stage.found(CheckpointId(0, 1), saved)
     older = frozenset({CheckpointId(0, 1)})
@@ -148,18 +148,18 @@ def test_a_checkpoint_that_was_refused_stays_until_there_are_enough_newer_ones()
     stage = saving(every_steps=1, keep=2)
     saves = stage.controller._job.saves
 
-    def sealed(step: int) -> CleanCheckpoints:
+    def finalized(step: int) -> CleanCheckpoints:
         checkpoint = CheckpointId(step, 1)
         stage.written(checkpoint, stage.placed)
-        stage.sealed(checkpoint)
+        stage.finalized(checkpoint)
         (order,) = (effect for effect in stage.effects if isinstance(effect, CleanCheckpoints))
         return order
 
-    sealed(0)
+    finalized(0)
     saves.exclude(CheckpointId(0, 1))
     assert saves.newest is None
-    assert CheckpointId(0, 1) in sealed(1).kept
-    assert sealed(2).surplus == {CheckpointId(0, 1)}
+    assert CheckpointId(0, 1) in finalized(1).kept
+    assert finalized(2).surplus == {CheckpointId(0, 1)}
 
 
 def test_a_worker_lost_while_the_last_step_is_saved_costs_a_recovery_and_no_state() -> None:
@@ -173,7 +173,7 @@ def test_a_worker_lost_while_the_last_step_is_saved_costs_a_recovery_and_no_stat
     stage.phases()
     assert [(r.generation, r.after, r.last) for r in requests(stage)] == [(2, 0, True)]
     stage.written(CheckpointId(1, 2), stage.placed)
-    stage.sealed(CheckpointId(1, 2))
+    stage.finalized(CheckpointId(1, 2))
     assert stage.controller.phase is Phase.COMPLETED
 
 
@@ -181,7 +181,7 @@ def test_a_job_whose_last_step_is_lost_before_it_is_saved_takes_its_steps_again(
     stage = saving(steps=3, every_seconds=100)
     stage.steps(0)
     stage.written(CheckpointId(0, 1), stage.placed)
-    stage.sealed(CheckpointId(0, 1))
+    stage.finalized(CheckpointId(0, 1))
     stage.steps(1)
     stage.steps(2)
     assert [request.last for request in requests(stage)] == [True]
@@ -190,7 +190,7 @@ def test_a_job_whose_last_step_is_lost_before_it_is_saved_takes_its_steps_again(
     for lost in (stage.placed[1], stage.placed[3]):
         stage.failed(lost)
     stage.answers(dict.fromkeys(survivors, committed(2)))
-    assert stage.plan.goes_back and stage.plan.resume_step == 1
+    assert stage.plan.rolls_back and stage.plan.resume_step == 1
     stage.phases()
     assert stage.controller.phase is Phase.RUNNING and not requests(stage)
     stage.steps(1)
@@ -207,7 +207,7 @@ def test_a_job_that_is_stopped_in_its_last_step_is_completed() -> None:
     assert [(r.after, r.last) for r in requests(stage)] == [(0, True)]
     stage.steps(1, others)
     stage.written(CheckpointId(1, 1), stage.placed)
-    stage.sealed(CheckpointId(1, 1))
+    stage.finalized(CheckpointId(1, 1))
     assert stage.controller.phase is Phase.COMPLETED
 
 
@@ -219,12 +219,12 @@ def test_steps_behind_a_save_that_had_begun_before_the_stop_are_saved_too() -> N
     stage.steps(1)
     stage.steps(2)
     stage.written(CheckpointId(1, 1), stage.placed)
-    stage.sealed(CheckpointId(1, 1))
+    stage.finalized(CheckpointId(1, 1))
     assert [(request.after, request.last) for request in requests(stage)] == [(1, True)]
     stage.steps(3)
     stage.written(CheckpointId(3, 1), stage.placed)
     assert not any(isinstance(effect, Finish) for effect in stage.effects)
-    stage.sealed(CheckpointId(3, 1))
+    stage.finalized(CheckpointId(3, 1))
     (finish,) = (effect for effect in stage.effects if isinstance(effect, Finish))
     assert finish.outcome == "saved"
 
@@ -250,7 +250,7 @@ def test_a_last_step_that_is_saved_at_the_second_attempt_completes_the_job() -> 
     stage.wait(6)
     assert notes(stage, "last_checkpoint_awaited")
     stage.written(CheckpointId(0, 1), stage.placed[:1])
-    stage.sealed(CheckpointId(0, 1))
+    stage.finalized(CheckpointId(0, 1))
     assert stage.controller.phase is Phase.COMPLETED
 
 
@@ -280,5 +280,5 @@ def test_a_save_that_was_asked_for_does_not_make_the_next_one_a_failure() -> Non
     stage.save_skipped(CheckpointId(7, 2), 3)
     assert notes(stage, "checkpoint_skipped") and not notes(stage, "checkpoint_alarm")
     stage.written(CheckpointId(4, 2), stage.placed)
-    stage.sealed(CheckpointId(4, 2))
+    stage.finalized(CheckpointId(4, 2))
     assert notes(stage, "checkpoint")

@@ -10,7 +10,7 @@ from everstep.elastic.planning.job_shape import PlacementRules, ReplicaRange
 from everstep.elastic.planning.sizes import size_problem
 from everstep.elastic.protocol.messages import ScaleRequested
 from everstep.elastic.protocol.plan import Action
-from everstep.elastic.run_files.job_stats import JobFigures
+from everstep.elastic.run_files.job_stats import JobStats
 from everstep.health.events import DeviceId
 from everstep.trainer.config.file import ConfigError, load
 
@@ -98,7 +98,7 @@ def test_a_job_that_cannot_train_at_the_new_size_returns_to_the_one_before(start
 
 
 def test_only_the_slots_of_the_present_size_can_be_vacant(start):
-    stage, figures = start(3, 3), JobFigures()
+    stage, figures = start(3, 3), JobStats()
     ask(stage, 2)
     follow(stage)
     stage.lose_node(2)

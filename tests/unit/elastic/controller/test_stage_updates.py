@@ -92,7 +92,7 @@ def test_a_failure_during_the_pause_postpones_the_update():
     stage = Updated()
     stage.ask()
     stage.lose(Session(4, StepPoint.COMPUTING, kept=1))
-    assert stage.plan.trial is None and stage.plan.salvage.kept
+    assert stage.plan.trial is None and stage.plan.kept_gradients.kept
     stage.phases()
     stage.wait(0.1)
     stage.pause_after(5)
@@ -107,7 +107,7 @@ def test_a_failure_in_the_first_step_drops_the_update_and_its_gradients(successo
     stage.successors = successors
     stage.lose(Session(4, StepPoint.COMPUTING, kept=stage.plan.generation))
     plan = stage.plan
-    assert (plan.update, plan.trial, plan.salvage, plan.resume_step) == (None, None, None, 5)
+    assert (plan.update, plan.trial, plan.kept_gradients, plan.resume_step) == (None, None, None, 5)
     assert stage.told() == [("a", "update_reverted", 5)]
 
 
@@ -124,7 +124,7 @@ def test_a_rollback_keeps_the_step_of_the_update():
     stage = Updated(checkpoints=CheckpointConfig(every_steps=3))
     stage.steps(2)
     stage.written(saved := CheckpointId(2, 1), stage.placed)
-    stage.sealed(saved)
+    stage.finalized(saved)
     stage.ask()
     stage.pause_after(3)
     stage.steps(4)
@@ -133,7 +133,7 @@ def test_a_rollback_keeps_the_step_of_the_update():
         stage.failed(member)
     stage.answers({member: Session(4) for member in stage.placed if member not in lost})
     stage.wait(stage.limits.corroboration_seconds + 1)
-    assert (stage.plan.goes_back, stage.plan.resume_step) == (True, 3)
+    assert (stage.plan.rolls_back, stage.plan.resume_step) == (True, 3)
     assert steps_of(stage.plan.update) == [4]
 
 

@@ -113,7 +113,7 @@ def test_all_nodes_must_be_stalled(stage: Stage) -> None:
     stage.stalled(1, 1)
     [quiesce] = broken(stage)
     assert (quiesce.generation, quiesce.urgent, quiesce.lost) == (2, True, ())
-    assert quiesce.ask_agents and quiesce.sever_all
+    assert quiesce.ask_agents and quiesce.abort_all
 
 
 def test_a_node_that_goes_on_is_not_stalled_any_more(stage: Stage) -> None:
@@ -186,7 +186,7 @@ def test_a_stall_while_others_are_asked_to_finish_their_step_is_broken_too(stage
     assert broken(stage) == []
     stage.stalled(0, 2)
     [quiesce] = broken(stage)
-    assert (quiesce.generation, quiesce.urgent, quiesce.sever_all) == (4, True, True)
+    assert (quiesce.generation, quiesce.urgent, quiesce.abort_all) == (4, True, True)
 
 
 def test_waits_for_those_who_build_their_groups_are_no_stall(stage: Stage) -> None:
@@ -226,7 +226,7 @@ def test_a_failure_on_the_way_out_of_a_stall_forgets_nothing_of_it(
     effects = stage.failed(stage.member(0, 0))
     quiesce = next(e.message for e in effects if isinstance(e, Send))
     assert isinstance(quiesce, Quiesce) and quiesce.generation == 3
-    assert quiesce.sever_all and quiesce.ask_agents
+    assert quiesce.abort_all and quiesce.ask_agents
     for node in (0, 1):
         stage.node_alive(node)
     assert broken(stage) == []

@@ -6,16 +6,16 @@ from builders import LIMITS, committed, job_shape
 from stage import Stage
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
-from everstep.elastic.checkpoint.node_local import Source
+from everstep.elastic.checkpoint.node_local import CheckpointSource
 from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.controller.events import Effect, JournalEntry, Send
 from everstep.elastic.protocol.messages import (
     CheckpointRefused,
+    Finalize,
     NodeProgress,
     RemoveOld,
     SaveRequested,
     SaveSkipped,
-    Seal,
 )
 
 LOCAL = {"directory": "/disk", "every_steps": 1, "keep": 1}
@@ -64,8 +64,8 @@ def completed(effects: list[Effect]) -> list[tuple[int, int, str]]:
 def test_it_is_complete_once_the_disks_of_all_nodes_have_their_part() -> None:
     stage = running()
     assert not stage.written(FIRST, stage.placed[1:], Tier.LOCAL)
-    assert sent(stage.written(FIRST, stage.placed[:1], Tier.LOCAL), Seal) == [
-        Seal(FIRST, 12, Tier.LOCAL)
+    assert sent(stage.written(FIRST, stage.placed[:1], Tier.LOCAL), Finalize) == [
+        Finalize(FIRST, 12, Tier.LOCAL)
     ]
     assert not completed(stage.has_on_disk(0, FIRST))
     effects = stage.has_on_disk(1, FIRST)
@@ -87,14 +87,15 @@ def test_a_successor_completes_what_its_predecessor_did_not() -> None:
     assert not completed(stage.succeed())
 
 
-def test_the_job_goes_back_to_the_newest_of_either_tier_and_names_who_has_it() -> None:
+def test_the_job_rolls_back_to_the_newest_of_either_tier_and_names_who_has_it() -> None:
     stage = running()
     save(stage, SECOND)
     stage.found(FIRST)
     forget(stage)
     assert (stage.plan.checkpoint, stage.plan.tier) == (SECOND, Tier.LOCAL)
     assert stage.plan.sources == tuple(
-        Source(f"node{n}:8", f"node{n}/{SECOND.folder}", (f"{n}-0", f"{n}-1")) for n in (0, 1)
+        CheckpointSource(f"node{n}:8", f"node{n}/{SECOND.folder}", (f"{n}-0", f"{n}-1"))
+        for n in (0, 1)
     )
     stage = running()
     save(stage, FIRST)
@@ -196,7 +197,7 @@ def test_each_tier_is_asked_for_at_its_own_interval() -> None:
             if request.tier is Tier.LOCAL:
                 save(stage, checkpoint)
             else:
-                stage.sealed(checkpoint)
+                stage.finalized(checkpoint)
     assert asked.count(Tier.SHARED) == 1 and asked.count(Tier.LOCAL) == 3
 
 

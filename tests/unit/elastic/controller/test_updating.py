@@ -202,6 +202,6 @@ def test_a_job_that_ends_with_the_new_command_records_it(start):
     on_trial(stage)
     stage.handle(StopRequested("Ctrl-C", save=True))
     stage.commit(6)
-    stage.seal(6)
+    stage.finalize(6)
     stage.script_ends(6, is_early=True)
     assert stage.finish and outcomes(stage) == {("a", "update_applied")}

@@ -43,11 +43,11 @@ from everstep.elastic.protocol.messages import (
     Adopt,
     DrainRequested,
     Fence,
+    Finalize,
     Leave,
     Quiesce,
     RecoveryPhase,
     SaveRequested,
-    Seal,
     Stop,
     WholePlan,
 )
@@ -121,11 +121,13 @@ def outcome(stage: Stage, line: str) -> list[str]:
 
 def plan_text(plan: Plan, plans: Mapping[int, Plan]) -> str:
     """What journal and messages do not show of a plan; `plans` are those that are known."""
-    salvage = "none" if plan.salvage is None else f"shares {_plain(plan.salvage.shares)}"
+    kept_gradients = (
+        "none" if plan.kept_gradients is None else f"shares {_plain(plan.kept_gradients.shares)}"
+    )
     return (
         f"plan {plan.generation} of {_plain(list(plans))}: state {plan.state_source}; "
         f"donors {listed(member for _, member in plan.donors)}; "
-        f"rendezvous {plan.rendezvous}; salvage {salvage}"
+        f"rendezvous {plan.rendezvous}; salvage {kept_gradients}"
     )
 
 
@@ -228,7 +230,7 @@ COMMANDS: Mapping[str, Callable[..., object]] = {
     "all finish {PHASES}": lambda stage, phases: stage.phases(*phases),
     "step {STEP} by {MEMBERS}": Stage.steps,
     "{MEMBERS} wrote {CHECKPOINT}": lambda stage, members, each: stage.written(each, members),
-    "{CHECKPOINT} is sealed": Stage.sealed,
+    "{CHECKPOINT} is sealed": Stage.finalized,
     "{MEMBER} cannot save {CHECKPOINT}: {REASON}": (
         lambda stage, member, *save: stage.save_fails(save[0], member, save[1])
     ),
@@ -269,9 +271,9 @@ def effect_text(effect: Effect | Phase, plan: Plan | None) -> str:
     match effect:
         case Phase():
             return f"-> {effect}"
-        case Send(Quiesce(generation, urgent, lost, _, ask_agents, sever_all)):
+        case Send(Quiesce(generation, urgent, lost, _, ask_agents, abort_all)):
             asked = ", agents are to answer" if ask_agents else ""
-            asked += ", no group is kept" if sever_all else ""
+            asked += ", no group is kept" if abort_all else ""
             how = "now" if urgent else "gently"
             return f"send quiesce {generation} {how}, lost {listed(lost)}{asked}"
         case Send(Adopt() | PlanChange()):
@@ -288,7 +290,7 @@ def effect_text(effect: Effect | Phase, plan: Plan | None) -> str:
         case Send(SaveRequested(generation, after, reason, last)):
             kind = "the last save" if last else "a save"
             return f"send {generation}: {kind} behind step {after}: {reason}"
-        case Send(Seal(checkpoint)):
+        case Send(Finalize(checkpoint)):
             return f"send seal {_named(checkpoint)}"
         case CleanCheckpoints(kept, surplus, before):
             gone = ", ".join([*map(_named, sorted(surplus)), f"leftovers before {_named(before)}"])

@@ -1,11 +1,11 @@
 """A campaign's report finds what a job gets wrong."""
 
-from everstep.elastic.faults.campaign import Strike
+from everstep.elastic.faults.campaign import InjectedFault
 from everstep.trainer.cli.chaos import Campaign
 
 
 def report(*entries):
-    strike = Strike("sigkill", {"at_seconds": 0}, frozenset({"node0/1"}))
+    strike = InjectedFault("sigkill", {"at_seconds": 0}, frozenset({"node0/1"}))
     for at, (event, fields) in enumerate(
         (("fault_injected", {"fired_at": 1, "step": 7}), *entries)
     ):

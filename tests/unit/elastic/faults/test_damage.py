@@ -37,7 +37,7 @@ def test_damage_is_found_where_it_was_done(
     found = verify(checkpoint.location, checkpoint.manifest.id)
     assert found and {each.file for each in found} == {file}
     if name == "tensor":
-        assert found[0].region is not None and found[0].region.tensor == value
+        assert found[0].chunk is not None and found[0].chunk.tensor == value
 
 
 def test_what_a_checkpoint_does_not_have_is_not_damaged(tmp_path: Path) -> None:

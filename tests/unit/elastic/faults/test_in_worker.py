@@ -195,8 +195,8 @@ def test_a_fault_of_a_writer_is_announced_and_handed_out_once(record: Record) ->
     assert one.take_for_writer(2, SaveMoment.WRITING, 100.0) is None
     assert one.take_for_writer(7, SaveMoment.WRITING, 100.0) == full
     assert one.take_for_writer(7, SaveMoment.WRITING, 100.0) is None
-    assert one.take_for_writer(7, SaveMoment.SEALED, 100.0, lambda _: False) is None
-    assert one.take_for_writer(9, SaveMoment.SEALED, 100.0) == torn
+    assert one.take_for_writer(7, SaveMoment.FINALIZED, 100.0, lambda _: False) is None
+    assert one.take_for_writer(9, SaveMoment.FINALIZED, 100.0) == torn
     assert record.seen == [(1, 7, phase), (2, 9, phase)] and one.is_empty
     with pytest.raises(OSError, match="No space left on device: 'share'"):
         carry_out(full, "share")

@@ -17,7 +17,7 @@ import pytest
 from tensorboard.backend.event_processing.plugin_event_accumulator import EventAccumulator
 from tensorboard.util.tensor_util import make_ndarray
 
-from everstep.elastic.metrics.scalar_log import CurveLog
+from everstep.elastic.metrics.scalar_log import ScalarLog
 from everstep.elastic.metrics.scalar_writers import WRITERS
 
 PLAN = {"at": 999.0, "event": "plan", "generation": 1}
@@ -61,9 +61,9 @@ def curves(
     }
 
 
-def leader(run_dir: Path, tool: str = "tensorboard") -> CurveLog:
+def leader(run_dir: Path, tool: str = "tensorboard") -> ScalarLog:
     write(run_dir, "journal.jsonl", PLAN)
-    return CurveLog(tool, run_dir, lambda: True)
+    return ScalarLog(tool, run_dir, lambda: True)
 
 
 def roll_back(run_dir: Path, step: int, *repeated: dict[str, Any]) -> None:
@@ -100,7 +100,7 @@ def wandb(monkeypatch: pytest.MonkeyPatch) -> MagicMock:
 
 def run_curves(run_dir: Path, *lines: dict[str, Any], leads: bool = True) -> None:
     """Another process of the run, which sees these steps."""
-    log = CurveLog("tensorboard", run_dir, lambda: leads)
+    log = ScalarLog("tensorboard", run_dir, lambda: leads)
     write(run_dir, "steps.jsonl", *lines)
     log.start()
     log.finish()
@@ -155,7 +155,7 @@ def test_a_rollback_that_the_previous_leader_did_not_log_is_made_up_for(tmp_path
 
 def test_a_file_is_begun_whenever_the_lead_is_taken(tmp_path: Path) -> None:
     turns, files = [False, True, True, False, True], []
-    log = CurveLog("tensorboard", tmp_path, lambda: turns[len(files)])
+    log = ScalarLog("tensorboard", tmp_path, lambda: turns[len(files)])
     for step in range(len(turns)):
         write(tmp_path, "steps.jsonl", line(step, 4.0))
         log.poll(2.0 * step)
@@ -264,7 +264,7 @@ def test_curves_for_wandb_are_written_offline(
     monkeypatch.setenv("WANDB_ERROR_REPORTING", "false")
     for name in ("CACHE", "CONFIG", "DATA"):
         monkeypatch.setenv(f"WANDB_{name}_DIR", str(tmp_path / name))
-    log = CurveLog("wandb", tmp_path, lambda: True)
+    log = ScalarLog("wandb", tmp_path, lambda: True)
     write(tmp_path, "steps.jsonl", line(0, 4.125, valid_loss=5.375), line(1, 3.625))
     log.start()
     log.finish()

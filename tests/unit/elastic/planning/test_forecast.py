@@ -31,7 +31,7 @@ from everstep.trainer.config.file import load
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.job_shape import cluster_devices, element_bytes
 from everstep.trainer.model.job_shape import job_shape as shape_of
-from everstep.trainer.model.metadata import described
+from everstep.trainer.model.metadata import model_metadata
 from everstep.trainer.step.optim import Optimizer, adam_settings
 from everstep.trainer.step.shard_state import ShardState
 
@@ -182,7 +182,7 @@ def test_a_slot_named_twice_fails_once() -> None:
 def kept_bytes(config: RunConfig, plan: Plan, slot: SlotRef) -> tuple[int, int]:
     """The bytes that the worker of a slot allocates, and those of them that travel."""
     prepare()
-    dtype, specs = getattr(torch, config.train.dtype), described(config).tensors
+    dtype, specs = getattr(torch, config.train.dtype), model_metadata(config).tensors
     layout, part = plan.layout.replica(slot.replica), plan.part_of(slot.replica)
     state = ShardState(specs, layout, slot.slot, dtype, torch.device("cpu"), part=part)
     sizes = Counter[str]()

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from everstep.elastic.planning.job_shape import PlacementRules
 from everstep.elastic.planning.memory import memory_fit
-from everstep.elastic.planning.planner import gain_of_gathering, newcomers
+from everstep.elastic.planning.planner import gain_of_consolidation, newcomers
 from everstep.elastic.protocol.plan import Action, Plan
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import AtomCounts
@@ -25,7 +25,7 @@ def damaged(*places, stages=2, replicas=3, **changes):
 
 
 def gain(cluster):
-    return gain_of_gathering(cluster.shape, cluster.situation(), cluster.plan)
+    return gain_of_consolidation(cluster.shape, cluster.situation(), cluster.plan)
 
 
 def groups_by_node(plan):

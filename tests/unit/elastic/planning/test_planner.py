@@ -24,7 +24,7 @@ from everstep.elastic.planning.situation import Answers, Situation
 from everstep.elastic.protocol.messages import Quiesced
 from everstep.elastic.protocol.plan import Action, NoPlan, Plan, StateSource
 from everstep.elastic.protocol.plan_delta import changed, difference
-from everstep.elastic.protocol.session import Session, standing
+from everstep.elastic.protocol.session import Session, step_progress
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.geometry import full_layout
@@ -50,7 +50,7 @@ def answer(
 ) -> Quiesced:
     slot = next(a.coordinate.slot_ref for a in plan.placement if a.member == member)
     layout = plan.generation if layout is None else layout
-    held = standing(slot, session, layout, pending)
+    held = step_progress(slot, session, layout, pending)
     return Quiesced(generation, member, held, intact, 0.0)
 
 
@@ -383,7 +383,7 @@ def test_shards_that_newcomers_received_for_an_unknown_plan_are_of_no_use() -> N
     """The last old worker dies while the newcomers wait in the barrier of their first layout."""
     fresh = {place: Member(member.device, 2) for place, member in workers().items()}
     answers = {
-        member: Quiesced(2, member, standing(place.slot_ref, committed(3), 0, 2), False, 0.0)
+        member: Quiesced(2, member, step_progress(place.slot_ref, committed(3), 0, 2), False, 0.0)
         for place, member in fresh.items()
     }
     outcome = plan_generation(SHAPE, situation(fresh, answers, first_plan()))

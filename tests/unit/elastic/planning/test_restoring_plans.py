@@ -32,7 +32,7 @@ def forgotten(**shape: int | bool) -> Cluster:
 
 def restored(cluster: Cluster) -> Plan:
     plan = cluster.next_plan()
-    assert isinstance(plan, Plan) and plan.goes_back, plan
+    assert isinstance(plan, Plan) and plan.rolls_back, plan
     return plan
 
 
@@ -59,7 +59,7 @@ def test_a_quarantined_worker_that_holds_the_state_is_better_than_a_checkpoint()
     running = start(job_shape(), per_node=2).without_places((0, 0, 1))
     held = frozenset({DeviceId(1, 1)})
     plan = running.with_settings(checkpoint=SAVED, quarantined=held).next_plan()
-    assert isinstance(plan, Plan) and not plan.goes_back
+    assert isinstance(plan, Plan) and not plan.rolls_back
     assert plan.state_source is StateSource.PEERS and "as otherwise nobody alive" in plan.reason
 
 
@@ -69,7 +69,7 @@ def test_a_job_without_checkpoints_begins_as_ever(checkpoint: CheckpointId | Non
     begun = start(shape, per_node=2)
     new = replace(begun, history={}).with_settings(checkpoint=checkpoint)
     plan = new.next_plan()
-    assert isinstance(plan, Plan) and not plan.goes_back
+    assert isinstance(plan, Plan) and not plan.rolls_back
     assert (plan.state_source, plan.action) == (StateSource.INITIALIZE, Action.CONTINUE)
 
 
@@ -102,7 +102,7 @@ def test_a_restore_that_failed_before_anybody_switched_is_made_again(
     empty = answer(3, members[1], None, Session(), 0)
     for answers in ([stale, empty], [empty], [stale]):
         again = plan_generation(cluster.shape, replace(situation, answers=Answers(answers)))
-        assert isinstance(again, Plan) and again.goes_back
+        assert isinstance(again, Plan) and again.rolls_back
         assert again.resume_step == first.resume_step
 
 
@@ -116,7 +116,7 @@ def test_what_was_restored_in_full_is_not_read_again() -> None:
     stale = answer(3, there.member, there.coordinate.slot_ref, Session(5), 1)
     answers = Answers([received, stale])
     plan = plan_generation(cluster.shape, replace(cluster.situation(), answers=answers))
-    assert isinstance(plan, Plan) and not plan.goes_back
+    assert isinstance(plan, Plan) and not plan.rolls_back
     assert (plan.resume_step, plan.source_generation) == (4, generation)
     assert there.member in plan.newcomers
 

@@ -22,7 +22,7 @@ from everstep.elastic.planning.batch_split import apportion
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.planner import plan_generation
 from everstep.elastic.planning.situation import Answers, Situation
-from everstep.elastic.protocol.kept_gradients import Kept, Salvage
+from everstep.elastic.protocol.kept_gradients import Kept, KeptGradients
 from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.elastic.protocol.session import Session
 from everstep.elastic.protocol.topology import Member
@@ -63,30 +63,30 @@ def test_a_slow_replica_is_spared_when_little_is_left() -> None:
     assert apportion(0, [1, 1], 0) == (0, 0)
 
 
-def test_nothing_kept_is_no_salvage() -> None:
+def test_nothing_kept_is_no_kept_gradients() -> None:
     chain = Chain(job_shape())
     chain.compute(1, mixed=True)
     chain.fail({Coordinate(0, 0, 1)})
-    assert chain.plan.redone and chain.plan.salvage is None
+    assert chain.plan.redone and chain.plan.kept_gradients is None
 
 
 @pytest.mark.parametrize(
     ("broken", "why"),
     [
-        (Salvage((Kept(1, 1, (Range(4, 8),)),), (2, 1)), "once"),
-        (Salvage((Kept(1, 1, (Range(4, 8),)), Kept(0, 1, (Range(0, 5),))), (0, -1)), "once"),
-        (Salvage((Kept(1, 1, (Range(3, 7), Range(5, 8))),), (1, 0)), "once"),
-        (Salvage((Kept(1, 1, (Range(6, 10),)),), (2, 2)), "once"),
-        (Salvage((Kept(1, 1, (Range(4, 8),)),), (4,)), "once"),
-        (Salvage((Kept(1, 2, (Range(4, 8),)),), (2, 2)), "earlier generations"),
-        (Salvage((Kept(5, 1, (Range(4, 8),)),), (2, 2)), "earlier generations"),
+        (KeptGradients((Kept(1, 1, (Range(4, 8),)),), (2, 1)), "once"),
+        (KeptGradients((Kept(1, 1, (Range(4, 8),)), Kept(0, 1, (Range(0, 5),))), (0, -1)), "once"),
+        (KeptGradients((Kept(1, 1, (Range(3, 7), Range(5, 8))),), (1, 0)), "once"),
+        (KeptGradients((Kept(1, 1, (Range(6, 10),)),), (2, 2)), "once"),
+        (KeptGradients((Kept(1, 1, (Range(4, 8),)),), (4,)), "once"),
+        (KeptGradients((Kept(1, 2, (Range(4, 8),)),), (2, 2)), "earlier generations"),
+        (KeptGradients((Kept(5, 1, (Range(4, 8),)),), (2, 2)), "earlier generations"),
     ],
 )
-def test_a_plan_refuses_to_lose_or_repeat_a_sample(broken: Salvage, why: str) -> None:
+def test_a_plan_refuses_to_lose_or_repeat_a_sample(broken: KeptGradients, why: str) -> None:
     chain = Chain(job_shape())
     chain.fail({Coordinate(0, 0, 1)})
     with pytest.raises(ValueError, match=why):
-        structs.replace(chain.plan, salvage=broken)
+        structs.replace(chain.plan, kept_gradients=broken)
 
 
 # Chains of failures.
@@ -225,20 +225,20 @@ def test_a_second_failure_loses_only_what_is_lost_with_it() -> None:
     for replica in (1, 2):
         chain.compute(replica)
     chain.fail({Coordinate(0, 0, 0)})
-    assert chain.plan.salvage is not None and chain.plan.salvage.kept_samples == 8
+    assert chain.plan.kept_gradients is not None and chain.plan.kept_gradients.kept_samples == 8
     for replica in (1, 2):
         chain.compute(replica)
     chain.fail({Coordinate(1, 0, 0)})
     chain.check()
-    kept = chain.plan.salvage
+    kept = chain.plan.kept_gradients
     assert kept is not None and {each.replica: each.generation for each in kept.kept} == {2: 2}
-    assert kept.kept_samples == 4 + chain.history[2].salvage.shares[2]  # type: ignore[union-attr]
+    assert kept.kept_samples == 4 + chain.history[2].kept_gradients.shares[2]  # type: ignore[union-attr]
 
 
 def test_gradients_that_a_plan_did_not_keep_are_not_believed_later() -> None:
     chain = Chain(job_shape(2, 2))
     chain.compute(1, stuck=1)
     chain.fail({Coordinate(0, 0, 0)})
-    assert chain.plan.salvage is None
+    assert chain.plan.kept_gradients is None
     chain.fail({Coordinate(0, 0, 1)})
-    assert chain.plan.salvage is None
+    assert chain.plan.kept_gradients is None

@@ -24,7 +24,7 @@ from everstep.elastic.protocol.plan_delta import changed, difference
 from everstep.elastic.protocol.topology import Member
 from everstep.health.hangs import INNERMOST_FIRST
 from everstep.ntp.layout.atoms import EXPERT, AtomCounts, AtomSizes
-from everstep.ntp.layout.expert_parallel import ExpertMap, Teams
+from everstep.ntp.layout.expert_parallel import EpGroups, ExpertMap
 from everstep.ntp.layout.geometry import ParallelLayout, full_layout, with_active
 from everstep.ntp.layout.groups import Coordinate, GroupAxis
 from everstep.trainer.cli.main import app
@@ -43,7 +43,7 @@ def shape_of(replicas, size, memory=0, mirrors=0):
         stage_sizes=AtomSizes(100, 0, 0, 0, expert=100),
         global_batch_size=240,
         rules=PlacementRules(device_memory_bytes=memory, expert_bytes=1),
-        teams=Teams(replicas, size, 1, EXPERT, 4 * size, mirrors, (0, 1)),
+        ep_groups=EpGroups(replicas, size, 1, EXPERT, 4 * size, mirrors, (0, 1)),
     )
 
 
@@ -51,7 +51,7 @@ def shape_of(replicas, size, memory=0, mirrors=0):
 def test_each_position_is_computed_once_and_work_follows_speed(degrees, more):
     full, length = full_layout(AtomCounts(4, 0, 0), 4, len(degrees)), len(degrees) + more
     group = [with_active(r, tuple(range(d))) for r, d in zip(full.replicas, degrees, strict=True)]
-    cut = Teams(len(degrees), len(degrees), speeds=(0, 1, 2, 3, 4)).positions(group, length)
+    cut = EpGroups(len(degrees), len(degrees), speeds=(0, 1, 2, 3, 4)).positions(group, length)
     own = [[n for run in runs for n in range(run.start, run.stop)] for runs in cut]
     assert sorted(n for each in own for n in each) == list(range(length))
     for positions, degree in zip(own, degrees, strict=True):
@@ -65,7 +65,7 @@ def test_each_position_is_computed_once_and_work_follows_speed(degrees, more):
 def test_each_slot_is_mirrored_by_others_and_mirrors_as_many(left, mirrors):
     full = full_layout(AtomCounts(1, 0, 0), 1, 8)
     layout = ParallelLayout(1, tuple(each for each in full.replicas if each.replica in left))
-    held = ExpertMap(Teams(8, 8, atoms=32, mirrors=mirrors), layout).held.values()
+    held = ExpertMap(EpGroups(8, 8, atoms=32, mirrors=mirrors), layout).held.values()
     assert all(len(set(each)) == 1 + mirrors for each in held)
     assert all({each[copy].slot for each in held} == left for copy in range(1 + mirrors))
 
@@ -107,8 +107,8 @@ def test_a_node_takes_no_owner_with_its_mirror_where_replicas_straddle_nodes(
         counts=AtomCounts(2, 0, 0),
         stage_sizes=AtomSizes(100, 0, 0, 0, expert=100),
         global_batch_size=240,
-        rules=PlacementRules(packs_teams=packs),
-        teams=Teams(replicas, replicas, 1, EXPERT, 72, 1, (0, 1, 2)),
+        rules=PlacementRules(packs_ep_groups=packs),
+        ep_groups=EpGroups(replicas, replicas, 1, EXPERT, 72, 1, (0, 1, 2)),
     )
     devices = cluster_devices(6, 8)[: shape.workers]
     shape, homes = with_mirrors_apart(shape, devices), home_devices(shape, devices)
@@ -121,23 +121,23 @@ def test_only_the_lost_experts_move_and_the_plan_is_rebuilt_from_its_difference(
     before, after, _ = plans_after(shape_of(8, 4), cluster_devices(1, 8), FIRST)
     assert sorted(atoms for _, _, atoms in moved_atoms(after, 0)) == [1, 1, 2]
     assert after.kept_replicas == (4, 5, 6, 7) and 7 / 8 > after.throughput > 0.8
-    assert changed(before, difference(before, after)).teams == after.teams
+    assert changed(before, difference(before, after)).ep_groups == after.ep_groups
 
 
-def test_a_spare_comes_first_then_adoption_then_the_team_is_left_out():
+def test_a_spare_comes_first_then_adoption_then_the_ep_group_is_left_out():
     def after(memory, spares):
         return plans_after(shape_of(8, 4, memory), cluster_devices(1, 8 + spares), FIRST).after
 
     assert after(650, 1).throughput == 1
     assert len(after(700, 0).placement) == 7
     out = after(650, 0)
-    assert list(out.by_team) == [1] and out.throughput == 0.5
+    assert list(out.by_ep_group) == [1] and out.throughput == 0.5
     assert "3 slots of team 0 need 700 bytes" in out.alternatives[0].why_not
     assert "need 700 bytes" in adoption_problem(shape_of(8, 4, 650))
     assert adoption_problem(shape_of(8, 4, 700)) is None
 
 
-def test_the_warning_counts_the_shards_that_a_team_hands_over():
+def test_the_warning_counts_the_shards_that_a_ep_group_hands_over():
     shape = shape_of(8, 4, 850)
     rules = replace(shape.rules, element_bytes=9, guest_bytes=1, part_bytes=8)
     problem = adoption_problem(replace(shape, optimizer_copies=2, rules=rules))
@@ -145,7 +145,7 @@ def test_the_warning_counts_the_shards_that_a_team_hands_over():
     assert "optimizer" not in adoption_problem(shape_of(8, 4, 650))
 
 
-def test_a_team_that_was_left_out_comes_back_with_its_device():
+def test_a_ep_group_that_was_left_out_comes_back_with_its_device():
     shape, devices = shape_of(8, 4, 650), cluster_devices(1, 8)
     out = plans_after(shape, devices, FIRST).after
     workers = {device: Member(device, 1) for device in devices}
@@ -158,7 +158,7 @@ def test_a_worker_has_no_memory_for_the_experts_of_two_places():
     assert "need 700 bytes" in plans_after(shape_of(8, 4, 650), cluster_devices(1, 8), lost).reason
 
 
-def test_one_team_needs_a_mirror_and_memory():
+def test_one_ep_group_needs_a_mirror_and_memory():
     devices = cluster_devices(1, 4)
     assert plans_after(shape_of(4, 4, mirrors=1), devices, FIRST).after.throughput > 0.6
     assert "nobody alive holds experts 0-3" in plans_after(shape_of(4, 4), devices, FIRST).reason
@@ -168,7 +168,7 @@ def test_one_team_needs_a_mirror_and_memory():
 
 def test_a_stage_without_experts_loses_none():
     shape = replace(shape_of(4, 4), stages=2, sizes=shape_of(4, 4).sizes * 2)
-    shape = replace(shape, teams=replace(shape.teams, dense_stages=(0,)))
+    shape = replace(shape, ep_groups=replace(shape.ep_groups, dense_stages=(0,)))
     after = plans_after(shape, cluster_devices(1, 8), FIRST).after
     assert not list(moved_atoms(after, 0)) and list(moved_atoms(after, 1))
 
@@ -178,11 +178,12 @@ def test_a_quarantined_device_is_used_rather_than_leave_one_copy_of_the_experts(
     out = plans_after(shape, devices, FIRST).after
     back = stopped(out, {d: Member(d, 1) for d in devices}, home_devices(shape, devices))
     assert (
-        len(plan_generation(shape, replace(back, quarantined=frozenset(devices[:1]))).by_team) == 2
+        len(plan_generation(shape, replace(back, quarantined=frozenset(devices[:1]))).by_ep_group)
+        == 2
     )
 
 
-def test_fewer_nodes_begin_with_whole_teams():
+def test_fewer_nodes_begin_with_whole_ep_groups():
     cluster = ClusterConfig(nodes=16, devices_per_node=1, start_timeout_seconds=1)
     allocation = Allocation("job", 15, 0, "here", 1, "peer")
     fitted = allocation.fit(cluster, ParallelConfig(replicas=16, expert=4))
@@ -193,8 +194,8 @@ def test_a_hang_can_be_placed_in_every_kind_of_group():
     assert sorted(axis.split()[0] for axis in GroupAxis) == sorted(INNERMOST_FIRST)
 
 
-def test_a_packed_team_has_a_stage_on_one_node():
-    shape = replace(shape_of(4, 2), stages=2, rules=PlacementRules(packs_teams=True))
+def test_a_packed_ep_group_has_a_stage_on_one_node():
+    shape = replace(shape_of(4, 2), stages=2, rules=PlacementRules(packs_ep_groups=True))
     homes = home_devices(shape, cluster_devices(4, 2))
     assert all(device.node == p.replica // 2 * 2 + p.stage for p, device in homes.items())
 
@@ -247,7 +248,7 @@ def test_what_cannot_be_is_refused_before_anything_starts(tmp_path, model, paral
     assert code == 2 and words in output and not (tmp_path / "run").exists(), output
 
 
-def test_the_forecast_shows_teams_placements_and_too_little_memory(tmp_path):
+def test_the_forecast_shows_ep_groups_placements_and_too_little_memory(tmp_path):
     parallel, memory = {"replicas": 4, "expert": 2, "context": 2}, "cluster.device_memory_bytes"
     code, output = command(tmp_path, "plan", EXPERTS, parallel, "--fail", "0.0")
     assert code == 0, output

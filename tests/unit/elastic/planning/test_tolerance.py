@@ -65,7 +65,7 @@ def test_batches_are_exact_at_full_strength_during_a_ramp_and_beyond_the_toleran
     assert running(ramp=(5, 50)).without_places((3, 0, 1)).next_plan().first_sample == 82
 
 
-def test_a_job_goes_back_to_the_sample_behind_its_checkpoint():
+def test_a_job_rolls_back_to_the_sample_behind_its_checkpoint():
     lost = running(batch_tolerance=0.0).without([DeviceId(node, 0) for node in range(8)])
     plan = lost.with_settings(checkpoint=CheckpointId(3, 1), checkpoint_sample=120).next_plan()
     assert (plan.resume_step, plan.first_of(4), plan.first_of(5)) == (4, 120, 152)

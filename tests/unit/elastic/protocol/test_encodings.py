@@ -10,13 +10,13 @@ from pathlib import Path
 
 from msgspec import inspect
 
-from everstep.elastic.allocation.node_membership import Card, Roll
-from everstep.elastic.checkpoint.manifest import Manifest, ShareIndex
+from everstep.elastic.allocation.node_membership import NodeInfo, NodeMembership
+from everstep.elastic.checkpoint.manifest import Manifest, ShardIndex
 from everstep.elastic.checkpoint.served_files import Answer
 from everstep.elastic.protocol.messages import AgentMessage, StoreMessage, WorkerMessage
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.snapshots import channel
-from everstep.ntp.layout.model_metadata import Description
+from everstep.ntp.layout.model_metadata import ModelMetadata
 from everstep.trainer.data.record import SetRecord
 from everstep.trainer.model.stage_record import StageRecord
 from everstep.trainer.script.snapshot import Snapshot
@@ -24,10 +24,10 @@ from everstep.trainer.script.snapshot import Snapshot
 PINNED = Path(__file__).with_name("encodings.txt")
 RECORDS = {
     "checkpoint manifest": Manifest,
-    "checkpoint shard index": ShareIndex,
-    "model.json": Description,
-    "node info": Card,
-    "roll.json": Roll,
+    "checkpoint shard index": ShardIndex,
+    "model.json": ModelMetadata,
+    "node info": NodeInfo,
+    "roll.json": NodeMembership,
     "data set record": SetRecord,
     "stage record": StageRecord,
     "code snapshot": Snapshot,

@@ -17,15 +17,15 @@ from everstep.elastic.protocol.session import (
     Resume,
     Session,
     SessionError,
-    Standing,
     StepPoint,
+    StepProgress,
     UnrecoverableStep,
     decide_resume,
-    standing,
+    step_progress,
 )
 from everstep.ntp.layout.geometry import SlotRef
 
-Decide = Callable[[Sequence[Standing]], Resume]
+Decide = Callable[[Sequence[StepProgress]], Resume]
 STEPS = 2
 
 
@@ -92,7 +92,7 @@ def test_a_dropped_step_is_redone_and_forgets_nothing(point: StepPoint) -> None:
 
 def test_gradients_are_kept_from_behind_backward_to_the_next_attempt() -> None:
     stopped = at(StepPoint.COMPUTING, committed=2).keep(7)
-    assert standing(SlotRef(1, 0), stopped, 7, 0).kept == 7
+    assert step_progress(SlotRef(1, 0), stopped, 7, 0).kept == 7
     salvaged = stopped.drop(salvaged=True)
     assert (salvaged.kept, salvaged.step, salvaged.point) == (7, 3, StepPoint.IDLE)
     assert salvaged.start().kept == 0, "what is added to gradients is not complete before the end"
@@ -111,10 +111,10 @@ def test_gradients_are_kept_from_behind_backward_to_the_next_attempt() -> None:
         (StepPoint.VOTED, 3, 3, 3),
     ],
 )
-def test_a_standing_says_how_far_the_step_came(
+def test_a_step_progress_says_how_far_the_step_came(
     point: StepPoint, begun: int, prepared: int, voted: int
 ) -> None:
-    report = standing(SlotRef(1, 0), at(point, committed=2), 4, 5)
+    report = step_progress(SlotRef(1, 0), at(point, committed=2), 4, 5)
     assert (report.committed, report.begun, report.prepared, report.voted) == (
         2,
         begun,
@@ -167,8 +167,8 @@ def settle(session: Session, resume: Resume) -> Session:
     return session
 
 
-def standings_of(sessions: Sequence[Session]) -> list[Standing]:
-    return [standing(SlotRef(0, rank), session, 1, 0) for rank, session in enumerate(sessions)]
+def step_progresses_of(sessions: Sequence[Session]) -> list[StepProgress]:
+    return [step_progress(SlotRef(0, rank), session, 1, 0) for rank, session in enumerate(sessions)]
 
 
 def check_steps(decide: Decide, ranks: int) -> int:
@@ -177,7 +177,7 @@ def check_steps(decide: Decide, ranks: int) -> int:
     for positions in reachable(ranks):
         for survivors in survivors_of(ranks):
             sessions = [SESSIONS[positions[rank]] for rank in survivors]
-            resume = decide(standings_of(sessions))
+            resume = decide(step_progresses_of(sessions))
             settled = [settle(session, resume) for session in sessions]
             furthest = max(max(s.committed, s.voted) for s in sessions)
             assert resume.resume_step > furthest, "a committed or voted step is lost"
@@ -190,7 +190,7 @@ def check_steps(decide: Decide, ranks: int) -> int:
                     settled[i] if i in first else session for i, session in enumerate(sessions)
                 ]
                 for left in combinations(mixed, max(1, len(mixed) - 1)):
-                    again = decide(standings_of(left))
+                    again = decide(step_progresses_of(left))
                     assert {settle(s, again).committed for s in left} == {again.resume_step - 1}
                     assert again.resume_step == resume.resume_step or not set(left) & set(settled)
                     cases += 1
@@ -208,8 +208,8 @@ def test_every_cut_of_every_interleaving_is_recovered(ranks: int, at_least: int)
 HELD, RECEIVED, PASSED = range(3)
 
 
-def layout_standing(rank: int, layout: int, pending: int) -> Standing:
-    return standing(SlotRef(0, rank), at(StepPoint.IDLE, 3), layout, pending)
+def layout_step_progress(rank: int, layout: int, pending: int) -> StepProgress:
+    return step_progress(SlotRef(0, rank), at(StepPoint.IDLE, 3), layout, pending)
 
 
 def progresses(ranks: int) -> Iterator[tuple[int, ...]]:
@@ -219,9 +219,11 @@ def progresses(ranks: int) -> Iterator[tuple[int, ...]]:
             yield progress
 
 
-def advanced(layouts: Sequence[int], progress: Sequence[int], generation: int) -> list[Standing]:
+def advanced(
+    layouts: Sequence[int], progress: Sequence[int], generation: int
+) -> list[StepProgress]:
     return [
-        layout_standing(
+        layout_step_progress(
             rank,
             generation if way == PASSED else layout,
             generation if way == RECEIVED else 0,
@@ -230,11 +232,11 @@ def advanced(layouts: Sequence[int], progress: Sequence[int], generation: int) -
     ]
 
 
-def check_cut(decide: Decide, standings: Sequence[Standing]) -> int:
+def check_cut(decide: Decide, step_progresses: Sequence[StepProgress]) -> int:
     """Check the layout that is decided; returns it."""
-    layout = decide(standings).layout_generation
-    assert layout == max(s.layout_generation for s in standings), "a passed barrier is undone"
-    for each in standings:
+    layout = decide(step_progresses).layout_generation
+    assert layout == max(s.layout_generation for s in step_progresses), "a passed barrier is undone"
+    for each in step_progresses:
         newcomer = each.layout_generation == 0 and each.pending_generation != layout
         assert newcomer or layout in (each.layout_generation, each.pending_generation)
     return layout
@@ -250,23 +252,23 @@ def check_layouts(decide: Decide, ranks: int) -> int:
     for progress in progresses(ranks):
         before = advanced(start, progress, 2)
         for survivors in survivors_of(ranks):
-            standings = [before[rank] for rank in survivors]
-            if not any(s.layout_generation for s in standings):
+            step_progresses = [before[rank] for rank in survivors]
+            if not any(s.layout_generation for s in step_progresses):
                 continue
-            layout = check_cut(decide, standings)
+            layout = check_cut(decide, step_progresses)
             cases += 1
             # Next generation: some have settled on `layout` and come further, some have not.
             settled = [
                 layout
                 if layout in (s.layout_generation, s.pending_generation)
                 else s.layout_generation
-                for s in standings
+                for s in step_progresses
             ]
-            for further in progresses(len(standings)) if ranks < 4 else ():
+            for further in progresses(len(step_progresses)) if ranks < 4 else ():
                 after = advanced(settled, further, 3)
-                for unsettled in survivors_of(len(standings)):
+                for unsettled in survivors_of(len(step_progresses)):
                     mixed = [
-                        standings[i] if further[i] == HELD and i in unsettled else each
+                        step_progresses[i] if further[i] == HELD and i in unsettled else each
                         for i, each in enumerate(after)
                     ]
                     if any(s.layout_generation for s in mixed):
@@ -283,22 +285,22 @@ def test_every_cut_of_a_change_of_layout_is_recovered(ranks: int, at_least: int)
 # Planted bugs: the model must reject each broken rule.
 
 
-def ignores_votes(standings: Sequence[Standing]) -> Resume:
-    return decide_resume([replace(s, voted=s.committed) for s in standings])
+def ignores_votes(step_progresses: Sequence[StepProgress]) -> Resume:
+    return decide_resume([replace(s, voted=s.committed) for s in step_progresses])
 
 
-def takes_the_lowest(standings: Sequence[Standing]) -> Resume:
-    lowest = min(standing.committed for standing in standings)
-    return replace(decide_resume(standings), resume_step=lowest + 1, vote=None)
+def takes_the_lowest(step_progresses: Sequence[StepProgress]) -> Resume:
+    lowest = min(step_progress.committed for step_progress in step_progresses)
+    return replace(decide_resume(step_progresses), resume_step=lowest + 1, vote=None)
 
 
-def ignores_pending(standings: Sequence[Standing]) -> Resume:
-    return decide_resume([replace(s, pending_generation=0) for s in standings])
+def ignores_pending(step_progresses: Sequence[StepProgress]) -> Resume:
+    return decide_resume([replace(s, pending_generation=0) for s in step_progresses])
 
 
-def takes_the_oldest_layout(standings: Sequence[Standing]) -> Resume:
-    oldest = min(s.layout_generation for s in standings if s.layout_generation)
-    return replace(decide_resume(standings), layout_generation=oldest)
+def takes_the_oldest_layout(step_progresses: Sequence[StepProgress]) -> Resume:
+    oldest = min(s.layout_generation for s in step_progresses if s.layout_generation)
+    return replace(decide_resume(step_progresses), layout_generation=oldest)
 
 
 @pytest.mark.parametrize("broken", [ignores_votes, takes_the_lowest])
@@ -313,12 +315,14 @@ def test_the_model_finds_a_broken_rule_for_layouts(broken: Decide) -> None:
         check_layouts(broken, 2)
 
 
-def test_standings_that_contradict_the_protocol_are_refused() -> None:
+def test_step_progresses_that_contradict_the_protocol_are_refused() -> None:
     ahead, behind = at(StepPoint.IDLE, 3), at(StepPoint.COMPUTING, 2)
     with pytest.raises(UnrecoverableStep, match="step 3 was decided"):
-        decide_resume(standings_of([ahead, behind]))
-    voteless = [replace(s, vote=None) for s in standings_of([ahead, at(StepPoint.PREPARED, 2)])]
+        decide_resume(step_progresses_of([ahead, behind]))
+    voteless = [
+        replace(s, vote=None) for s in step_progresses_of([ahead, at(StepPoint.PREPARED, 2)])
+    ]
     with pytest.raises(UnrecoverableStep, match="no survivor holds its vote"):
         decide_resume(voteless)
     with pytest.raises(UnrecoverableStep, match="generation 5 was adopted"):
-        decide_resume([layout_standing(0, 5, 0), layout_standing(1, 4, 0)])
+        decide_resume([layout_step_progress(0, 5, 0), layout_step_progress(1, 4, 0)])

@@ -10,7 +10,7 @@ import pytest
 from benchmarks.observe import _failure, _first_plan
 from everstep.elastic.launch import metrics
 from everstep.elastic.run_files import cached_stats
-from everstep.elastic.run_files.cached_stats import CachedFigures
+from everstep.elastic.run_files.cached_stats import CachedStats
 from everstep.elastic.run_files.status import job_status
 
 NOW = 4100.0
@@ -35,7 +35,7 @@ def write(run_dir, until, loss=2.5):
 
 
 def status(run_dir):
-    return job_status(CachedFigures(run_dir).read(NOW), NOW, 5000)
+    return job_status(CachedStats(run_dir).read(NOW), NOW, 5000)
 
 
 def test_a_run_that_is_read_in_parts_has_the_same_status(tmp_path):
@@ -43,7 +43,7 @@ def test_a_run_that_is_read_in_parts_has_the_same_status(tmp_path):
         write(tmp_path, until)
         found = status(tmp_path)
         size = sum(each.stat().st_size for each in tmp_path.glob("*.jsonl"))
-        assert CachedFigures(tmp_path).cached_bytes == size
+        assert CachedStats(tmp_path).cached_bytes == size
     (tmp_path / "figures.cache").unlink()
     assert found == status(tmp_path) and found.step == 3999
 
@@ -61,7 +61,7 @@ def test_a_cache_that_does_not_fit_is_not_used(tmp_path, change):
     write(tmp_path, 50)
     status(tmp_path)
     change(tmp_path)
-    assert CachedFigures(tmp_path).cached_bytes == 0
+    assert CachedStats(tmp_path).cached_bytes == 0
 
 
 def test_the_leader_writes_it(tmp_path, monkeypatch):
@@ -75,4 +75,4 @@ def test_the_leader_writes_it(tmp_path, monkeypatch):
             assert asked.acquire(timeout=60) and asked.acquire(timeout=60)
 
     asyncio.run(lead())
-    assert CachedFigures(tmp_path).cached_bytes
+    assert CachedStats(tmp_path).cached_bytes

@@ -6,7 +6,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from everstep.elastic.run_files.job_stats import JobFigures
+from everstep.elastic.run_files.job_stats import JobStats
 from everstep.elastic.run_files.run_reader import RunReader
 from everstep.elastic.run_files.status import job_status
 from everstep.elastic.run_files.summary import SummarizedStep, summarize
@@ -68,7 +68,7 @@ def goodput(tmp_path):
     """That of summary.json, which status must show too. Status reads steps in batches."""
 
     def of(run):
-        figures = JobFigures()
+        figures = JobStats()
         for event, batch in RunReader(run.write(tmp_path)).batches():
             figures.add_batch(event, batch, now=float("inf"))
         summary, status = run.summary(), job_status(figures, run.at)

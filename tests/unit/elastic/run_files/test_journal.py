@@ -16,7 +16,7 @@ from msgspec.structs import astuple, replace
 from stage import Stage, running
 
 from everstep.elastic.controller.events import Finish, JournalEntry
-from everstep.elastic.protocol.messages import AgentRecord, FaultFired, NodeProgress, StepFigures
+from everstep.elastic.protocol.messages import AgentRecord, FaultFired, NodeProgress, StepMetrics
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.run_files.journal import Recorder
 from everstep.elastic.run_files.run_dir import read_inputs
@@ -126,7 +126,7 @@ def test_a_line_of_steps_has_the_contract_s_fields_in_order(
     assert [event for event, _ in heard.events] == ["resumed", "step"]
 
 
-class LongerFigures(StepFigures, frozen=True, array_like=True, kw_only=True):
+class LongerFigures(StepMetrics, frozen=True, array_like=True, kw_only=True):
     """The figures with one more field."""
 
     temperature: float
@@ -137,7 +137,7 @@ def test_a_new_figure_is_a_field_of_the_line_by_itself(
 ) -> None:
     commit(recorder, stage, 0, figures=LongerFigures(*astuple(FIGURES), temperature=31.5))
     (line,) = written(recorder, "steps.jsonl")
-    figures = [each for each in StepFigures.__struct_fields__ if each not in (*OPTIONAL, "metrics")]
+    figures = [each for each in StepMetrics.__struct_fields__ if each not in (*OPTIONAL, "metrics")]
     end = STEP_FIELDS.index(figures[-1]) + 1
     assert STEP_FIELDS[end - len(figures) : end] == figures
     assert list(line) == [*STEP_FIELDS[:end], "temperature", *STEP_FIELDS[end:]]

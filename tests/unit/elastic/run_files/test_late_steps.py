@@ -17,7 +17,7 @@ from stage import running
 from everstep.elastic.config.cluster import ParallelConfig
 from everstep.elastic.metrics.job_metrics import JobMetrics
 from everstep.elastic.protocol.snapshots import SnapshotPlan
-from everstep.elastic.run_files.job_stats import Condition, JobFigures
+from everstep.elastic.run_files.job_stats import Condition, JobStats
 from everstep.elastic.run_files.status import job_status
 from everstep.elastic.run_files.steps import StepAssembler
 from everstep.trainer.views.charts import Series, loss_chart
@@ -77,8 +77,8 @@ RECOVERED = [
 ]
 
 
-def figures_of(*entries: Entry) -> JobFigures:
-    figures = JobFigures()
+def figures_of(*entries: Entry) -> JobStats:
+    figures = JobStats()
     for entry in entries:
         figures.add(entry["event"], entry)
     return figures
@@ -93,7 +93,7 @@ def shown(*entries: Entry) -> str:
 def test_every_second_is_in_the_state_that_it_was_spent_on() -> None:
     finish = {"event": "finish", "at": 1143.0, "outcome": "completed", "reason": ""}
     figures = figures_of(*RECOVERED, finish)
-    spent = {state: each for state, each in figures.ledger.seconds().items() if each}
+    spent = {state: each for state, each in figures.time_breakdown.seconds().items() if each}
     assert spent == pytest.approx({
         "startup": 30, "productive": 70, "degraded": 20, "checkpoint": 5 + 3, "redo": 4,
         "quiesce": 1, "rebuild": 7, "reshard": 2, "resume": 1,
@@ -103,7 +103,7 @@ def test_every_second_is_in_the_state_that_it_was_spent_on() -> None:
 
 def test_steps_that_are_not_reported_yet_do_not_count_as_slow() -> None:
     status = job_status(figures_of(*BEGUN), 1085.0, FIRST + 100)
-    assert status.ledger["slow"] == 0
+    assert status.time_breakdown["slow"] == 0
     assert status.progress is not None
     assert (status.progress.tokens_per_second, status.progress.seconds_left) == (10, 970)
 
@@ -113,7 +113,7 @@ def test_steps_that_a_snapshot_brings_from_an_earlier_start_do_not_end_the_start
     again = {"event": "restart", "at": 2000.0, "loop": "megatron"}
     later = (step(3, 1075.0), step(4, 1085.0), step(5, 2040.0, 2), step(6, 2050.0, 2))
     resumed = (plan(2010.0, 2, 2), *phases(2, 2020.0, 2025.0, 2030.0))
-    spent = figures_of(*BEGUN, ended, again, *resumed, *later).ledger.seconds()
+    spent = figures_of(*BEGUN, ended, again, *resumed, *later).time_breakdown.seconds()
     assert (spent["startup"], spent["rebuild"]) == (60, 0)
 
 

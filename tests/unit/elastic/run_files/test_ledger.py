@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from everstep.elastic.run_files.running_median import RunningMedian
-from everstep.elastic.run_files.time_breakdown import State, ledger_of
+from everstep.elastic.run_files.time_breakdown import State, time_breakdown_of
 
 Entries = list[dict[str, Any]]
 
@@ -51,7 +51,7 @@ START = [plan(100.0, 1), *phases(1, rebuild=101.0, reshard=102.0, resume=103.0)]
 
 def spent(journal: Entries, lines: Entries) -> dict[str, float]:
     """The seconds in all states that have any."""
-    found = ledger_of(journal, lines).seconds()
+    found = time_breakdown_of(journal, lines).seconds()
     assert sum(found.values()) == pytest.approx(journal[-1]["at"] - journal[0]["at"])
     return {state: seconds for state, seconds in found.items() if seconds > 1e-9}
 
@@ -78,8 +78,10 @@ RECOVERY = [
 
 def test_a_recovery_is_divided_into_its_parts() -> None:
     lines = [*steps(1, 0, 104.0, 105.0, 106.0), *steps(2, 3, 108.2, 109.4)]
-    ledger = ledger_of([*START, *RECOVERY, finish(109.4)], lines)
-    found = {state: round(each, 2) for state, each in ledger.seconds().items() if each > 0.01}
+    time_breakdown = time_breakdown_of([*START, *RECOVERY, finish(109.4)], lines)
+    found = {
+        state: round(each, 2) for state, each in time_breakdown.seconds().items() if each > 0.01
+    }
     assert found == {
         State.STARTUP: 3.0,
         # Three of four samples of half a second's work were kept.
@@ -93,7 +95,7 @@ def test_a_recovery_is_divided_into_its_parts() -> None:
         State.PRODUCTIVE: pytest.approx(4.87, abs=0.05),
         State.DEGRADED: pytest.approx(0.2, abs=0.05),
     }
-    (recovery,) = ledger.recoveries
+    (recovery,) = time_breakdown.recoveries
     assert recovery.total == pytest.approx(1.2)
     assert [each["id"] for each in recovery.failures] == ["node0/0#1"]
 
@@ -112,17 +114,17 @@ def test_a_step_that_is_finished_before_a_pause_is_work() -> None:
     assert found[State.PRODUCTIVE] == pytest.approx(4.0, rel=0.01)
 
 
-def test_steps_that_were_taken_back_are_redone() -> None:
+def test_steps_that_were_discarded_are_redone() -> None:
     back = {"event": "taken_back", "at": 107.1, "generation": 2, "step": 1, "steps": 2}
     lines = [*steps(1, 0, 104.0), *steps(2, 1, 108.7, 109.7)]
     # The lines of the steps that were taken back are gone.
     lost = [*START, *RECOVERY, back, finish(109.7)]
     assert sum(spent(lost, lines).values()) == pytest.approx(9.7)
     live = [*steps(1, 0, 104.0, 105.0, 106.0), *steps(2, 1, 108.7, 109.7)]
-    ledger = ledger_of([], [])
+    time_breakdown = time_breakdown_of([], [])
     for entry in sorted([*lost, *live], key=lambda entry: entry["at"]):
-        ledger.add(entry.get("event", "step"), entry)
-    assert ledger.seconds()[State.REDO] == pytest.approx(2.0 + 0.125, abs=0.05)
+        time_breakdown.add(entry.get("event", "step"), entry)
+    assert time_breakdown.seconds()[State.REDO] == pytest.approx(2.0 + 0.125, abs=0.05)
 
 
 def test_a_save_that_training_waits_for_is_its_own() -> None:
@@ -173,15 +175,15 @@ ANY = st.one_of(
 @given(st.lists(ANY, max_size=40), st.booleans())
 @settings(derandomize=True, deadline=None, max_examples=500)
 def test_all_states_add_up_to_the_wall_clock(entries: Entries, in_order: bool) -> None:
-    ledger = ledger_of([], [])
-    ledger.add("plan", plan(100.0, 1))
+    time_breakdown = time_breakdown_of([], [])
+    time_breakdown.add("plan", plan(100.0, 1))
     for entry in sorted(entries, key=lambda entry: entry["at"]) if in_order else entries:
-        ledger.add(entry.get("event", "step"), entry)
-    now = ledger.seconds(250.0)
+        time_breakdown.add(entry.get("event", "step"), entry)
+    now = time_breakdown.seconds(250.0)
     assert sum(now.values()) == pytest.approx(150.0)
     assert min(now.values()) > -1e-9
-    ledger.add("finish", finish(300.0))
-    assert sum(ledger.seconds().values()) == pytest.approx(200.0)
+    time_breakdown.add("finish", finish(300.0))
+    assert sum(time_breakdown.seconds().values()) == pytest.approx(200.0)
 
 
 @given(st.lists(st.floats(0.001, 1000.0), min_size=1, max_size=200))

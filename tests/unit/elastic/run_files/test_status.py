@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from everstep.elastic.run_files.job_stats import HOUR, Condition, JobFigures, NewerJournal
+from everstep.elastic.run_files.job_stats import HOUR, Condition, JobStats, NewerJournal
 from everstep.elastic.run_files.progress import RecentSteps
 from everstep.elastic.run_files.status import JobStatus, job_status
-from everstep.elastic.run_files.time_breakdown import ledger_of
+from everstep.elastic.run_files.time_breakdown import time_breakdown_of
 from everstep.trainer.cli.main import app
 from everstep.trainer.views.report import report
 from everstep.trainer.views.status import StatusReader, watched
@@ -40,7 +40,7 @@ def plan(at: float, generation: int, throughput: float = 1.0, **more: Any) -> di
 
 
 def status_of(journal: Entries, lines: Entries, now: float) -> JobStatus:
-    figures = JobFigures()
+    figures = JobStats()
     entries = [*journal, *({"event": "step", **line} for line in lines)]
     for entry in sorted(entries, key=lambda each: each["at"]):
         figures.add(entry["event"], entry)
@@ -128,7 +128,7 @@ def test_spare_workers_are_named() -> None:
 
 
 def test_a_newer_journal_is_refused_and_unknown_entries_are_counted() -> None:
-    figures = JobFigures()
+    figures = JobStats()
     figures.add("start", {**START, "format": 1})
     figures.add("something_new", {"at": 100.0})
     assert figures.unknown == {"something_new": 1}
@@ -207,7 +207,7 @@ def test_watching_prints_what_changes_and_ends_with_the_job(
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_batches_give_the_ledger_of_single_lines(tmp_path: Path, seed: int) -> None:
+def test_batches_give_the_time_breakdown_of_single_lines(tmp_path: Path, seed: int) -> None:
     draw, journal, lines, at, generation = random.Random(seed), [START], [], 100.0, 0
     for step in range(500):
         if not step or draw.random() < 0.02:
@@ -227,8 +227,8 @@ def test_batches_give_the_ledger_of_single_lines(tmp_path: Path, seed: int) -> N
             lines.append(steps(at)[0] | more)
     journal.append(finish("completed") | {"at": at})
     write(tmp_path, journal, lines)
-    expected = ledger_of(journal, lines).seconds()
-    assert StatusReader(tmp_path).read().ledger == pytest.approx(expected, abs=1e-3)
+    expected = time_breakdown_of(journal, lines).seconds()
+    assert StatusReader(tmp_path).read().time_breakdown == pytest.approx(expected, abs=1e-3)
 
 
 @pytest.mark.parametrize("activity", ["waiting_for_data", "running_callback"])
@@ -242,4 +242,7 @@ def test_slow_user_code_has_its_own_condition_and_its_own_time(activity):
     resume = {"event": "phase_done", "at": 103.0, "phase": "resume", "done_at": 103.0}
     after = status_of([*BEGUN, resume, slow, returned], steps(104, 105, 406, 407, 408), now=408.0)
     assert after.condition is Condition.STEPPING
-    assert (after.ledger[activity], after.ledger["slow"]) == (300.0, pytest.approx(0.0, abs=0.1))
+    assert (after.time_breakdown[activity], after.time_breakdown["slow"]) == (
+        300.0,
+        pytest.approx(0.0, abs=0.1),
+    )

@@ -45,7 +45,7 @@ class History:
             self.reports.append(NodeProgress(0, (done,)))
             self.recorder.record(0.0, self.reports[-1])
 
-    def go_back(self, to: int) -> None:
+    def roll_back(self, to: int) -> None:
         """All steps behind `to` are taken again."""
         generation = max(self.plans) + 1
         self.plans[generation] = replace(PLAN, generation=generation)
@@ -97,7 +97,7 @@ def test_each_step_of_the_history_has_one_line(acts: list[tuple[str, int]]) -> N
                 case "half":
                     history.commit(both=False)
                 case "back":
-                    history.go_back(min(number, len(history.expected)))
+                    history.roll_back(min(number, len(history.expected)))
                 case "write":
                     left = iter(range(number))
                     history.recorder.write(lambda left=left: next(left, None) is not None)

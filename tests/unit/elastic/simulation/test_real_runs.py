@@ -34,7 +34,7 @@ def test_replay_of_a_new_run_has_its_degrees(tmp_path):
     assert simulated.degrees == real.degrees
 
 
-def test_costs_are_what_the_journal_says_without_the_ledger():
+def test_costs_are_what_the_journal_says_without_the_time_breakdown():
     journal, steps = read_lines(RECORDED / "journal.jsonl"), read_lines(RECORDED / "steps.jsonl")
     costs = calibrate(RECORDED)
     whole = [line["seconds"] for line in steps if line["degrees"] == [[2], [2]]]

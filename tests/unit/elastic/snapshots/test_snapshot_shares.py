@@ -6,18 +6,18 @@ import pytest
 
 from everstep.elastic.launch.run_spec import rack_of
 from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId
-from everstep.elastic.snapshots.held_shards import Refused, Shares, SlotId
+from everstep.elastic.snapshots.held_shards import HeldShards, Refused, SlotId
 
 
-def holding(*shares: tuple[int, int, int]) -> Shares[str]:
+def holding(*shares: tuple[int, int, int]) -> HeldShards[str]:
     """A node with these shares, each given as generation, rank and step."""
-    node: Shares[str] = Shares()
+    node: HeldShards[str] = HeldShards()
     for generation, rank, step in shares:
         node.add(SlotId(generation, rank, step % 3), step, 2, f"{rank} at {step}")
     return node
 
 
-def listed(node: Shares[str], generation: int = 9) -> list[tuple[int, int]]:
+def listed(node: HeldShards[str], generation: int = 9) -> list[tuple[int, int]]:
     return [tuple(each.snapshot) for each in node.fence(generation)]
 
 

@@ -26,7 +26,7 @@ class Rank:
         monkeypatch.setattr(runtime, "Timer", self._timer)
         monkeypatch.setattr(ProcessGroups, "replica_queues", queues)
         groups = ProcessGroups(GroupSettings("gloo", "127.0.0.1", 1.0, 1.0))
-        groups.sever = lambda keep=frozenset(): self.kept.append(keep)
+        groups.abort = lambda keep=frozenset(): self.kept.append(keep)
         member, wire, cpu = stage.member(0, 0), Wire(), torch.device("cpu")
         heartbeats = HeartbeatSender(member, wire, 1.0)
         self.worker = worker = runtime.Worker(

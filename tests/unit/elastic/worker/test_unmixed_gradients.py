@@ -17,7 +17,7 @@ from everstep.elastic.protocol.messages import Quiesce
 from everstep.elastic.protocol.session import StepPoint
 from everstep.elastic.worker.heartbeat import HeartbeatSender
 from everstep.elastic.worker.runtime import StepAborted, Worker
-from everstep.ntp.comm.communicator import GroupSettings, GroupSevered
+from everstep.ntp.comm.communicator import GroupAborted, GroupSettings
 from everstep.ntp.comm.process_groups import ProcessGroups
 from everstep.ntp.sync import grad_sync
 from everstep.ntp.sync.grad_sync import GradientSync
@@ -63,7 +63,7 @@ class FakeBucket:
     def steps(self, answers: list[Any]) -> Iterator[None]:
         self._log(f"{self._name} gives")
         if self._breaks:
-            raise GroupSevered("a peer is gone")
+            raise GroupAborted("a peer is gone")
         yield
         self._log(f"{self._name} takes")
 
@@ -144,7 +144,7 @@ def test_over_gloo_a_launch_that_breaks_mixes_nothing(monkeypatch: pytest.Monkey
     rig.ready("y")
     assert rig.log.take() == ["backward: x gives"], "nothing follows a broken bucket"
     assert rig.sync.unmixed
-    with pytest.raises(GroupSevered):
+    with pytest.raises(GroupAborted):
         rig.sync.finish()
     assert not rig.sync.unmixed
 

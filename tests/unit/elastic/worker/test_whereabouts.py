@@ -8,11 +8,11 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from everstep.elastic.worker.stack_snapshot import FlightRecorder, whereabouts
+from everstep.elastic.worker.stack_snapshot import FlightRecorder, stack_snapshot
 from everstep.health.events import DeviceId
 
 NO_GROUPS = SimpleNamespace(
-    trail=SimpleNamespace(waits_in=None, awaited=(), strays=()), communicators=()
+    collective_log=SimpleNamespace(waits_in=None, awaited=(), strays=()), communicators=()
 )
 
 
@@ -28,7 +28,7 @@ def test_a_heartbeat_keeps_no_tensor_of_the_training_thread_alive(no_garbage_col
     def forward():
         activation = torch.ones(4)
         with ThreadPoolExecutor(1) as heartbeats:
-            found = heartbeats.submit(whereabouts, DeviceId(0, 0), NO_GROUPS, FlightRecorder())
+            found = heartbeats.submit(stack_snapshot, DeviceId(0, 0), NO_GROUPS, FlightRecorder())
         return weakref.ref(activation), found.result()
 
     activation, found = forward()

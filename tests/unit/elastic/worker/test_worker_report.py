@@ -10,7 +10,7 @@ from builders import job_clock
 from machines import adopt
 from stage import running
 
-from everstep.elastic.protocol.messages import StepDone, StepFigures
+from everstep.elastic.protocol.messages import StepDone, StepMetrics
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.worker import runtime
 from everstep.elastic.worker.heartbeat import HeartbeatSender
@@ -46,7 +46,7 @@ class Nothing:
         assert vote == VOTE
 
     def describe(self, step: int, vote: tuple[float, ...]) -> StepOutcome:
-        return StepOutcome(StepFigures(2.0, 1.0, 64, "cafe"), self._sharded_digest, None)
+        return StepOutcome(StepMetrics(2.0, 1.0, 64, "cafe"), self._sharded_digest, None)
 
 
 def commit_a_step(

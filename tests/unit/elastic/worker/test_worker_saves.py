@@ -10,7 +10,7 @@ from machines import adopt
 from stage import Stage, running
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
-from everstep.elastic.protocol.messages import Adopt, SaveRequested, SaveSkipped, Seal
+from everstep.elastic.protocol.messages import Adopt, Finalize, SaveRequested, SaveSkipped
 from everstep.elastic.worker import events
 from everstep.elastic.worker.events import Effect, Order, Progress
 from everstep.elastic.worker.machine import WorkerMachine
@@ -149,16 +149,16 @@ def test_a_save_that_is_left_out_is_reported_for_each_tier() -> None:
         assert sent == [events.Send(message) for message in messages]
 
 
-def test_on_the_disks_of_the_nodes_the_first_rank_of_each_seals() -> None:
+def test_on_the_disks_of_the_nodes_the_first_rank_of_each_finalizes() -> None:
     stage = running()
-    seal = Seal(CheckpointId(3, 1), 77, Tier.LOCAL)
-    sealing = {
+    finalize = Finalize(CheckpointId(3, 1), 77, Tier.LOCAL)
+    finalizing = {
         each.member
         for each in stage.plan.placement
-        if machine(stage, each.coordinate.replica, each.coordinate.slot).receive(seal)
+        if machine(stage, each.coordinate.replica, each.coordinate.slot).receive(finalize)
     }
     nodes = {each.member.device.node: each.member for each in reversed(stage.plan.placement)}
-    assert len(nodes) == 2 and sealing == set(nodes.values())
+    assert len(nodes) == 2 and finalizing == set(nodes.values())
 
 
 def test_the_last_step_and_one_before_a_pause_are_saved_too() -> None:
@@ -182,18 +182,18 @@ def test_the_next_plan_gives_up_a_save_before_anything_changes() -> None:
     assert Order.DROP_SAVE in worker.leave()
 
 
-def test_the_first_rank_alone_seals_and_only_what_its_generation_saved() -> None:
+def test_the_first_rank_alone_finalizes_and_only_what_its_generation_saved() -> None:
     stage = running()
-    seal, older = Seal(CheckpointId(3, 1), 77), Seal(CheckpointId(3, 0), 77)
+    finalize, older = Finalize(CheckpointId(3, 1), 77), Finalize(CheckpointId(3, 0), 77)
     worker = machine(stage)
-    assert worker.receive(seal) == [events.WriteManifest(stage.plan, seal)]
+    assert worker.receive(finalize) == [events.WriteManifest(stage.plan, finalize)]
     assert worker.receive(older) == []
-    assert machine(stage, 0, 1).receive(seal) == []
+    assert machine(stage, 0, 1).receive(finalize) == []
     waiting = WorkerMachine(worker.member, None, 10)  # type: ignore[arg-type]
-    assert waiting.receive(seal) == []
+    assert waiting.receive(finalize) == []
 
 
 def test_orders_about_saves_mean_nothing_to_a_worker_that_awaits_a_plan() -> None:
     waiting = WorkerMachine(running().member(0, 0), None, 10)  # type: ignore[arg-type]
-    assert waiting.handle(Seal(CheckpointId(3, 1), 77), 0.0) == []
+    assert waiting.handle(Finalize(CheckpointId(3, 1), 77), 0.0) == []
     assert waiting.handle(SaveRequested(1, -1, ""), 0.0) == []

@@ -21,7 +21,7 @@ from everstep.ntp.layout.buckets import (
     plan_buckets,
 )
 from everstep.ntp.layout.model_metadata import EMBEDDING
-from everstep.ntp.layout.optimizer_shards import Part
+from everstep.ntp.layout.optimizer_shards import OptimizerShard
 from everstep.ntp.layout.stages import stage_chunks, stage_specs
 
 PROPERTY = settings(derandomize=True, max_examples=50)
@@ -130,7 +130,7 @@ def test_the_shards_of_a_replica_have_each_element_once(specs, replica, elements
         # The last one is a guest's, and adds nothing but the replicated tensors.
         for number in range(count + 1):
             for name, boxes in part_boxes(
-                buckets, replica.shards, slot, Part(number, count)
+                buckets, replica.shards, slot, OptimizerShard(number, count)
             ).items():
                 for box in boxes:
                     within(held[name], box.start, box.shape).add_(1)
@@ -145,6 +145,9 @@ def test_shards_differ_by_no_more_than_the_padding():
         plan_buckets(tensor_specs(shape), 3, 1 << 20), key=lambda e: len(e) * bool(e[0].axis)
     )
     for count in (2, 3, 7):
-        parts = (part_elements(bucket, shards, 2, Part(number, count)) for number in range(count))
+        parts = (
+            part_elements(bucket, shards, 2, OptimizerShard(number, count))
+            for number in range(count)
+        )
         sizes = [sum(map(len, each.values())) for each in parts]
         assert max(sizes) - min(sizes) <= 64 * len(bucket) + 128 * count < min(sizes)

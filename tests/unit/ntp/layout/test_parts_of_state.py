@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from everstep.ntp.layout.atoms import AtomCounts, TensorSpec
 from everstep.ntp.layout.geometry import ParallelLayout, full_layout
-from everstep.ntp.layout.optimizer_shards import Part, atoms_of_part
+from everstep.ntp.layout.optimizer_shards import OptimizerShard, atoms_of_part
 
 
 def layers_of(layout: ParallelLayout, layers: int) -> list[TensorSpec]:
@@ -28,7 +28,9 @@ def layers_of(layout: ParallelLayout, layers: int) -> list[TensorSpec]:
 @given(full_layouts(), st.integers(1, 5), st.integers(1, 9))
 def test_every_atom_is_in_one_part(layout: ParallelLayout, layers: int, count: int) -> None:
     specs = layers_of(layout, layers)
-    parts = [atoms_of_part(specs, layout.homes, Part(number, count)) for number in range(count)]
+    parts = [
+        atoms_of_part(specs, layout.homes, OptimizerShard(number, count)) for number in range(count)
+    ]
     for spec in specs:
         if spec.axis is None:
             assert all(spec.name not in part for part in parts)
@@ -45,7 +47,7 @@ def test_parts_are_of_the_same_size_and_have_whole_layers() -> None:
     for count in (2, 3, 7, 16):
         sizes, pieces = [], []
         for number in range(count):
-            part = atoms_of_part(specs, layout.homes, Part(number, count))
+            part = atoms_of_part(specs, layout.homes, OptimizerShard(number, count))
             ranges = [r for found in part.values() for r in found]
             sizes.append(sum(map(len, ranges)))
             pieces.append(len(ranges))

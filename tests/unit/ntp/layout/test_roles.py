@@ -7,7 +7,7 @@ from builders import full_layouts, some_of
 from dense import SHAPE, layout_of
 from hypothesis import given, settings
 
-from everstep.ntp.layout.optimizer_shards import Part
+from everstep.ntp.layout.optimizer_shards import OptimizerShard
 from everstep.ntp.layout.roles import Roles, alike_replicas, part_of
 
 WHOLE = (0, 1, 2)
@@ -45,7 +45,11 @@ def test_instances_and_copies_follow_the_order_of_the_holders():
     assert roles == Roles(instances=((5, 1, 4), (0, 6, 3)), guests=(2, 7))
     assert (roles.instance_of(6), roles.copies_of(6)) == ((0, 6, 3), (1, 6))
     assert roles.instance_of(2) == roles.copies_of(2) == ()
-    assert [part_of(holders, each) for each in (5, 6, 2)] == [Part(0, 3), Part(1, 3), Part(3, 3)]
+    assert [part_of(holders, each) for each in (5, 6, 2)] == [
+        OptimizerShard(0, 3),
+        OptimizerShard(1, 3),
+        OptimizerShard(3, 3),
+    ]
 
 
 def test_instances_take_turns_as_hosts_of_each_guest_and_within_each_bucket():

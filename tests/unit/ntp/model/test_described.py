@@ -10,7 +10,7 @@ from everstep.elastic.config.differences import differing
 from everstep.trainer.config.file import load
 from everstep.trainer.model import in_subprocess
 from everstep.trainer.model import metadata as cache
-from everstep.trainer.model.resume_invariants import changes, mathematics
+from everstep.trainer.model.resume_invariants import changes, resume_invariants
 from tests import measuring
 
 PROVIDER = """
@@ -41,10 +41,10 @@ def test_a_provider_is_measured_again_when_a_file_that_it_imports_changes(
     sizes = "SIZES = dict(num_layers=1, hidden_size=16, num_attention_heads=4{})"
     (tmp_path / "sizes.py").write_text(sizes.format(""))
     asked.side_effect = measuring.in_a_new_process
-    before = mathematics(config, "")
-    assert mathematics(config, "") == before and asked.call_count == 1
+    before = resume_invariants(config, "")
+    assert resume_invariants(config, "") == before and asked.call_count == 1
     (tmp_path / "sizes.py").write_text(sizes.format(", layernorm_epsilon=0.5"))
-    changed = changes(before, mathematics(config, ""))
+    changed = changes(before, resume_invariants(config, ""))
     assert changed == {"model.megatron.layernorm_epsilon": (None, "0.5")}
     assert "mine" not in sys.modules
 
@@ -60,7 +60,7 @@ def test_a_cache_that_cannot_be_written_or_is_torn_does_no_harm(tmp_path, asked)
 
 def test_fast_paths_may_change_in_a_run_and_other_fields_may_not():
     plain, fast, other = (
-        mathematics(load(DEMO, overrides), "")
+        resume_invariants(load(DEMO, overrides), "")
         for overrides in (
             [],
             ["model.megatron.cross_entropy_loss_fusion=true"],

@@ -38,7 +38,7 @@ from everstep.ntp.model.slot import Slot
 from everstep.trainer.config.file import ConfigError, load
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.job_shape import job_shape
-from everstep.trainer.model.metadata import described
+from everstep.trainer.model.metadata import model_metadata
 from everstep.trainer.model.provider import definition_of
 from everstep.trainer.step.initial_weights import initialize
 from everstep.trainer.step.shard_state import ShardState
@@ -261,9 +261,9 @@ def configured(*overrides: str) -> RunConfig:
 
 
 def test_a_configuration_of_experts() -> None:
-    shape = described(configured("model.moe_ffn_hidden_size=24", "model.moe_router_topk=3"))
+    shape = model_metadata(configured("model.moe_ffn_hidden_size=24", "model.moe_router_topk=3"))
     assert (8, 2, 24, 128) in [spec.shape for spec in shape.tensors]
-    assert (8, 2, 344, 128) in [spec.shape for spec in described(configured()).tensors]
+    assert (8, 2, 344, 128) in [spec.shape for spec in model_metadata(configured()).tensors]
     # Columns of an MLP that the model does not have need not fill the slots.
     configured("model.ffn_hidden_size=3")
 

@@ -16,11 +16,11 @@ OWN_CORE = {"provider": "providers:own_core"}
 
 
 @pytest.fixture
-def misfits(tmp_path, monkeypatch):
+def validation_errors(tmp_path, monkeypatch):
     def of(model, **train):
         data = {"kind": "megatron", "path": write_set(tmp_path / "set", [range(50)])}
         config = RunConfig.model_validate({"model": model, "data": data, "train": TRAIN | train})
-        return "\n".join(fit.misfits(config, measure(definition_of(request_of(config)))))
+        return "\n".join(fit.validation_errors(config, measure(definition_of(request_of(config)))))
 
     # It would measure the model again, in a process of its own.
     monkeypatch.setattr(fit, "expert_blocks", lambda _: 1)
@@ -30,17 +30,17 @@ def misfits(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("model", "name"), [(FAMILIES["own_module"], "Mixer"), (OWN_CORE, "OwnCore")]
 )
-def test_a_mixer_of_the_users_cannot_keep_documents_apart(misfits, model, name):
-    found = misfits(model, document_masking=True)
+def test_a_mixer_of_the_users_cannot_keep_documents_apart(validation_errors, model, name):
+    found = validation_errors(model, document_masking=True)
     assert "train.document_masking: documents can be kept apart only" in found
     assert f"the model has {name}; set it to false" in found
 
 
-def test_a_core_of_the_users_has_no_attention_dropout(misfits):
+def test_a_core_of_the_users_has_no_attention_dropout(validation_errors):
     with pytest.raises(ModelRefused, match="layer 1 has OwnCore as its core_attention"):
-        misfits(OWN_CORE | {"megatron": {"attention_dropout": 0.1}})
+        validation_errors(OWN_CORE | {"megatron": {"attention_dropout": 0.1}})
 
 
-def test_a_stage_cannot_change_the_base_of_learned_positions(misfits):
-    found = misfits(OTHERS["gpt_2"], stages=[{"from_step": 2, "rotary_base": 500}])
+def test_a_stage_cannot_change_the_base_of_learned_positions(validation_errors):
+    found = validation_errors(OTHERS["gpt_2"], stages=[{"from_step": 2, "rotary_base": 500}])
     assert "stage 1: it sets rotary_base, but the model has no rotary embedding" in found

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from torch import nn
 
 from everstep.ntp.layout.buckets import part_elements, plan_buckets
-from everstep.ntp.layout.optimizer_shards import Part
+from everstep.ntp.layout.optimizer_shards import OptimizerShard
 from everstep.ntp.model.megatron_cpu import prepare
 from everstep.ntp.sync.ddp import DdpBucket
 from tests.unit.ntp.layout.test_buckets import numbered, replicas, tensors, within
@@ -22,7 +22,7 @@ CPU = torch.device("cpu")
 def test_a_shard_is_the_run_that_ddp_gathers_from(specs, replica, count, data):
     prepare()
     slot = data.draw(st.sampled_from(replica.active))
-    part = Part(data.draw(st.integers(0, count - 1)), count)
+    part = OptimizerShard(data.draw(st.integers(0, count - 1)), count)
     specs = max(plan_buckets(specs, replica.shards.tp_base, 1 << 20), key=len)
     # All elements have numbers of their own, from 1, so that padding is told from them.
     whole = {spec: numbered(spec).double() + 1 + 1000 * n for n, spec in enumerate(specs)}

@@ -31,7 +31,7 @@ from everstep.elastic.checkpoint.manifest import (
 )
 from everstep.elastic.checkpoint.verify import verify
 from everstep.ntp.layout.geometry import full_layout
-from everstep.trainer.checkpoint.torch_metadata import seal
+from everstep.trainer.checkpoint.torch_metadata import finalize
 
 SHAPE = model_shape(layers=1)
 LAYOUT = full_layout(atom_counts(SHAPE), 1, 1)
@@ -125,7 +125,7 @@ def test_an_interrupted_removal_leaves_no_checkpoint(
 
 
 @pytest.mark.parametrize("name", ["s0-r0-t0.json", "s0-r0-t0.distcp"])
-def test_a_save_that_lacks_a_share_or_has_a_torn_one_is_not_sealed(
+def test_a_save_that_lacks_a_share_or_has_a_torn_one_is_not_finalized(
     tmp_path: Path, name: str
 ) -> None:
     saved = save(tmp_path, SHAPE, LAYOUT)
@@ -133,16 +133,16 @@ def test_a_save_that_lacks_a_share_or_has_a_torn_one_is_not_sealed(
     (folder / MANIFEST).unlink()
     (folder / name).write_bytes((folder / name).read_bytes()[:-1])
     with pytest.raises(DamagedCheckpoint, match=re.escape(f"{folder}/{name}")):
-        seal(saved.folder, manifest(SHAPE, LAYOUT))
+        finalize(saved.folder, manifest(SHAPE, LAYOUT))
     (folder / name).unlink()
     with pytest.raises(DamagedCheckpoint, match=r"the share s0-r0-t0\.distcp is missing"):
-        seal(saved.folder, manifest(SHAPE, LAYOUT))
+        finalize(saved.folder, manifest(SHAPE, LAYOUT))
     assert list_checkpoints(str(tmp_path)) == ()
 
 
-def test_shares_that_do_not_cover_the_model_are_not_sealed(tmp_path: Path) -> None:
+def test_shares_that_do_not_cover_the_model_are_not_finalized(tmp_path: Path) -> None:
     saved = save(tmp_path, SHAPE, LAYOUT)
     (Path(saved.folder) / MANIFEST).unlink()
     with pytest.raises(DamagedCheckpoint, match=r"master\.decoder\.layers\.1\..* none"):
-        seal(saved.folder, manifest(model_shape(layers=2), LAYOUT))
+        finalize(saved.folder, manifest(model_shape(layers=2), LAYOUT))
     assert list_checkpoints(str(tmp_path)) == ()

@@ -19,10 +19,10 @@ from benchmarks.lib.shapes import atom_counts
 from everstep.elastic.checkpoint.manifest import (
     FORMAT,
     CheckpointId,
+    ChunkRecord,
     DamagedCheckpoint,
     Manifest,
     NewerFormat,
-    RegionRecord,
     StateKind,
     checkpoint_id,
     decode,
@@ -127,8 +127,8 @@ def test_stages_do_not_matter_to_the_differences() -> None:
     assert {each.name: each.stage for each in whole}.keys() == {each.name for each in whole}
 
 
-def region(start: int, stop: int) -> RegionRecord:
-    return RegionRecord("master.a", (start, 0), (stop - start, 2), "float32", 0, 1, "")
+def chunk(start: int, stop: int) -> ChunkRecord:
+    return ChunkRecord("master.a", (start, 0), (stop - start, 2), "float32", 0, 1, "")
 
 
 @pytest.mark.parametrize(
@@ -138,9 +138,9 @@ def region(start: int, stop: int) -> RegionRecord:
 )
 def test_gaps_and_overlaps_of_regions_are_named(parts: list[tuple[int, int]]) -> None:
     tensor = replace(MANIFEST.tensors[0], name="a", shape=(4, 2), atom_dim=0)
-    others = [replace(region(0, 4), tensor=kind.of("a")) for kind in StateKind if kind != "master"]
-    assert uncovered([tensor], [*others, region(0, 2), region(2, 4)]) == ()
-    (problem,) = uncovered([tensor], [*others, *(region(*part) for part in parts)])
+    others = [replace(chunk(0, 4), tensor=kind.of("a")) for kind in StateKind if kind != "master"]
+    assert uncovered([tensor], [*others, chunk(0, 2), chunk(2, 4)]) == ()
+    (problem,) = uncovered([tensor], [*others, *(chunk(*part) for part in parts)])
     assert problem.startswith("master.a has shape (4, 2), and its regions are ")
 
 
@@ -153,16 +153,16 @@ def test_any_boxes_are_accepted_exactly_if_they_have_each_element_once(data: st.
     moved = data.draw(st.sampled_from(boxes))
     start = tuple(data.draw(st.integers(0, a - b)) for a, b in zip(shape, moved.shape, strict=True))
     tensor = replace(MANIFEST.tensors[0], name="a", shape=shape, atom_dim=1)
-    regions = [
-        RegionRecord(kind.of("a"), start if box == moved else box.start, box.shape, "", 0, 1, "")
+    chunks = [
+        ChunkRecord(kind.of("a"), start if box == moved else box.start, box.shape, "", 0, 1, "")
         for kind in StateKind
         for box in boxes
     ]
-    assert len(uncovered([tensor], regions)) == (0 if start == moved.start else len(StateKind))
+    assert len(uncovered([tensor], chunks)) == (0 if start == moved.start else len(StateKind))
 
 
 def test_regions_of_unknown_tensors_are_named() -> None:
-    assert uncovered([], [region(0, 4)]) == ("master.a is no tensor of the model",)
+    assert uncovered([], [chunk(0, 4)]) == ("master.a is no tensor of the model",)
 
 
 def test_threads_may_be_the_first_to_read_a_manifest() -> None:

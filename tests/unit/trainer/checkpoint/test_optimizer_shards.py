@@ -19,18 +19,18 @@ from everstep.elastic.checkpoint.folder import Checkpoint, join
 from everstep.elastic.checkpoint.manifest import StateKind, share_file
 from everstep.elastic.checkpoint.verify import verify
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout
-from everstep.ntp.layout.model_metadata import Description
+from everstep.ntp.layout.model_metadata import ModelMetadata
 from everstep.ntp.layout.roles import Holders, part_of
 from everstep.trainer.checkpoint import chunk_file
 from everstep.trainer.checkpoint.chunk_digest import box_digest
 from everstep.trainer.checkpoint.chunk_file import (
-    StateRegion,
-    held_regions,
-    read_regions,
+    StateChunk,
+    held_chunks,
+    read_chunks,
     write_share,
 )
 from everstep.trainer.checkpoint.saved_job import SlotState
-from everstep.trainer.checkpoint.torch_metadata import seal
+from everstep.trainer.checkpoint.torch_metadata import finalize
 from everstep.trainer.step.initial_weights import initialize
 from everstep.trainer.step.shard_state import ShardState
 from everstep.trainer.step.weights_digest import WeightsDigest
@@ -41,7 +41,7 @@ MODELS = {
     "groups and experts": SHAPE.measured,
     "heads and blocks": SHAPE.measured.by_heads().by_blocks(4),
 }
-REGION_BYTES = 1500
+CHUNK_BYTES = 1500
 Tensors = dict[str, torch.Tensor]
 
 
@@ -55,14 +55,14 @@ class Cut:
     reduced: tuple[int, ...] = ()
     bucket_elements: int = 1
 
-    def layout(self, model: Description) -> ParallelLayout:
+    def layout(self, model: ModelMetadata) -> ParallelLayout:
         layout = full_layout(model.counts, self.tensor, self.replicas)
         for replica in self.reduced:
             layout = vacate(layout, SlotRef(replica, 1))
         return layout
 
     def states(
-        self, model: Description, dtype: torch.dtype
+        self, model: ModelMetadata, dtype: torch.dtype
     ) -> Iterator[tuple[SlotRef, ShardState]]:
         layout = self.layout(model)
         for ref in layout.slots():
@@ -106,7 +106,7 @@ def flat_of(state: ShardState, tensors: Tensors, prefix: str = "") -> torch.Tens
 
 
 def filled(
-    model: Description, cut: Cut, dtype: torch.dtype
+    model: ModelMetadata, cut: Cut, dtype: torch.dtype
 ) -> Iterator[tuple[SlotRef, ShardState]]:
     tensors = numbered(dtype)
     for ref, state in cut.states(model, dtype):
@@ -115,28 +115,28 @@ def filled(
         yield ref, state
 
 
-def written(cut: Cut, layout: ParallelLayout, ref: SlotRef, state: ShardState) -> list[StateRegion]:
+def written(cut: Cut, layout: ParallelLayout, ref: SlotRef, state: ShardState) -> list[StateChunk]:
     held = SlotState(state.shards, state.persistent, cut.holders)
     return held.written(layout, ref, frozenset())
 
 
-def save(location: Path, model: Description, cut: Cut) -> Checkpoint:
+def save(location: Path, model: ModelMetadata, cut: Cut) -> Checkpoint:
     layout = cut.layout(model)
     described = manifest(SHAPE, layout)
     folder = join(str(location), described.id.folder)
     for ref, state in filled(model, cut, torch.float32):
         write_share(join(folder, share_file(0, ref)), written(cut, layout, ref, state))
     # Sealing raises unless each element is in exactly one region.
-    return Checkpoint(str(location), seal(folder, described))
+    return Checkpoint(str(location), finalize(folder, described))
 
 
 @pytest.fixture(autouse=True)
-def small_regions(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(chunk_file, "REGION_BYTES", REGION_BYTES)
+def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(chunk_file, "CHUNK_BYTES", CHUNK_BYTES)
 
 
 @pytest.fixture(params=MODELS)
-def model(request: pytest.FixtureRequest) -> Description:
+def model(request: pytest.FixtureRequest) -> ModelMetadata:
     return MODELS[request.param]
 
 
@@ -146,7 +146,7 @@ def cut(request: pytest.FixtureRequest) -> Cut:
 
 
 @pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
-def test_every_reader_finds_what_was_saved(tmp_path: Path, model: Description, cut: Cut) -> None:
+def test_every_reader_finds_what_was_saved(tmp_path: Path, model: ModelMetadata, cut: Cut) -> None:
     checkpoint, tensors = save(tmp_path, model, cut), numbered(torch.float32)
     assert verify(str(tmp_path), checkpoint.manifest.id) == ()
     by_torch = {name: torch.full_like(each, torch.nan) for name, each in tensors.items()}
@@ -157,20 +157,22 @@ def test_every_reader_finds_what_was_saved(tmp_path: Path, model: Description, c
         assert torch.equal(exported.whole(spec, torch.float32), tensors[f"master.{spec.name}"])
     for other in MODELS.values():
         for _, state in Cut(3, 3, ((0,), (2,)), (0, 2), 3000).states(other, torch.float32):
-            read_regions(checkpoint, held_regions(state.shards, state.persistent))
+            read_chunks(checkpoint, held_chunks(state.shards, state.persistent))
             for kind, flat in zip(StateKind, state.persistent, strict=True):
                 assert torch.equal(flat, flat_of(state, tensors, kind.of("")))
 
 
-def test_holders_write_about_as_much_and_guests_only_replicated_tensors(model: Description) -> None:
+def test_holders_write_about_as_much_and_guests_only_replicated_tensors(
+    model: ModelMetadata,
+) -> None:
     cut = CUTS["mirrors and a guest"]
     layout, sizes, ends_in_a_row = cut.layout(model), {}, False
     atom_bytes = {spec.name: 4 * spec.atom_elements for spec in model.tensors}
     for ref, state in filled(model, cut, torch.float32):
-        regions = [each for each in written(cut, layout, ref, state) if each.spec.axis]
-        sizes[ref] = sum(each.values.nbytes for each in regions) // len(StateKind)
-        for _, spec, box, values in regions:
-            assert values.nbytes <= max(REGION_BYTES, atom_bytes[spec.name])
+        chunks = [each for each in written(cut, layout, ref, state) if each.spec.axis]
+        sizes[ref] = sum(each.values.nbytes for each in chunks) // len(StateKind)
+        for _, spec, box, values in chunks:
+            assert values.nbytes <= max(CHUNK_BYTES, atom_bytes[spec.name])
             ends_in_a_row |= (
                 spec.atom_dim == 0 and len(spec.shape) == 2 and box.shape[1] < spec.shape[1]
             )
@@ -178,29 +180,29 @@ def test_holders_write_about_as_much_and_guests_only_replicated_tensors(model: D
     for owner, mirror in cut.holders:
         for slot in range(cut.tensor):
             difference = sizes[SlotRef(owner, slot)] - sizes[SlotRef(mirror, slot)]
-            assert abs(difference) <= max(REGION_BYTES, *atom_bytes.values())
+            assert abs(difference) <= max(CHUNK_BYTES, *atom_bytes.values())
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_digests_of_shards_and_of_regions_add_up_to_the_whole(
-    model: Description, cut: Cut, dtype: torch.dtype
+    model: ModelMetadata, cut: Cut, dtype: torch.dtype
 ) -> None:
     ((_, whole),) = filled(SHAPE.measured, WHOLE, dtype)
     sharded, replicated = WeightsDigest(whole).parts()
     owners, layout = [each[0] for each in cut.holders] or [1], cut.layout(model)
-    of_owners = of_regions = 0
+    of_owners = of_chunks = 0
     for ref, state in filled(model, cut, dtype):
         own, of_replicated = WeightsDigest(state).parts()
         assert of_replicated == replicated
         of_owners += own * (ref.replica in owners)
         for kind, spec, box, values in written(cut, layout, ref, state):
-            of_regions += box_digest(spec.name, box, values) if kind is StateKind.MASTER else 0
-    assert (of_owners % 2**64, of_regions % 2**64) == (sharded, (sharded + replicated) % 2**64)
+            of_chunks += box_digest(spec.name, box, values) if kind is StateKind.MASTER else 0
+    assert (of_owners % 2**64, of_chunks % 2**64) == (sharded, (sharded + replicated) % 2**64)
 
 
 @pytest.mark.parametrize("by_counters", [True, False])
 def test_a_shard_begins_with_its_part_of_the_initial_weights(
-    model: Description, cut: Cut, by_counters: bool
+    model: ModelMetadata, cut: Cut, by_counters: bool
 ) -> None:
     tensors = whole_tensors(torch.float32, by_counters)
     for _, state in cut.states(model, torch.float32):

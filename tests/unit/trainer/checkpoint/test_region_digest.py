@@ -5,7 +5,7 @@ import torch
 
 from everstep.ntp.layout.atoms import EXPERT, EXPERT_BLOCK, KV_GROUP, QUERY_HEAD, TensorSpec
 from everstep.ntp.layout.ranges import Range
-from everstep.trainer.checkpoint.chunk_digest import region_digest, region_keys
+from everstep.trainer.checkpoint.chunk_digest import chunk_digest, chunk_keys
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
@@ -25,8 +25,8 @@ def test_pieces_add_up_to_the_whole_and_heads_take_one_pass(name, shape, dim, ax
     total = 0
     for owned in ((Range(5, 8), Range(0, 1)), (Range(1, 5),)):
         own = torch.cat([each for run in owned for each in atoms[run.start : run.stop]], dim)
-        keys = region_keys(spec, owned, own)
+        keys = chunk_keys(spec, owned, own)
         assert len(keys) == tables
-        total += int(region_digest(own, keys))
-    expected = region_digest(values, region_keys(whole, [Range(0, 2)], values))
+        total += int(chunk_digest(own, keys))
+    expected = chunk_digest(values, chunk_keys(whole, [Range(0, 2)], values))
     assert total % 2**64 == int(expected) % 2**64

@@ -18,18 +18,18 @@ from benchmarks.lib.layouts import vacate
 from benchmarks.lib.shapes import ModelShape, atom_counts
 from everstep.elastic.checkpoint.folder import Checkpoint, join
 from everstep.elastic.checkpoint.manifest import (
+    ChunkRecord,
     DamagedCheckpoint,
-    RegionRecord,
     StateKind,
     index_file,
 )
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout
 from everstep.trainer.checkpoint import chunk_file
 from everstep.trainer.checkpoint.chunk_file import (
-    StateRegion,
-    held_regions,
+    StateChunk,
+    held_chunks,
+    read_chunks,
     read_index,
-    read_regions,
     write_share,
 )
 
@@ -60,25 +60,25 @@ def test_each_slot_of_any_layout_gets_its_values_from_the_regions_that_have_them
 ) -> None:
     shape, saved_by, read_by, size = drawn
     with TemporaryDirectory() as location, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(chunk_file, "REGION_BYTES", size)
+        patch.setattr(chunk_file, "CHUNK_BYTES", size)
         checkpoint = save(location, shape, *saved_by)
         written = [
-            region
+            chunk
             for share in checkpoint.manifest.shares()
-            for region in read_index(checkpoint, share).regions
+            for chunk in read_index(checkpoint, share).chunks
         ]
         for _, _, state, _ in slots(shape, *read_by):
             for flat in state.persistent:
                 flat.fill_(torch.nan)
-            targets = held_regions(state.shards, state.persistent)
+            targets = held_chunks(state.shards, state.persistent)
             needed = sum(
-                region.length
-                for region in written
+                chunk.length
+                for chunk in written
                 if any(
-                    region.tensor == target.name and _touches(region, target) for target in targets
+                    chunk.tensor == target.name and _touches(chunk, target) for target in targets
                 )
             )
-            assert read_regions(checkpoint, targets) == needed
+            assert read_chunks(checkpoint, targets) == needed
             for kind, flat in zip(StateKind, state.persistent, strict=True):
                 for placement in state.shards.placements:
                     expected = state.local_part(
@@ -87,13 +87,13 @@ def test_each_slot_of_any_layout_gets_its_values_from_the_regions_that_have_them
                     assert torch.equal(state.shards.tensor(flat, placement), expected)
 
 
-def _touches(region: RegionRecord, target: StateRegion) -> bool:
+def _touches(chunk: ChunkRecord, target: StateChunk) -> bool:
     """Whether they have an atom in common, found atom by atom."""
     if target.spec.axis is None:
         return True
     dim = target.spec.atom_dim
-    start = region.offsets[dim]
-    ours = set(range(start, start + region.sizes[dim]))
+    start = chunk.offsets[dim]
+    ours = set(range(start, start + chunk.sizes[dim]))
     first = target.box.start[dim]
     return not ours.isdisjoint(range(first, first + target.box.shape[dim]))
 
@@ -104,12 +104,12 @@ def test_the_same_layout_reads_each_byte_once(tmp_path: Path) -> None:
     checkpoint = save(tmp_path, shape, layout)
     first = [state for _, ref, state, _ in slots(shape, layout, 1, 1) if ref.replica == 0]
     read = sum(
-        read_regions(
+        read_chunks(
             checkpoint,
             [
-                region
-                for region in held_regions(state.shards, state.persistent)
-                if region.spec.axis is not None
+                chunk
+                for chunk in held_chunks(state.shards, state.persistent)
+                if chunk.spec.axis is not None
             ],
         )
         for state in first
@@ -124,15 +124,15 @@ def checkpoint(tmp_path: Path) -> Checkpoint:
     return save(tmp_path, shape, vacate(full_layout(atom_counts(shape), 2, 2), SlotRef(1, 0)))
 
 
-def _first_target(checkpoint: Checkpoint) -> tuple[StateRegion, str]:
+def _first_target(checkpoint: Checkpoint) -> tuple[StateChunk, str]:
     """Atoms of a tensor, and the path of the file that has the first of them."""
     shape = model_shape()
     _, _, state, _ = next(slots(shape, checkpoint.manifest.layout, 1, 1))
-    regions = held_regions(state.shards, state.persistent)
-    target = next(each for each in regions if each.box == ((0, 0), (25, 16)))
+    chunks = held_chunks(state.shards, state.persistent)
+    target = next(each for each in chunks if each.box == ((0, 0), (25, 16)))
     for share in checkpoint.manifest.shares():
-        for region in read_index(checkpoint, share).regions:
-            if region.tensor == target.name and region.offsets[0] == 0:
+        for chunk in read_index(checkpoint, share).chunks:
+            if chunk.tensor == target.name and chunk.offsets[0] == 0:
                 return target, f"{checkpoint.folder}/{share}"
     raise AssertionError
 
@@ -141,14 +141,14 @@ def test_a_missing_share_is_named(checkpoint: Checkpoint) -> None:
     target, path = _first_target(checkpoint)
     Path(path).unlink()
     with pytest.raises(DamagedCheckpoint, match=f"{path} is missing"):
-        read_regions(checkpoint, [target])
+        read_chunks(checkpoint, [target])
 
 
 def test_a_torn_share_is_named_with_region_and_tensor(checkpoint: Checkpoint) -> None:
     target, path = _first_target(checkpoint)
     Path(path).write_bytes(b"")
     with pytest.raises(DamagedCheckpoint, match=rf"{target.name}\[0:\d+, 0:16\] has 0 bytes"):
-        read_regions(checkpoint, [target])
+        read_chunks(checkpoint, [target])
 
 
 def test_a_share_of_another_save_is_refused_with_and_without_its_index(
@@ -158,20 +158,20 @@ def test_a_share_of_another_save_is_refused_with_and_without_its_index(
     other = save(tmp_path, model_shape(), checkpoint.manifest.layout, step=12)
     shutil.copy(join(other.folder, Path(path).name), path)
     with pytest.raises(DamagedCheckpoint, match=rf"{target.name}\[.* has checksum"):
-        read_regions(checkpoint, [target])
+        read_chunks(checkpoint, [target])
     shutil.copy(join(other.folder, index_file(Path(path).name)), index_file(path))
     with pytest.raises(DamagedCheckpoint, match=f"{index_file(path)} has checksum"):
-        read_regions(checkpoint, [target])
+        read_chunks(checkpoint, [target])
 
 
 def test_a_failed_write_leaves_no_share(tmp_path: Path) -> None:
     shape = model_shape()
     layout = full_layout(atom_counts(shape), 1, 1)
     _, _, state, _ = next(slots(shape, layout, 1, 1))
-    regions = held_regions(state.shards, state.persistent)
+    chunks = held_chunks(state.shards, state.persistent)
 
-    def failing() -> Iterator[StateRegion]:
-        yield from regions[:3]
+    def failing() -> Iterator[StateChunk]:
+        yield from chunks[:3]
         raise OSError(28, "No space left on device")
 
     with pytest.raises(OSError, match="No space left"):

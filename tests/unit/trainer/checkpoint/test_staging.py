@@ -15,7 +15,7 @@ from saved import numbered, slots
 
 from benchmarks.lib.shapes import ModelShape, atom_counts, tensor_specs
 from everstep.elastic.checkpoint.manifest import CheckpointId, Manifest, StateKind, decode, encode
-from everstep.elastic.protocol.messages import Seal
+from everstep.elastic.protocol.messages import Finalize
 from everstep.ntp.layout.geometry import full_layout
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.checkpoint import staging
@@ -72,22 +72,22 @@ def test_the_writer_finds_each_share_and_their_digests_add_up_to_the_models(
     total = 0
     for stage, ref, state, _ in slots(shape, layout, stages, 1):
         fill(state, shape)
-        share, regions = job.share_of(
+        share, chunks = job.share_of(
             layout,
             Coordinate(ref.replica, stage, ref.slot),
             [SlotState(state.shards, state.persistent)],
         )
         with memory() as shared:
-            staged = Staging(shared, share, regions)
+            staged = Staging(shared, share, chunks)
             for part in staged.parts:
                 staged.copy(part, None)
             # The writer maps the memory by itself.
             found = tuple(share.staged(share.mapped(shared)))
-            for there, here in zip(found, regions, strict=True):
+            for there, here in zip(found, chunks, strict=True):
                 assert there[:3] == here[:3] and torch.equal(there.values, here.values)
-            for region in found:
-                if region.kind is StateKind.MASTER:
-                    total += box_digest(region.spec.name, region.box, region.values)
+            for chunk in found:
+                if chunk.kind is StateKind.MASTER:
+                    total += box_digest(chunk.spec.name, chunk.box, chunk.values)
     assert total % 2**64 == digest_of(shape)
 
 
@@ -97,11 +97,11 @@ def test_the_state_is_copied_in_parts_each_element_once(monkeypatch: pytest.Monk
     shape = shape_of(job.config)
     layout = full_layout(atom_counts(shape), 4, 2)
     _, ref, state, _ = next(slots(shape, layout, 1, 1))
-    share, regions = job.share_of(
+    share, chunks = job.share_of(
         layout, Coordinate(ref.replica, 0, ref.slot), [SlotState(state.shards, state.persistent)]
     )
     with memory() as shared:
-        staged = Staging(shared, share, regions)
+        staged = Staging(shared, share, chunks)
         assert len(staged.parts) > 3
         sizes = [sum(to.numel() for to in targets) for targets, _ in staged.parts]
         assert sum(sizes) == share.elements
@@ -130,6 +130,6 @@ def test_a_checkpoint_has_the_oldest_format_that_suffices(
 ) -> None:
     job = SavedJob(load(DEMO, [*SMALL, setting]), "10 bytes, cafe")
     layout = full_layout(atom_counts(shape_of(job.config)), 4, 2)
-    written = job.manifest(layout, Seal(CheckpointId(9, 2), 0), scale)
+    written = job.manifest(layout, Finalize(CheckpointId(9, 2), 0), scale)
     found = decode(encode(written), Manifest)
     assert (found.format, found.loss_scale) == (expected, scale)

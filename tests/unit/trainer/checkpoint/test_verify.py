@@ -20,9 +20,9 @@ from everstep.elastic.checkpoint.manifest import MANIFEST, DamagedCheckpoint, St
 from everstep.elastic.checkpoint.verify import Damage, compare, verify
 from everstep.ntp.layout.geometry import full_layout
 from everstep.trainer.checkpoint.chunk_file import (
-    held_regions,
+    held_chunks,
+    read_chunks,
     read_index,
-    read_regions,
 )
 
 SHAPE = model_shape(layers=1, hidden=2, heads=2, kv_groups=2, kv_channels=2, ffn=2, vocab=4)
@@ -69,10 +69,10 @@ def test_a_flipped_bit_in_any_byte_is_found_and_located(
         (damage,) = found
         assert damage.file == path.name
         if path.suffix == ".distcp":
-            region = damage.region
-            assert region is not None
-            assert region.begin <= at < region.begin + region.length
-            assert str(damage).startswith(f"step-000000009-g2/{path.name}: region {region.tensor}[")
+            chunk = damage.chunk
+            assert chunk is not None
+            assert chunk.begin <= at < chunk.begin + chunk.length
+            assert str(damage).startswith(f"step-000000009-g2/{path.name}: region {chunk.tensor}[")
     assert files == {file.name for file in checkpoint.manifest.files} | {MANIFEST}
     assert damages(checkpoint) == ()
 
@@ -81,12 +81,12 @@ def test_a_flipped_bit_in_every_byte_of_every_file_is_found(checkpoint: Checkpoi
     """All bytes, where the test above, which reads the whole checkpoint each time, takes some."""
     for file in checkpoint.manifest.files:
         is_share = file.name.endswith(".distcp")
-        regions = read_index(checkpoint, file.name).regions if is_share else ()
+        chunks = read_index(checkpoint, file.name).chunks if is_share else ()
         data = bytearray((Path(checkpoint.folder) / file.name).read_bytes())
-        assert not [*compare(BytesIO(data), file, regions)]
+        assert not [*compare(BytesIO(data), file, chunks)]
         for at in range(len(data)):
             data[at] ^= 1 << at % 8
-            assert len([*compare(BytesIO(data), file, regions)]) == 1, (file.name, at)
+            assert len([*compare(BytesIO(data), file, chunks)]) == 1, (file.name, at)
             data[at] ^= 1 << at % 8
 
 
@@ -95,14 +95,14 @@ def test_a_load_refuses_a_flipped_bit_or_gets_the_right_values(
     checkpoint: Checkpoint, stride: int
 ) -> None:
     _, _, state, _ = next(slots(SHAPE, full_layout(atom_counts(SHAPE), 1, 1), 1, 1))
-    targets = held_regions(state.shards, state.persistent)
+    targets = held_chunks(state.shards, state.persistent)
     refused = 0
     for path, _ in flips(checkpoint, stride):
         try:
             (found,) = list_checkpoints(checkpoint.location) or [None]
             if found is None:
                 raise DamagedCheckpoint("the manifest")
-            read_regions(found, targets)
+            read_chunks(found, targets)
         except DamagedCheckpoint:
             refused += 1
             continue
@@ -142,7 +142,7 @@ def test_a_longer_share_is_damaged_and_a_foreign_file_is_not_looked_at(
     path = Path(checkpoint.folder) / "s0-r0-t1.distcp"
     with _changed(path):
         path.write_bytes(path.read_bytes() + b"more")
-        assert [each.region for each in damages(checkpoint) or ()] == [None]
+        assert [each.chunk for each in damages(checkpoint) or ()] == [None]
     foreign = path.with_name("s7-r0-t1.distcp")
     foreign.write_bytes(b"foreign")
     assert damages(checkpoint) == ()
@@ -151,10 +151,10 @@ def test_a_longer_share_is_damaged_and_a_foreign_file_is_not_looked_at(
 
 def test_all_damaged_regions_of_a_share_are_named(checkpoint: Checkpoint) -> None:
     path = Path(checkpoint.folder) / "s0-r0-t1.distcp"
-    regions = read_index(checkpoint, path.name).regions
+    chunks = read_index(checkpoint, path.name).chunks
     with _changed(path):
         path.write_bytes(bytes(path.stat().st_size))
-        assert tuple(each.region for each in damages(checkpoint) or ()) == regions
+        assert tuple(each.chunk for each in damages(checkpoint) or ()) == chunks
 
 
 def test_a_checkpoint_that_is_removed_while_it_is_read_is_not_damaged(

@@ -12,7 +12,7 @@ from everstep.elastic.controller.events import JournalEntry
 from everstep.elastic.metrics.job_metrics import JobMetrics
 from everstep.elastic.planning.job_shape import GuestRules
 from everstep.elastic.protocol.messages import GuestsRefused
-from everstep.elastic.run_files.job_stats import JobFigures
+from everstep.elastic.run_files.job_stats import JobStats
 from everstep.elastic.run_files.status import job_status
 from everstep.health.events import DeviceId
 from everstep.trainer.views.live import view
@@ -41,7 +41,7 @@ def journal(stage):
 
 def shown(entries):
     """The rows of status, what the panel showed, and the metrics without labels."""
-    figures, metrics, output = JobFigures(), JobMetrics("1"), io.StringIO()
+    figures, metrics, output = JobStats(), JobMetrics("1"), io.StringIO()
     terminal = Console(file=output, width=160, force_terminal=True, _environ={"TERM": "xterm"})
     with view(terminal, "gpt", ParallelConfig(tensor=3, replicas=3), 1000, "megatron") as listen:
         for entry in entries:

@@ -81,7 +81,7 @@ class Job:
         for iteration in iterations:
             stage.commit(iteration - 1)
             (saved(self.save, iteration) / f"iter_{iteration:07}").mkdir(exist_ok=True)
-            stage.seal(iteration - 1)
+            stage.finalize(iteration - 1)
 
     def replace_controller(self, stage):
         """A controller that starts only now takes over."""

@@ -23,7 +23,7 @@ from everstep.trainer.config.schedule import rates_of
 from everstep.trainer.launch import prepare as preparing
 from everstep.trainer.launch.new_stage import as_asked
 from everstep.trainer.launch.prepare import Existing, Role, RunRefused, prepare
-from everstep.trainer.model.resume_invariants import mathematics, stored_settings
+from everstep.trainer.model.resume_invariants import resume_invariants, stored_settings
 
 JOB = """
 model: {num_layers: 1, hidden_size: 8, num_attention_heads: 2, vocab_size: 300}
@@ -64,7 +64,7 @@ def train(steps, *overrides, role=None, is_released=False, **manifest):
     payload = Payload.model_validate_json(run.payload)
     settings = stored_settings(config, payload.corpus, payload.sources)
     if is_released:
-        settings = mathematics(config, payload.corpus)
+        settings = resume_invariants(config, payload.corpus)
     RUN.mkdir(exist_ok=True)
     (RUN / "config.yaml").write_bytes(run.inputs["config.yaml"])
     if run.restart is None:

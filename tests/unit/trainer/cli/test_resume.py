@@ -34,13 +34,13 @@ from everstep.trainer.cli.main import app
 from everstep.trainer.config.file import load
 from everstep.trainer.data.corpus import load_corpus
 from everstep.trainer.launch import prepare
-from everstep.trainer.model.resume_invariants import mathematics, softmax_rows
+from everstep.trainer.model.resume_invariants import resume_invariants, softmax_rows
 
 CONFIG = load(DEMO, ["model.num_layers=1", "model.hidden_size=64", "model.ffn_hidden_size=8"])
 SMALL = ("--set", "model.num_layers=1", "--set", "model.hidden_size=64")
 SMALL = (*SMALL, "--set", "model.ffn_hidden_size=8")
 CORPUS = load_corpus("builtin_text", None, seq_length=64).fingerprint
-SETTINGS = mathematics(CONFIG, CORPUS)
+SETTINGS = resume_invariants(CONFIG, CORPUS)
 STEPS = CONFIG.train.steps
 
 
@@ -158,7 +158,7 @@ def test_an_older_checkpoint_may_be_chosen_and_stays_chosen(
     assert "; there are those of steps 9, 6, 3" in result.output
 
 
-def test_the_same_command_goes_back_only_once(
+def test_the_same_command_rolls_back_only_once(
     everstep_run: Callable[..., Result], run_dir: Path, started: list[RunSpec]
 ) -> None:
     for step in (3, 9):
@@ -439,7 +439,12 @@ def test_a_controller_goes_on_with_the_files_of_a_run_that_ended(
 def begun_with(run_dir: Path, *overrides: str) -> None:
     """Make the run one that began with these settings."""
     config = load(DEMO, [*SMALL[1::2], *overrides])
-    start = {"at": 1.0, "event": "start", "job": "demo", "settings": mathematics(config, CORPUS)}
+    start = {
+        "at": 1.0,
+        "event": "start",
+        "job": "demo",
+        "settings": resume_invariants(config, CORPUS),
+    }
     (run_dir / "journal.jsonl").write_text(json.dumps(start) + "\n")
     (run_dir / "config.yaml").unlink()
 

@@ -13,13 +13,13 @@ from everstep.trainer.config.schema import all_settings
 from everstep.trainer.model.resume_invariants import (
     changes,
     changes_within,
-    mathematics,
+    resume_invariants,
     settings_digest,
 )
 
 
 def settings(*overrides: str) -> dict[str, object]:
-    return dict(mathematics(load(DEMO, overrides), "10 bytes, cafe"))
+    return dict(resume_invariants(load(DEMO, overrides), "10 bytes, cafe"))
 
 
 @pytest.mark.parametrize(
@@ -78,7 +78,7 @@ def test_every_setting_of_model_and_training_counts_unless_it_is_excepted() -> N
 
 def test_values_survive_the_manifest_and_the_digest_does_not_depend_on_their_order() -> None:
     config: RunConfig = load(DEMO, [])
-    found = mathematics(config, "10 bytes, cafe")
+    found = resume_invariants(config, "10 bytes, cafe")
     assert json.loads(json.dumps(found)) == found
     backwards = dict(reversed(found.items()))
     assert settings_digest(backwards) == settings_digest(found)

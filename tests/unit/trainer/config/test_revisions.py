@@ -10,14 +10,14 @@ from builders import DEMO
 from hypothesis import given
 from hypothesis import strategies as st
 
-from everstep.elastic.protocol.kept_gradients import StepShare
+from everstep.elastic.protocol.kept_gradients import LocalBatch
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.file import load
 from everstep.trainer.config.ramp import thinned
 from everstep.trainer.config.schedule import rates_of
 from everstep.trainer.data.replica_batch import ReplicaBatch, indices_of
 from everstep.trainer.data.samples import open_samples
-from everstep.trainer.model.resume_invariants import changes, mathematics, softmax_rows
+from everstep.trainer.model.resume_invariants import changes, resume_invariants, softmax_rows
 from everstep.trainer.model.revisions import revised
 from everstep.trainer.step.loss_scale import LossScale, initial_scale
 
@@ -46,13 +46,15 @@ def test_a_released_run_keeps_its_schedule():
 @pytest.mark.parametrize("revision", [1, 2])
 def test_a_run_resumes_with_the_revision_that_it_stored(revision):
     config = load(DEMO, ["train.dtype=float16"])
-    stored = mathematics(load(DEMO, ["train.dtype=float16", f"train.revision={revision}"]), "")
-    assert not changes(stored, mathematics(revised(config, [stored]), ""))
+    stored = resume_invariants(
+        load(DEMO, ["train.dtype=float16", f"train.revision={revision}"]), ""
+    )
+    assert not changes(stored, resume_invariants(revised(config, [stored]), ""))
 
 
 def test_a_released_run_is_not_resumed_at_another_revision_unless_that_changes_nothing():
     def differences(*overrides):
-        now = mathematics(load(DEMO, overrides), "")
+        now = resume_invariants(load(DEMO, overrides), "")
         return changes({name: now[name] for name in now.keys() & RELEASED}, now)
 
     assert differences("train.dtype=float16") == {"train.revision": (1, 2)}
@@ -63,14 +65,14 @@ def test_a_released_run_is_not_resumed_at_another_revision_unless_that_changes_n
 def test_padding_keeps_its_probability_in_a_run_that_began_with_that(begun):
     padded = "model.vocab_size=300", "model.make_vocab_size_divisible_by=128"
     config = load(DEMO, padded)
-    new = mathematics(config, "")
-    old = mathematics(load(DEMO, [*padded, "train.revision=1"]), "")
+    new = resume_invariants(config, "")
+    old = resume_invariants(load(DEMO, [*padded, "train.revision=1"]), "")
     old = {name: value for name, value in old.items() if name != "train.revision"} | begun
     assert (softmax_rows(new), softmax_rows(old)) == (300, config.vocabulary)
     for stored in (new, old):
         resumed = revised(config, [stored])
         assert resumed.softmax_rows == softmax_rows(stored)
-        assert not changes(stored, mathematics(resumed, ""))
+        assert not changes(stored, resume_invariants(resumed, ""))
 
 
 @pytest.mark.parametrize(("stored", "counts"), [([], (2, 7)), ([RELEASED], (0, 0))])
@@ -86,7 +88,7 @@ def test_only_a_new_run_counts_overflows(stored, counts):
 def test_fixed_microbatches_are_the_same_however_a_batch_is_dealt(cuts, step_and_size, chunks):
     (step, size), train, found = step_and_size, FIXED.train, []
     for bounds in pairwise([0, *sorted(cuts), 22]):
-        share = thinned(StepShare((), (Range(*bounds),)), train, step)
+        share = thinned(LocalBatch((), (Range(*bounds),)), train, step)
         arguments = train, SAMPLES, share, step, 2, chunks, torch.device("cpu"), lambda *_: {}
         indices = iter(indices_of(share))
         found += [[next(indices) for _ in range(each)] for each in ReplicaBatch(*arguments).sizes]

@@ -12,7 +12,7 @@ import torch
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from torch.utils.tensorboard import SummaryWriter
 
-from everstep.elastic.protocol.messages import StepDone, StepFigures
+from everstep.elastic.protocol.messages import StepDone, StepMetrics
 from everstep.trainer.megatron_loop import loggers as module
 from everstep.trainer.megatron_loop.logged_steps import LoggedSteps
 from everstep.trainer.megatron_loop.loggers import Loggers
@@ -133,21 +133,21 @@ def test_snapshots_go_on_while_the_disk_hangs(
     loggers.follow_wandb(wandb)
     wandb.init()
     loggers.begin(0)
-    answers, sealed = threading.Event(), list[int]()
+    answers, finalized = threading.Event(), list[int]()
     monkeypatch.setattr(LoggedSteps, "add", lambda *_: answers.wait())
     for iteration, patience in ((1, 0.0), (2, 600.0)):
         monkeypatch.setattr(module, "PATIENCE_SECONDS", patience)
         loggers.mark(iteration)
-        loggers.once_written(lambda: sealed.append(1))  # type: ignore[arg-type]
+        loggers.once_written(lambda: finalized.append(1))  # type: ignore[arg-type]
     answers.set()
-    assert sealed == [1, 1]
+    assert finalized == [1, 1]
 
 
 def test_speed_is_the_mean_over_megatrons_interval_without_its_saves(tmp_path: Path) -> None:
     loggers, writer = Loggers(tmp_path / "record"), SummaryWriter(str(tmp_path / "curves"))
     loggers.follow_tensorboard(writer)
     loggers.begin(0)
-    figures = StepFigures(1.0, 1.0, 800, "", flops=4e12, gpus=2)
+    figures = StepMetrics(1.0, 1.0, 800, "", flops=4e12, gpus=2)
     for step, (at, saving) in enumerate([(11.0, 0.0), (14.0, 0.0), (20.0, 5.0), (21.0, 0.0)]):
         more = {"save_seconds": saving, "peak_memory_bytes": 20}
         done = StepDone(1, None, 0, step, figures, None, None, at - 1, 1.0, at, **more)

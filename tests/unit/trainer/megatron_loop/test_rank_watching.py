@@ -7,7 +7,7 @@ import pytest
 
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.protocol.anomalies import AnomalyKind
-from everstep.elastic.protocol.plan import Doubt
+from everstep.elastic.protocol.plan import PendingRerun
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.worker.restarts import KillRank, StartRank
 from everstep.health.events import DeviceId
@@ -19,13 +19,13 @@ from everstep.trainer.megatron_loop.supervisor import Supervisor
 from everstep.trainer.megatron_loop.watch import RankLog
 
 OLD, NEW = (Member(DeviceId(0, 0), 1),), (Member(DeviceId(0, 1), 1),)
-MOVED = Doubt(4, AnomalyKind.NAN, OLD, has_moved=True)
-STAYED = Doubt(4, AnomalyKind.NAN, OLD, has_moved=False)
-AFTER_TRANSIENT = Doubt(4, AnomalyKind.NAN, (), has_moved=False)
+MOVED = PendingRerun(4, AnomalyKind.NAN, OLD, has_moved=True)
+STAYED = PendingRerun(4, AnomalyKind.NAN, OLD, has_moved=False)
+AFTER_TRANSIENT = PendingRerun(4, AnomalyKind.NAN, (), has_moved=False)
 
 
 @pytest.mark.parametrize(
-    ("finding", "doubt", "expected"),
+    ("finding", "pending_rerun", "expected"),
     [
         (Finding.PASSED, None, None),
         (Finding.PASSED, AFTER_TRANSIENT, None),
@@ -40,13 +40,13 @@ AFTER_TRANSIENT = Doubt(4, AnomalyKind.NAN, (), has_moved=False)
         (Finding.REPEATED, STAYED, ("undecided", "halt", NEW)),
     ],
 )
-def test_what_a_finding_means(finding, doubt, expected):
-    found = verdict(finding, NEW, doubt, knows_history=True)
+def test_what_a_finding_means(finding, pending_rerun, expected):
+    found = verdict(finding, NEW, pending_rerun, knows_history=True)
     assert (found and found[:3]) == expected
 
 
 def test_a_spike_that_cannot_be_seen_again_fences_nobody():
-    spike = Doubt(4, AnomalyKind.SPIKE, OLD, has_moved=True)
+    spike = PendingRerun(4, AnomalyKind.SPIKE, OLD, has_moved=True)
     assert verdict(Finding.PASSED, (), spike, knows_history=False)[1:3] == ("continue", ())
     assert verdict(Finding.PASSED, (), MOVED, knows_history=False)[1:3] == ("fence", OLD)
 
@@ -74,7 +74,7 @@ def test_a_worker_speaks_for_a_silent_rank_only_while_that_uses_the_cpu(log):
     assert stand_in.heartbeat(11.0, cpu_seconds=5.0) is None
     beat = stand_in.heartbeat(12.0, cpu_seconds=6.0)
     assert (beat.waiting_seconds, beat.finished) == (pytest.approx(5), ())
-    where = beat.whereabouts
+    where = beat.stack_snapshot
     assert (where.rank, where.is_waiting, where.stack) == (5, True, (PLACE,))
     assert stand_in.heartbeat(13.0, cpu_seconds=6.01) is None
 

@@ -10,7 +10,7 @@ import pytest
 
 from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
-from everstep.elastic.protocol.plan import Doubt
+from everstep.elastic.protocol.plan import PendingRerun
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 from everstep.trainer.rerun.machine import (
@@ -22,12 +22,16 @@ from everstep.trainer.rerun.machine import (
     RerunValidationStatus,
     Ruling,
 )
-from everstep.trainer.rerun.results import ShareResult, StepResult
+from everstep.trainer.rerun.results import LocalBatchResult, StepResult
 
 FINE = StepResult((2.0, 2.1), 2.05, 1.0)
 NAN = StepResult((2.0, math.nan), math.nan, math.nan)
 SPIKE = StepResult((2.0, 90.0), 46.0, 30.0)
-GOOD, BAD, LARGE = ShareResult(2.0, 1.0), ShareResult(math.nan, math.nan), ShareResult(90.0, 50.0)
+GOOD, BAD, LARGE = (
+    LocalBatchResult(2.0, 1.0),
+    LocalBatchResult(math.nan, math.nan),
+    LocalBatchResult(90.0, 50.0),
+)
 
 
 def machine(replicas: int = 2, patience: int = 1, **settings: object) -> RerunMachine:
@@ -86,7 +90,7 @@ def test_a_device_that_errs_in_another_way_each_time_does_not_keep_the_step_fore
 @pytest.mark.parametrize("wrong", [BAD, LARGE])
 @pytest.mark.parametrize("culprit", [0, 1])
 def test_of_two_replicas_the_one_that_is_too_large_is_wrong(
-    culprit: int, wrong: ShareResult
+    culprit: int, wrong: LocalBatchResult
 ) -> None:
     own = [wrong if place == culprit else GOOD for place in (0, 1)]
     others = [wrong if place != culprit else GOOD for place in (0, 1)]
@@ -98,7 +102,7 @@ def test_of_two_replicas_the_one_that_is_too_large_is_wrong(
 
 @pytest.mark.parametrize(("culprit", "factor"), list(product(range(3), (0.5, 1.5, math.nan))))
 def test_of_three_replicas_the_one_that_is_outvoted_is_wrong(culprit: int, factor: float) -> None:
-    wrong = ShareResult(2.0 * factor, 1.0)
+    wrong = LocalBatchResult(2.0 * factor, 1.0)
     own = [wrong if place == culprit else GOOD for place in range(3)]
     others = [wrong if (place + 1) % 3 == culprit else GOOD for place in range(3)]
     ruling = reproduced(replicas=3).compare(own, others)
@@ -107,7 +111,7 @@ def test_of_three_replicas_the_one_that_is_outvoted_is_wrong(culprit: int, facto
 
 def test_replicas_that_disagree_about_nothing_in_particular_leave_it_undecided() -> None:
     # Each replica is larger than the other once.
-    small, large = ShareResult(2.0, 1.0), ShareResult(2.2, 1.0)
+    small, large = LocalBatchResult(2.0, 1.0), LocalBatchResult(2.2, 1.0)
     ruling = reproduced().compare([small, small], [large, large])
     assert outcome(ruling) == (Next.SKIP, Diagnosis.UNDECIDED, Remedy.SKIP)
 
@@ -183,9 +187,9 @@ def test_the_next_generation_settles_what_one_replica_could_not(
     policy: str,
     expected: tuple[Next, Diagnosis, Remedy],
 ) -> None:
-    doubt = Doubt(7, AnomalyKind.NAN, (SUSPECT,), has_moved)
+    pending_rerun = PendingRerun(7, AnomalyKind.NAN, (SUSPECT,), has_moved)
     settings = RerunConfig.model_validate({"on_undecided": policy})
-    steps = RerunMachine(settings, replicas=1, doubt=doubt)
+    steps = RerunMachine(settings, replicas=1, pending_rerun=pending_rerun)
     steps.begin(7)
     state = "rerunning_from_checkpoint" if has_moved else "rerunning_again_from_checkpoint"
     assert steps.state == state
@@ -196,8 +200,8 @@ def test_the_next_generation_settles_what_one_replica_could_not(
 
 
 def test_a_job_does_not_end_twice_for_the_same_step() -> None:
-    doubt = Doubt(7, AnomalyKind.NAN, (SUSPECT,), has_moved=False, has_resumed=True)
-    steps = RerunMachine(RerunConfig(on_undecided="exit"), replicas=1, doubt=doubt)
+    pending_rerun = PendingRerun(7, AnomalyKind.NAN, (SUSPECT,), has_moved=False, has_resumed=True)
+    steps = RerunMachine(RerunConfig(on_undecided="exit"), replicas=1, pending_rerun=pending_rerun)
     steps.begin(7)
     assert outcome(steps.judge(NAN, AnomalyKind.NAN)) == (
         Next.SKIP,

@@ -12,7 +12,7 @@ from clusters import start
 
 from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis
-from everstep.elastic.protocol.plan import Doubt
+from everstep.elastic.protocol.plan import PendingRerun
 from everstep.ntp.comm.partial_sums import PartialSums
 from everstep.trainer.rerun.results import StepResult
 from everstep.trainer.rerun.runtime import Reruns
@@ -25,10 +25,10 @@ NO_GROUPS = SimpleNamespace(world=SimpleNamespace(queues=False))
 def test_a_result_that_heals_between_generations_is_told_from_the_plan(suspected: int) -> None:
     plan = start(job_shape(tensor=4, replicas=1)).plan
     suspects = tuple(member for _, member in plan.placement)[:suspected]
-    doubt = Doubt(3, AnomalyKind.NAN, suspects, has_moved=False)
+    pending_rerun = PendingRerun(3, AnomalyKind.NAN, suspects, has_moved=False)
     place, _ = plan.placement[0]
     sums = PartialSums()
-    plan = msgspec.structs.replace(plan, doubt=doubt)
+    plan = msgspec.structs.replace(plan, pending_rerun=pending_rerun)
     reruns = Reruns(RerunConfig(), 1, 0.0, plan, place, NO_GROUPS, torch.device("cpu"), sums)
     reruns.begin(3, again=False)
     sums.gave(torch.ones(2))

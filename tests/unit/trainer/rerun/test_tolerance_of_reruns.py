@@ -17,14 +17,14 @@ from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis
 from everstep.ntp.comm.partial_sums import LARGE, PartialSums
 from everstep.trainer.rerun import runtime
-from everstep.trainer.rerun.results import ShareResult, StepResult
+from everstep.trainer.rerun.results import LocalBatchResult, StepResult
 
 PLAN = start(job_shape(tensor=2, replicas=2)).plan
 PLACES, MEMBERS = zip(*PLAN.placement, strict=True)
 GROUPS = SimpleNamespace(world=SimpleNamespace(queues=True, read_together=lambda tensor: tensor))
 NOISY, FAULTY = 0, 1
 """The two ranks of the first replica. The noisy one rounds differently before the other errs."""
-RIGHT, WRONG = ShareResult(2.0, 1.0), ShareResult(200.0, 100.0)
+RIGHT, WRONG = LocalBatchResult(2.0, 1.0), LocalBatchResult(200.0, 100.0)
 FINE, SPIKE = StepResult((2.0, 2.0), 2.0, 1.0), StepResult((200.0, 2.0), 101.0, 50.0)
 
 pytestmark = pytest.mark.parametrize(

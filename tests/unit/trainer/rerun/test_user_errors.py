@@ -56,7 +56,7 @@ def test_two_attempts(replicas, first, second, remedy):
     assert finding.remedy is remedy
     replaced = first.raised if remedy is Remedy.FENCE else ()
     assert suspects == tuple(member for place, member in plan.placement if place in replaced)
-    assert first.first_group(plan).team == min(first.failed).replica
+    assert first.first_group(plan).ep_group == min(first.failed).replica
 
 
 def test_a_step_is_not_repeated_for_ever():

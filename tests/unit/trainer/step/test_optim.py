@@ -16,7 +16,7 @@ from torch import Tensor
 from benchmarks.lib.shapes import ModelShape, tensor_specs
 from everstep.ntp.layout.atoms import TensorSpec, Update
 from everstep.ntp.layout.geometry import ReplicaLayout
-from everstep.ntp.layout.optimizer_shards import Part
+from everstep.ntp.layout.optimizer_shards import OptimizerShard
 from everstep.ntp.model.megatron_cpu import prepare
 from everstep.trainer.step.optim import Optimizer
 from everstep.trainer.step.shard_state import ShardState
@@ -35,7 +35,7 @@ def state_of(
     dtype: torch.dtype,
     layout: ReplicaLayout = WHOLE,
     slot: int = 0,
-    part: Part | None = None,
+    part: OptimizerShard | None = None,
     bucket_elements: int = 1 << 20,
     device: torch.device = CPU,
 ) -> ShardState:
@@ -67,8 +67,8 @@ def check_places_and_cuts(dtype: torch.dtype, device: torch.device = CPU) -> Non
         (replica_layout(SHAPE, 2), 1, None, 1),
         *((reduced, slot, None, 3000) for slot in reduced.active),
         # The last one is a guest.
-        *((WHOLE, 0, Part(number, 3), 1 << 20) for number in range(4)),
-        *((reduced, 2, Part(number, 7), 1000) for number in (0, 3, 6)),
+        *((WHOLE, 0, OptimizerShard(number, 3), 1 << 20) for number in range(4)),
+        *((reduced, 2, OptimizerShard(number, 7), 1000) for number in (0, 3, 6)),
     ]:
         state = state_of(dtype, layout, slot, part, bucket_elements, device)
         for whole, got in zip(dense, train(state), strict=True):
@@ -195,10 +195,15 @@ def test_bfloat16_keeps_masters_that_remember_small_updates() -> None:
 
 
 @pytest.mark.parametrize(
-    "parts", [(None, Part(1, 2)), (Part(0, 3), Part(2, 2)), (Part(0, 2), None)]
+    "parts",
+    [
+        (None, OptimizerShard(1, 2)),
+        (OptimizerShard(0, 3), OptimizerShard(2, 2)),
+        (OptimizerShard(0, 2), None),
+    ],
 )
 def test_a_model_keeps_its_gradients_when_its_shard_is_recut(
-    parts: tuple[Part | None, ...],
+    parts: tuple[OptimizerShard | None, ...],
 ) -> None:
     old, new = (state_of(torch.float64, part=each, bucket_elements=3000) for each in parts)
     before, tensors = without_a_model(old, torch.float64)
