@@ -242,7 +242,7 @@ s3-test: $(S3)/.installed ## Save a job to SeaweedFS, kill it and go on (needs m
 		$(BIN)/python -m pytest -q -m chaos tests/e2e/jobs/test_s3.py
 
 # These files of tests/e2e/jobs run a second time, on emulated GPUs.
-ON_GPUS := anomalies corruption kills recoveries restores saves sequences spares team_jobs
+ON_GPUS := anomalies corruption kills recoveries restores saves sequences spares expert_parallel_jobs
 
 chaos: $(STAMP) planted s3-test conda-test loaders-install nvrx-install transformers4-install ## Kill workers in every phase, cut nodes off, mix twenty faults in a job (over an hour)
 	EVERSTEP_SIM_SEEDS=2000 $(BIN)/python -m pytest -q -n auto tests/simulated/jobs

@@ -10,7 +10,7 @@ Stalls (`benchmarks.lib.stalls`): how long the training loop stands still for a 
 copy of the same tensors by the same ranks, a synchronous save, and the asynchronous ones of torch
 and megatron-core. Also the bytes that are written and read.
 
-Steps (`benchmarks.lib.steps_beside_saves`): how much slower they are while a save goes on. Writers
+Steps (`benchmarks.lib.steps_during_saves`): how much slower they are while a save goes on. Writers
 take processor time, which costs steps where all cores are busy, as here; so what a save must take
 at least is allowed for. With writers that sleep it is as if there were cores for them.
 
@@ -39,7 +39,7 @@ from benchmarks.lib.ranks import rank_server, run_forked
 from benchmarks.lib.restarts import Restart, restart, restore
 from benchmarks.lib.samples import Budget, figures_table, spread, take_turns, verdict
 from benchmarks.lib.stalls import LARGE, REPLICAS, SMALL, Job, measure_stalls
-from benchmarks.lib.steps_beside_saves import Rounds, by_round, step_beside_saves
+from benchmarks.lib.steps_during_saves import Rounds, by_round, step_beside_saves
 from everstep.elastic.agent.spawn import ForkServer
 
 PLAIN_WIDTH = 190

@@ -1,4 +1,4 @@
-"""Published simulations beside ours, with their inputs. docs/published.md explains the differences.
+"""Published simulations beside ours, with their inputs. docs/simulate.md explains the differences.
 
     python -m benchmarks.published [--seeds 20]
 

@@ -2,7 +2,7 @@
 #
 #   docker build -f deploy/Dockerfile -t everstep:0.4.0 .
 #
-# docs/images.md tells more. `make image` builds it without a registry and without a daemon.
+# docs/kubernetes.md tells more. `make image` builds it without a registry and without a daemon.
 
 # Debian 12, with Python 3.11. For the digest of another base:
 # docker buildx imagetools inspect debian:bookworm-slim

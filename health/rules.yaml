@@ -1,5 +1,5 @@
 # What everstep concludes from signs of hardware trouble. A file of the same form, named by
-# health.policy in the configuration, replaces single rows of this one, as a whole; docs/devices.md
+# health.policy in the configuration, replaces single rows of this one, as a whole; docs/hardware.md
 # explains what follows from them.
 #
 # Fields of a row:

@@ -30,7 +30,7 @@ spec:
               securityContext: {runAsNonRoot: true, fsGroup: 10001, fsGroupChangePolicy: OnRootMismatch}
               containers:
                 - name: node
-                  image: everstep:0.4.0-cuda # yours; see docs/images.md
+                  image: everstep:0.4.0-cuda # yours; see docs/kubernetes.md
                   command:
                     - everstep
                     - agent

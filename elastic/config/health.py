@@ -114,7 +114,7 @@ class HealthConfig(Settings):
     meanwhile."""
     policy: Text | None = None
     """File with rules that replace single rows of those about hardware trouble
-    (docs/devices.md)."""
+    (docs/hardware.md)."""
     extra_checks: tuple[Text, ...] = ()
     """Further checks of a node, as package.module:callable; each returns whether the node is
     well."""

@@ -93,7 +93,7 @@ class ModelSizesConfig(Settings):
 
 class GuestsConfig(Settings):
     """Whether a damaged replica can run as a guest, at a lower tensor-parallel degree or with
-    adopted experts (docs/guests.md)."""
+    adopted experts (docs/reduced-tp.md)."""
 
     why_not: Text | None = None
     """Why the job cannot have guests; null: it can, at these degrees."""
@@ -127,7 +127,7 @@ class ModuleConfig(Settings):
 class MegatronConfig(Settings):
     """For script.loop megatron. You may set snapshots, damaged_replicas and network_gbps. The rest
     follows from the script's flags, and is written by `everstep megatron --dry-run`
-    (docs/megatron-loop.md)."""
+    (docs/fault-tolerance.md)."""
 
     snapshots: bool = True
     """Whether the state is copied to host memory after every step. Without that, a recovery loads
@@ -154,7 +154,7 @@ class MegatronConfig(Settings):
     """The microbatches that a virtual pipeline stage runs in a row; 0 without virtual stages."""
     modules: tuple[ModuleConfig, ...] = Field(default=(), max_length=100)
     """The modules of a MIMO model, by rank, if they have GPUs of their own. Each GPU of such a job
-    counts as one replica in all other settings (docs/multimodal.md)."""
+    counts as one replica in all other settings (docs/workloads.md)."""
     why_not_fewer: Text | None = None
     """Why the job cannot run on fewer replicas; null: it can."""
     why_no_snapshots: Text | None = None

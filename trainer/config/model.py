@@ -51,7 +51,7 @@ class ModelConfig(Settings):
     of the sizes and options here (docs/models.md)."""
     hf: Text | None = None
     """Hub name, folder or config.json of a Hugging Face model, which gives all settings that are
-    left out here (docs/weights.md). Its weights are for checkpoint.initial to name."""
+    left out here (docs/hugging-face.md). Its weights are for checkpoint.initial to name."""
     hf_config: str | None = None
     """That config.json as text; null: it is read. A run keeps it, and needs no hub to go on."""
     megatron: dict[str, Any] = {}  # noqa: RUF012

@@ -1,4 +1,4 @@
-"""What Megatron-LM and torchtitan call our settings; docs/coming-from.md has the same table."""
+"""What Megatron-LM and torchtitan call our settings; docs/megatron-names.md has the same table."""
 
 OTHER_NAMES: dict[str, tuple[str, ...]] = {
     "model.num_layers": ("n_layers",),

@@ -246,7 +246,7 @@ class TrainConfig(Settings):
     """With schedule_by_samples, the lengths of the schedule count the smaller steps of batch_ramp
     as steps, as Megatron-LM does with --train-iters. false: they count full batches."""
     revision: int = Field(default=2, ge=1, le=2)
-    """Revision of everstep's mathematics; a run that has begun keeps its own. docs/megatron.md
+    """Revision of everstep's mathematics; a run that has begun keeps its own. docs/loops.md
     lists how they differ."""
     parameter_groups: tuple[ParameterGroup, ...] = ()
     """Other learning rates for some parameters; the first group that names one counts."""

@@ -24,7 +24,7 @@ class Script:
 
 
 class ScriptConfig(Settings):
-    """`everstep megatron --dry-run` writes it, with all that follows from it (docs/megatron.md)."""
+    """`everstep megatron --dry-run` writes it, with all that follows from it (docs/loops.md)."""
 
     path: Text | None = None
     """Python file that calls Megatron's pretrain, or everstep.train; the same on every node."""

@@ -192,7 +192,7 @@ def _bridge_spec(provider: Any) -> Any:
         raise ModelRefused(
             f"Megatron Bridge's {builds} builds the model in a way of its own, which everstep's "
             "loop cannot follow; train it with a recipe of Bridge under everstep megatron "
-            "(docs/bridge.md), or have model.provider return a configuration and a layer spec"
+            "(docs/fine-tuning.md), or have model.provider return a configuration and a layer spec"
         )
     provider.finalize()
     provider.max_sequence_length = provider.seq_length

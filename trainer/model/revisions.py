@@ -1,7 +1,7 @@
 """What depends on `train.revision`: new runs compute what Megatron does, or are refused.
 
 Revision 1 differed from Megatron for some settings, and gave probability to the padding of the
-vocabulary. A run that began with it keeps it. docs/megatron.md lists the differences.
+vocabulary. A run that began with it keeps it. docs/loops.md lists the differences.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ import pytest
 
 from everstep.trainer.views.report import report
 from tests.e2e.monitoring.conftest import program
-from tests.unit.trainer.cli.test_report import failure, plan, steps, write
+from tests.unit.trainer.views.test_report import failure, plan, steps, write
 
 MEASURE = """
 <script>

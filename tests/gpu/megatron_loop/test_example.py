@@ -12,7 +12,7 @@ from tests.emulator.environment import variables
 from tests.examples import run_example
 from tests.gpu.megatron_loop.jobs import SETTINGS
 
-PLAIN = Path(__file__).parents[2] / "stock/pretrain_plain.py"
+PLAIN = Path(__file__).parents[2] / "gpu/stock_megatron/pretrain_plain.py"
 """It stands in for pretrain_gpt.py, which is not in the megatron-core wheel."""
 
 

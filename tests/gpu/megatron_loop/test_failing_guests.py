@@ -17,7 +17,7 @@ from tests.gpu.megatron_loop.disturbances import signal_the_job, wait_for_growth
 from tests.gpu.megatron_loop.guests import FLAGS, check_like_stock, degrees, run_with_guests
 from tests.gpu.megatron_loop.jobs import kill
 from tests.gpu.megatron_loop.test_fewer_replicas import SCRIPT, SHARDED
-from tests.gpu.megatron_loop.test_guests_mathematics import TP2, TP3
+from tests.gpu.megatron_loop.test_guests_numerics import TP2, TP3
 from tests.gpu.megatron_loop.test_hangs_and_stragglers import IMPATIENT, blamed, stuck
 from tests.gpu.megatron_loop.test_injecting_into_ranks import FORGIVING, note_runner
 from tests.gpu.megatron_loop.test_reruns_from_memory import anomalies, wrong

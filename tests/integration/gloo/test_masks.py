@@ -9,7 +9,7 @@ from functools import cache
 
 import numpy as np
 import pytest
-import test_ep_groups
+import test_expert_parallel
 import torch
 from data_sets import write_set
 from families import EXPERTS, FAMILIES, LATENT, OTHERS, SIZES, model
@@ -51,13 +51,13 @@ def data(tmp_path_factory):
 
 @pytest.fixture(autouse=True)
 def _exactly(monkeypatch):
-    monkeypatch.setattr(test_ep_groups, "TOLERANCE", TOLERANCE)
+    monkeypatch.setattr(test_expert_parallel, "TOLERANCE", TOLERANCE)
 
 
 def job(data, sizes, micro_batch_size=2, **parallel):
     # With a small epsilon Adam would make a step of a rounding error.
     train = {"micro_batch_size": micro_batch_size, "adam_epsilon": 1e-3}
-    settings = test_ep_groups.job(sizes, train, **parallel)
+    settings = test_expert_parallel.job(sizes, train, **parallel)
     settings = settings.model_dump(include={"model", "parallel", "train"}, exclude_unset=True)
     settings["train"]["document_masking"] = True
     data = {"kind": "megatron", "path": data, "valid": data}
@@ -123,7 +123,7 @@ def check(cluster, data, sizes, lost=(), recompute=(), patch=in_small_blocks, **
         shown = [each for rank in told for each in rank.snapshots if each.step == whole.step]
         assert len(shown) == len(plan.placement)
         for snapshot in shown:
-            test_ep_groups.check_slot(snapshot, whole, specs, plan)
+            test_expert_parallel.check_slot(snapshot, whole, specs, plan)
     return [chapter.plan for chapter in chapters]
 
 
@@ -154,7 +154,7 @@ def test_in_interleaved_stages_that_recompute(cluster, data, dropout):
         pytest.param(FAMILIES["gpt_oss"], (), CP2, id="sinks and yarn"),
         pytest.param(OTHERS["gpt_2"], (), CP2, id="learned positions"),
         pytest.param(
-            test_ep_groups.FEW_GROUPS | DROPOUT, (0, 0, 1), CUT_GROUPS, id="cut KV groups"
+            test_expert_parallel.FEW_GROUPS | DROPOUT, (0, 0, 1), CUT_GROUPS, id="cut KV groups"
         ),
         pytest.param(OLMO_IN_CUT_GROUPS, (0, 0, 1), CUT_GROUPS, id="norms across cut KV groups"),
         pytest.param(OTHERS["gemma_3"] | FULL, (), CP2 | {"pipeline": 2}, id="two rotary bases"),

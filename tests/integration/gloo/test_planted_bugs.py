@@ -13,8 +13,8 @@ from harness import Cluster, Mismatch
 from planted import TRAPS
 from test_dense_reference import CASES, check_case
 from test_gradient_sync import JOBS, check_sync
+from test_kept_gradients_equivalence import check_kept_gradients
 from test_reshard import LOST, check_stages, stages_of
-from test_salvage_equivalence import check_kept_gradients
 from test_training_equivalence import check_training
 from test_uneven_layers import ACTIVE, STAGED, VARIANTS, check_layers
 

@@ -13,7 +13,7 @@ from benchmarks.lib.restarts import _steps_resumed
 from benchmarks.lib.samples import Budget, spread, take_turns, verdict
 from benchmarks.lib.saves import PAUSES, Saved, Stall, save_thrice
 from benchmarks.lib.stalls import SMALL, Job, Stalls
-from benchmarks.lib.steps_beside_saves import Rounds, by_round, step_beside_saves
+from benchmarks.lib.steps_during_saves import Rounds, by_round, step_beside_saves
 from benchmarks.lib.ways_to_save import EVERSTEP, THREAD
 
 

@@ -8,14 +8,7 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from network import WAIT_SECONDS
-from sim_agent import DRAIN_SECONDS, SimAgent
-from sim_candidate import SimCandidate
-from sim_hardware import TROUBLES
-from sim_location import LocationTrouble
-from sim_process import Body, Process, Task
-from sim_worker import SimWorker
-from store_port import JOB
-from strikes import (
+from random_faults import (
     Kind,
     Strike,
     new_clock_strikes,
@@ -25,6 +18,13 @@ from strikes import (
     new_strikes,
     new_vacating_strikes,
 )
+from sim_agent import DRAIN_SECONDS, SimAgent
+from sim_candidate import SimCandidate
+from sim_hardware import TROUBLES
+from sim_location import LocationTrouble
+from sim_process import Body, Process, Task
+from sim_worker import SimWorker
+from store_port import JOB
 
 from everstep.elastic.protocol.keys import key_of
 from everstep.elastic.protocol.messages import DrainRequested

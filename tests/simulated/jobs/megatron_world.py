@@ -12,11 +12,11 @@ from typing import Any
 
 from fault_injector import FaultInjector
 from megatron_oracle import MegatronOracle
+from random_faults import Kind, Strike, new_megatron_strikes
 from sim_process import Body, Process, Task
 from sim_ranks import Collectives, SimRank, SimSupervisor
 from sim_snapshots import SaveDirectory, SimMemory
 from store_port import JOB
-from strikes import Kind, Strike, new_megatron_strikes
 from world import SPARES, World
 
 from everstep.elastic.config.checkpoint import CheckpointConfig

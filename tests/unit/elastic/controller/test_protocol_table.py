@@ -15,7 +15,7 @@ from everstep.elastic.controller.controller import (
     Controller,
 )
 from everstep.elastic.controller.events import Event
-from everstep.elastic.controller.phases import NEXT, OVER, Transition, Phase, ProtocolError
+from everstep.elastic.controller.phases import NEXT, OVER, Phase, ProtocolError, Transition
 from everstep.elastic.controller.takeover import TakeOver
 from everstep.elastic.protocol.messages import StopRequested
 

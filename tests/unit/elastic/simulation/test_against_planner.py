@@ -1,6 +1,6 @@
 """`--verify`: the simulator's degrees and throughput are the real planner's, on both loops.
 
-docs/measured.md has the error of the estimates, which large jobs use.
+docs/benchmarks.md has the error of the estimates, which large jobs use.
 """
 
 from dataclasses import replace
