@@ -1,11 +1,10 @@
-"""Draws docs/architecture.svg: the rooms of the code, and which of them import which.
+"""Draws docs/architecture.svg: one box for each package, and arrows for the imports between them.
 
-Arrows and purity come from the code: imports as grimp finds them, pure rooms as the contract "pure"
-in pyproject.toml names them. An arrow that follows from others is left out: if a imports b and b
-imports c, no arrow leads from a to c. Only the places of the rooms and their captions are written
-here, so a new room is one more entry of `ROOMS`; without it, `drawing` raises ValueError.
+grimp finds the imports, and the contract "pure" in pyproject.toml names the pure packages. An arrow
+is omitted if other arrows imply it. Only positions and captions are written here, so a new package
+needs one more entry in `BOXES`.
 
-    python docs/draw_architecture.py      # rewrites docs/architecture.svg
+  python docs/draw_architecture.py      # rewrites docs/architecture.svg
 """
 
 from __future__ import annotations
@@ -26,61 +25,65 @@ ROOT = Path(__file__).resolve().parents[1]
 PICTURE = ROOT / "docs" / "architecture.svg"
 
 
-class Room(NamedTuple):
-    """Where a room is drawn in its package's panel, in columns and rows, and what it is about."""
+class Box(NamedTuple):
+    """The column and row of a package within its panel, and its caption."""
 
     column: float
     row: float
     caption: str
 
 
-ROOMS: Mapping[str, Room] = {
-    "trainer.cli": Room(0.9, 0, "commands, live view"),
-    "trainer.inspection": Room(2.7, 0, "checks of a model"),
-    "trainer.launch": Room(0.4, 1, "preparing a run"),
-    "trainer.step": Room(1.8, 1, "one training step"),
-    "trainer.megatron_loop": Room(3.2, 1, "Megatron's own loop"),
-    "trainer.rerun": Room(0.4, 2, "wrong numbers"),
-    "trainer.weights": Room(1.8, 2, "weights in and out"),
-    "trainer.burn_in": Room(3.2, 2, "checks of a device"),
-    "trainer.checkpoint": Room(1.8, 3, "state in files"),
-    "trainer.process": Room(3.2, 3, "GPU and errors"),
-    "trainer.model": Room(1.8, 4, "providers, description"),
-    "trainer.script": Room(1.8, 5, "scripts of users"),
-    "trainer.data": Room(1.8, 6, "corpus, samples"),
-    "trainer.config": Room(1.1, 7, "a run's settings"),
-    "elastic.allocation": Room(1.6, 0, "Slurm, torchrun"),
-    "elastic.launch": Room(1.6, 1, "a run's processes"),
-    "elastic.metrics": Room(1.6, 2, "pages of figures"),
-    "elastic.leader": Room(0.9, 3, "election, one term"),
-    "elastic.agent": Room(2.3, 3, "a node's processes"),
-    "elastic.worker": Room(3.7, 3, "inside the process"),
-    "elastic.run_files": Room(0.5, 4, "journal, steps"),
-    "elastic.controller": Room(0.5, 5, "phases, events"),
-    "elastic.simulation": Room(1.5, 5, "weeks of failures"),
-    "elastic.planning": Room(0, 6, "the next plan"),
-    "elastic.store": Room(1.8, 6, "memory or etcd"),
-    "elastic.rendezvous": Room(2.9, 6, "group addresses"),
-    "elastic.faults": Room(4, 6, "injected failures"),
-    "elastic.snapshots": Room(3.7, 7, "state in host memory"),
-    "elastic.protocol": Room(0, 7, "messages, plans"),
-    "elastic.config": Room(1.5, 7, "cluster, deadlines"),
-    "elastic.checkpoint": Room(2.4, 8, "files of saved state"),
-    "elastic.wire": Room(2.9, 9, "requests over TCP"),
-    "elastic.linux": Room(0.9, 9, "system calls"),
-    "health.probes": Room(0, 0, "readers of signals"),
-    "health": Room(0, 1, "hangs, failures"),
-    "ntp.sync": Room(0, 0, "gradients"),
-    "ntp.reshard": Room(0, 1, "moves of shards"),
-    "ntp.model": Room(0.98, 0.5, "uneven layers"),
-    "ntp.comm": Room(1.96, 0.5, "process groups"),
-    "ntp.layout": Room(2.94, 0.5, "who owns what"),
+BOXES: Mapping[str, Box] = {
+    "trainer.cli": Box(0.9, 0, "commands"),
+    "trainer.views": Box(0, 0.5, "status, reports"),
+    "trainer.inspection": Box(2.7, 0, "checks of a script"),
+    "trainer.launch": Box(0.4, 1, "preparing a run"),
+    "trainer.step": Box(1.8, 1, "one training step"),
+    "trainer.megatron_loop": Box(3.2, 1, "Megatron's own loop"),
+    "trainer.rerun": Box(0.4, 2, "reruns of steps"),
+    "trainer.weights": Box(1.8, 2, "import and export"),
+    "trainer.burn_in": Box(3.2, 2, "GPU tests"),
+    "trainer.checkpoint": Box(1.8, 3, "asynchronous saves"),
+    "trainer.process": Box(3.2, 3, "GPU and errors"),
+    "trainer.model": Box(1.8, 4, "providers, metadata"),
+    "trainer.script": Box(1.8, 5, "user scripts"),
+    "trainer.data": Box(1.8, 6, "corpus, samples"),
+    "trainer.config": Box(1.1, 7, "a run's settings"),
+    "elastic.allocation": Box(1.6, 0, "Slurm, torchrun"),
+    "elastic.launch": Box(1.6, 1, "a run's processes"),
+    "elastic.metrics": Box(1.6, 2, "Prometheus, W&B"),
+    "elastic.leader": Box(0.9, 3, "leader election"),
+    "elastic.agent": Box(2.3, 3, "a node's processes"),
+    "elastic.worker": Box(3.7, 3, "a worker's runtime"),
+    "elastic.run_files": Box(0.5, 4, "journal, steps"),
+    "elastic.controller": Box(0.5, 5, "phases, events"),
+    "elastic.simulation": Box(1.5, 5, "goodput simulator"),
+    "elastic.planning": Box(0, 6, "the next plan"),
+    "elastic.store": Box(1.8, 6, "memory or etcd"),
+    "elastic.rendezvous": Box(2.9, 6, "group addresses"),
+    "elastic.faults": Box(4, 6, "injected failures"),
+    "elastic.snapshots": Box(3.7, 7, "state in host memory"),
+    "elastic.protocol": Box(0, 7, "messages, plans"),
+    "elastic.config": Box(1.5, 7, "cluster, deadlines"),
+    "elastic.checkpoint": Box(2.4, 8, "checkpoint files"),
+    "elastic.wire": Box(2.9, 9, "requests over TCP"),
+    "elastic.linux": Box(0.9, 9, "system calls"),
+    "health.probes": Box(0, 0, "NVML, kernel log"),
+    "health": Box(0, 1, "hangs, failures"),
+    "ntp.sync": Box(0, 0, "gradients"),
+    "ntp.reshard": Box(0, 1, "resharding"),
+    "ntp.model": Box(0.98, 0.5, "uneven layers"),
+    "ntp.comm": Box(1.96, 0.5, "process groups"),
+    "ntp.layout": Box(2.94, 0.5, "shard ownership"),
 }
 
 
 class Panel(NamedTuple):
-    """A package's rectangle. `across`: its arrows run to the right, not downwards. `arrow_x`:
-    where the arrow from the package above enters."""
+    """The rectangle of a top-level package.
+
+    With `across`, the panel's arrows run to the right instead of downwards. `arrow_x` is where the
+    arrow from the panel above enters.
+    """
 
     x: float
     y: float
@@ -94,7 +97,7 @@ WIDTH, MARGIN, GAP = 960, 16, 38
 BOX_WIDTH, BOX_HEIGHT, COLUMN, ROW = 148, 44, 186, 72
 PADDING, TITLE = 18, 40
 MOST_NAMES = 7
-"""Beside an arrow between packages."""
+"""The most package names to print next to an arrow between panels."""
 
 
 def _height(rows: float) -> float:
@@ -125,56 +128,54 @@ STYLE = """<style>
 </style>"""
 
 Imports = Mapping[str, set[str]]
-"""The rooms that each room imports."""
+"""The packages that each package imports."""
 
 
 def drawing() -> str:
-    """The picture as a file's text. Raises ValueError for a room that has no place, or is gone."""
+    """Return the picture as SVG. Raises ValueError if `BOXES` does not match the packages."""
     graph = grimp.build_graph("everstep", cache_dir=None)
     files = defaultdict(list)
     for module in sorted(graph.modules - {"everstep.__main__"}):
         if not (ROOT / "src" / module.replace(".", "/")).is_dir():
-            files[_room(module)].append(module)
-    if files.keys() != ROOMS.keys():
+            files[_box(module)].append(module)
+    if files.keys() != BOXES.keys():
         raise ValueError(
-            f"rooms without an entry in ROOMS: {sorted(files.keys() - ROOMS.keys())}; "
-            f"entries without a room: {sorted(ROOMS.keys() - files.keys())}"
+            f"packages without an entry in BOXES: {sorted(files.keys() - BOXES.keys())}; "
+            f"entries without a package: {sorted(BOXES.keys() - files.keys())}"
         )
-    imports: dict[str, set[str]] = {room: set() for room in files}
-    for room, modules in files.items():
+    imports: dict[str, set[str]] = {box: set() for box in files}
+    for box, modules in files.items():
         for module in modules:
-            imports[room] |= {*map(_room, graph.find_modules_directly_imported_by(module))}
-        imports[room] = (imports[room] & ROOMS.keys()) - {room}
-    return document("The rooms of everstep", WIDTH, HEIGHT, _body(files, imports))
+            imports[box] |= {*map(_box, graph.find_modules_directly_imported_by(module))}
+        imports[box] = (imports[box] & BOXES.keys()) - {box}
+    return document("The packages of everstep", WIDTH, HEIGHT, _body(files, imports))
 
 
 def _body(files: Mapping[str, Sequence[str]], imports: Imports) -> Iterator[str]:
     yield STYLE
-    yield text(MARGIN, 34, "The rooms of everstep", "title ink")
-    yield text(
-        MARGIN, 58, "An arrow is an import; those that follow from others are left out.", "dim"
-    )
+    yield text(MARGIN, 34, "The packages of everstep", "title ink")
+    yield text(MARGIN, 58, "An arrow is an import. Arrows implied by others are omitted.", "dim")
     yield from _legend()
     for package, panel in PANELS.items():
         yield rect(*panel[:4], 'rx="8" class="card"')
         yield text(panel.x + PADDING, panel.y + 26, package, "heading ink")
-    for room, modules in files.items():
+    for box, modules in files.items():
         marked = list(map(_is_pure, modules))
-        x, y = _corner(room)
+        x, y = _corner(box)
         kind = "pure" if all(marked) else "partly" if any(marked) else "shell"
         yield rect(x, y, BOX_WIDTH, BOX_HEIGHT, f'rx="6" class="{kind}"')
-        yield text(x + BOX_WIDTH / 2, y + 19, room.rpartition(".")[2], "ink middle heading")
-        yield text(x + BOX_WIDTH / 2, y + 35, ROOMS[room].caption, "dim middle small")
+        yield text(x + BOX_WIDTH / 2, y + 19, box.rpartition(".")[2], "ink middle heading")
+        yield text(x + BOX_WIDTH / 2, y + 35, BOXES[box].caption, "dim middle small")
     for package, panel in PANELS.items():
         inside = {
-            room: {other for other in imports[room] if _package(other) == package}
-            for room in imports
-            if _package(room) == package
+            box: {other for other in imports[box] if _top_level(other) == package}
+            for box in imports
+            if _top_level(box) == package
         }
         yield from _arrows(_without_implied(inside), panel.across)
     between: dict[str, set[str]] = {package: set() for package in PANELS}
-    for room, others in imports.items():
-        between[_package(room)] |= {*map(_package, others)} - {_package(room)}
+    for box, others in imports.items():
+        between[_top_level(box)] |= {*map(_top_level, others)} - {_top_level(box)}
     for package, others in _without_implied(between).items():
         for other in sorted(others):
             yield from _package_arrow(package, other, imports)
@@ -185,25 +186,25 @@ def _legend() -> Iterator[str]:
     for kind, y, words in (
         ("pure", 22, "pure: no torch, clock, threads or I/O"),
         ("partly", 42, "some of its files are pure"),
-        ("shell", 62, "performs: processes, sockets, tensors"),
+        ("shell", 62, "uses processes, sockets or tensors"),
     ):
         yield rect(x, y - 11, 22, 14, f'rx="3" class="{kind}"')
         yield text(x + 32, y, words, "dim")
 
 
-def _room(module: str) -> str:
-    """The folder that a module is in, one floor below its package; a package's own floor is one."""
+def _box(module: str) -> str:
+    """Return the package, at most two levels deep, that contains a module."""
     parts = module.removeprefix("everstep.").split(".")
     is_folder = len(parts) == 2 and (ROOT / parts[0] / parts[1]).is_dir()
     return ".".join(parts[:2]) if len(parts) > 2 or is_folder else parts[0]
 
 
-def _package(room: str) -> str:
-    return room.partition(".")[0]
+def _top_level(box: str) -> str:
+    return box.partition(".")[0]
 
 
 def _is_pure(module: str) -> bool:
-    """Whether the contract names the module or its room, and excuses no import of it."""
+    """Return whether the contract covers the module and excuses none of its imports."""
     contract = _pure_contract()
     excused = {each.partition(" -> ")[0] for each in contract["ignore_imports"]}
     patterns = contract["source_modules"]
@@ -222,45 +223,45 @@ def _is_within(module: str, pattern: str) -> bool:
 
 
 def _without_implied(imports: Imports) -> dict[str, set[str]]:
-    """The same without imports that lead where a longer way leads too. There are no circles."""
+    """Return the imports without those that a longer path implies. The graph has no cycles."""
 
-    def behind(room: str) -> set[str]:
-        return set().union(*({other} | behind(other) for other in imports[room]))
+    def reachable(box: str) -> set[str]:
+        return set().union(*({other} | reachable(other) for other in imports[box]))
 
     return {
-        room: {o for o in others if not any(o in behind(via) for via in others - {o})}
-        for room, others in imports.items()
+        box: {o for o in others if not any(o in reachable(via) for via in others - {o})}
+        for box, others in imports.items()
     }
 
 
-def _corner(room: str) -> tuple[float, float]:
-    panel, place = PANELS[_package(room)], ROOMS[room]
+def _corner(box: str) -> tuple[float, float]:
+    panel, place = PANELS[_top_level(box)], BOXES[box]
     return panel.x + PADDING + place.column * COLUMN, panel.y + TITLE + place.row * ROW
 
 
 def _arrows(imports: Imports, across: bool) -> Iterator[str]:
-    """Curves from side to side; those at one side of a box are spread over it."""
+    """Yield the arrows within a panel, spread over the sides of the boxes."""
     along = 1 if across else 0
 
-    def spread(room: str, others: Iterable[str], size: float) -> dict[str, float]:
-        """How far from the middle of the side of `room` the arrow to each other room is."""
+    def spread(box: str, others: Iterable[str], size: float) -> dict[str, float]:
+        """Return how far each arrow is from the middle of the side of `box`."""
         ordered = sorted(others, key=lambda other: (_corner(other)[along], other))
         step = min(26.0, size / (len(ordered) + 1))
         return {o: (i - (len(ordered) - 1) / 2) * step for i, o in enumerate(ordered)}
 
     size = BOX_HEIGHT if across else BOX_WIDTH
-    for room, others in imports.items():
-        leaving = spread(room, others, size)
+    for box, others in imports.items():
+        leaving = spread(box, others, size)
         for other in sorted(others):
             entering = spread(other, (r for r in imports if other in imports[r]), size)
-            (x0, y0), (x1, y1) = _corner(room), _corner(other)
+            (x0, y0), (x1, y1) = _corner(box), _corner(other)
             if across:
                 x0, y0 = x0 + BOX_WIDTH, y0 + BOX_HEIGHT / 2 + leaving[other]
-                y1 += BOX_HEIGHT / 2 + entering[room]
+                y1 += BOX_HEIGHT / 2 + entering[box]
                 bend = f"C{(x0 + x1) / 2:.1f} {y0:.1f} {(x0 + x1) / 2:.1f} {y1:.1f}"
             else:
                 x0, y0 = x0 + BOX_WIDTH / 2 + leaving[other], y0 + BOX_HEIGHT
-                x1 += BOX_WIDTH / 2 + entering[room]
+                x1 += BOX_WIDTH / 2 + entering[box]
                 bend = f"C{x0:.1f} {(y0 + y1) / 2:.1f} {x1:.1f} {(y0 + y1) / 2:.1f}"
             yield (
                 f'<path class="link" d="M{x0:.1f} {y0:.1f} {bend} {x1:.1f} {y1:.1f}" '
@@ -269,14 +270,14 @@ def _arrows(imports: Imports, across: bool) -> Iterator[str]:
 
 
 def _package_arrow(package: str, other: str, imports: Imports) -> Iterator[str]:
-    """An arrow from panel to panel, with the rooms that import and those that are imported."""
+    """Yield an arrow between panels, labelled with the importing and the imported packages."""
     crossing = [
-        (room, target)
-        for room, targets in imports.items()
+        (box, target)
+        for box, targets in imports.items()
         for target in targets
-        if (_package(room), _package(target)) == (package, other)
+        if (_top_level(box), _top_level(target)) == (package, other)
     ]
-    ends = [_names(rooms) for rooms in zip(*crossing, strict=True)]
+    ends = [_names(boxes) for boxes in zip(*crossing, strict=True)]
     x, y = PANELS[other].arrow_x, PANELS[other].y
     yield f'<path class="wide" d="M{x:.1f} {y - GAP:.1f} V{y - 7:.1f}"/>'
     yield f'<path class="head" d="M{x - 7:.1f} {y - 11:.1f} H{x + 7:.1f} L{x:.1f} {y - 1:.1f} Z"/>'
@@ -284,9 +285,9 @@ def _package_arrow(package: str, other: str, imports: Imports) -> Iterator[str]:
     yield text(x + 14, y - GAP / 2 + 11, f"\N{RIGHTWARDS ARROW} {ends[1]}", "dim small")
 
 
-def _names(rooms: Iterable[str]) -> str:
-    names = sorted({room.rpartition(".")[2] for room in rooms})
-    return ", ".join(names) if len(names) <= MOST_NAMES else f"{len(names)} rooms"
+def _names(boxes: Iterable[str]) -> str:
+    names = sorted({box.rpartition(".")[2] for box in boxes})
+    return ", ".join(names) if len(names) <= MOST_NAMES else f"{len(names)} packages"
 
 
 if __name__ == "__main__":

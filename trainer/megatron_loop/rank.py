@@ -1,7 +1,7 @@
-"""The process of one rank: it runs the user's script as torchrun would, for one generation.
+"""The process of one rank, which runs the user's script for one generation as torchrun would.
 
-It never exits by itself. When it is done, or cannot go on, it says so and waits to be killed by its
-worker: so its peers see no broken connection, and any exit is a failure.
+A rank never exits by itself. When it has finished or cannot continue, it reports that and waits for
+its worker to kill it. Its peers therefore see no broken connection, and any exit is a failure.
 """
 
 from __future__ import annotations
@@ -59,17 +59,17 @@ MOST_ERROR_CHARACTERS, MOST_FRAMES = 2000, 12
 
 
 def run_rank(connection: Connection, assignment: Assignment) -> NoReturn:
-    """Run the script. Raises only what ends the worker too: errors of the GPU or of memory."""
+    """Run the script. Only GPU and memory errors, which also end the worker, are raised."""
     link = AgentLink(connection)
     watch = Watch(assignment, link)
     activity = Activity.AWAITING_PLAN
     try:
         _prepare(assignment)
-        (_run_guest if assignment.guest else _run_whole)(assignment, link, watch)
+        (_run_guest if assignment.guest else _run_full_replica)(assignment, link, watch)
     except Paused:
         link.send(Quiesced(assignment.plan.generation, assignment.spec.member, None, False, 0.0))
     except Dismissed:
-        # If the whole replicas hang now, the health monitor must see that all ranks wait.
+        # If the full replicas hang now, the health monitor must see that all ranks wait.
         activity = Activity.AWAITING_STEP
     except BaseException as error:
         if is_device_error(error) or isinstance(error, InjectedFault):
@@ -97,18 +97,17 @@ def _prepare(assignment: Assignment) -> None:
     arguments.install()
     if assignment.config.megatron.bridge:
         bridge_library.install()
-    if assignment.snapshots.command is not None:
-        hyperparameters.follow_the_command()
+    hyperparameters.install(is_updated=assignment.snapshots.command is not None)
 
 
-def _run_whole(assignment: Assignment, link: AgentLink, watch: Watch) -> None:
+def _run_full_replica(assignment: Assignment, link: AgentLink, watch: Watch) -> None:
     spec, guests = assignment.spec, GuestCheck(assignment, link)
     store = worlds.join(assignment)
     if assignment.world_size != assignment.config.parallel.devices or assignment.plan.guests:
         replicas = worlds.share_the_batch(assignment)
         if assignment.plan.guests:
-            meeting = GuestRendezvous(worlds.store_of_megatron(assignment), assignment)
-            guests = GuestExchange(assignment, link, meeting, replicas)
+            rendezvous = GuestRendezvous(worlds.store_of_megatron(assignment), assignment)
+            guests = GuestExchange(assignment, link, rendezvous, replicas)
     # Megatron measures --exit-duration-in-mins by the wall clock.
     job_started = time.time() - (spec.clock.now() - spec.started_at)  # noqa: TID251
     steps = Steps(assignment, link, watch, job_started, guests)
@@ -127,29 +126,31 @@ def _run_whole(assignment: Assignment, link: AgentLink, watch: Watch) -> None:
         if not assignment.plan.guests:
             raise
         # The GPU is not to blame, and without the buffers for guests the job may fit.
-        raise GuestUnfit(f"beside guests, a whole replica raised {_told(error)}") from None
+        raise GuestUnfit(f"a full replica that serves guests raised {_describe(error)}") from None
     _exit_as_python_does()
     steps.script_ended()
 
 
 def _run_guest(assignment: Assignment, link: AgentLink, watch: Watch) -> None:
-    # The store of the guest's world lives as long as this name.
+    # The store of the guest's world lives as long as this variable.
     _store = worlds.join(assignment)
-    meeting = GuestRendezvous(worlds.store_of_megatron(assignment), assignment)
-    guest = GuestRank(assignment, link, watch, meeting, worlds.share_the_batch(assignment))
+    rendezvous = GuestRendezvous(worlds.store_of_megatron(assignment), assignment)
+    guest = GuestRank(assignment, link, watch, rendezvous, worlds.share_the_batch(assignment))
     watch.install()
     link.start(watch.receive)
     try:
         _run_script(assignment)
         raise RuntimeError("the script ended without training")
     except (Exception, SystemExit) as error:
-        # The whole replicas may well be able to do what this guest cannot.
+        # The full replicas may be able to do what this guest cannot.
         is_unfit = not guest.has_computed and not is_device_error(error)
         if is_lost_peer(error) or isinstance(error, InjectedFault):
             raise
         if is_unfit or isinstance(error, torch.OutOfMemoryError):
             traceback.print_exc()
-            raise GuestUnfit(f"a guest at TP{assignment.degree} raised {_told(error)}") from None
+            raise GuestUnfit(
+                f"a guest at TP{assignment.degree} raised {_describe(error)}"
+            ) from None
         raise
 
 
@@ -166,7 +167,7 @@ def _run_script(assignment: Assignment) -> None:
 
 
 def _exit_as_python_does() -> None:
-    """Let the GPU finish, and files and loggers be closed."""
+    """Wait for the GPU, and close files and loggers as the interpreter would at exit."""
     torch.cuda.synchronize()
     atexit._run_exitfuncs()
     gc.collect()
@@ -179,27 +180,27 @@ def _report_of(error: BaseException, assignment: Assignment, step: int) -> Worke
         return GuestsRefused(generation, member, str(error))
     if isinstance(error, CheckpointUnusable):
         assert assignment.plan.checkpoint is not None
-        return CheckpointRefused(generation, member, assignment.plan.checkpoint, _told(error))
+        return CheckpointRefused(generation, member, assignment.plan.checkpoint, _describe(error))
     if (
         isinstance(error, SnapshotLost)
         and assignment.snapshots.folder
         and assignment.snapshots.restore
     ):
-        # No agent has it, so none would report the damage.
+        # No agent holds this snapshot, so no agent would report the damage.
         on_disk = CheckpointId(
             assignment.snapshots.restore.step, assignment.snapshots.restore.generation
         )
-        return CheckpointRefused(generation, member, on_disk, _told(error), Tier.LOCAL)
+        return CheckpointRefused(generation, member, on_disk, _describe(error), Tier.LOCAL)
     frames = users_frames(error)
     if is_lost_peer(error):
-        return ConnectionLost(generation, member, _told(error))
+        return ConnectionLost(generation, member, _describe(error))
     lines = traceback.format_list(frames[-MOST_FRAMES:])
-    shown = "".join(["Traceback (most recent call last):\n", *lines, _told(error)])
+    shown = "".join(["Traceback (most recent call last):\n", *lines, _describe(error)])
     step = error.step if isinstance(error, WeightsNotFinite) else step
-    return ScriptRaised(generation, member, step, _told(error), shown)
+    return ScriptRaised(generation, member, step, _describe(error), shown)
 
 
-def _told(error: BaseException) -> str:
+def _describe(error: BaseException) -> str:
     text = "".join(traceback.format_exception_only(error)).strip()
     if len(text) > MOST_ERROR_CHARACTERS:
         # torch's errors of checkpoints quote whole tracebacks, which end with the reason.

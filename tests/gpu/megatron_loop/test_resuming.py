@@ -21,7 +21,8 @@ def test_a_job_with_dropout_gets_megatrons_loop_and_continues_from_its_save(tmp_
     assert longer.exit_code == 0 and "resumes after iteration 3" in longer.output, longer.output
     assert [line["step"] for line in longer.steps] == [0, 1, 2, 3, 4]
 
-    third = run_job(tmp_path, *FLAGS, LONGER, "--train-iters 6", options="")
+    third = run_job(tmp_path, *FLAGS, LONGER, "--train-iters 6 --lr 2e-5 --min-lr 2e-5", options="")
     assert third.run.exit_code == 0, third.run.output
+    assert third.run.steps[5]["learning_rate"] == 2e-5 < third.run.steps[4]["learning_rate"]
     assert [plan["resume_step"] for plan in third.entries("plan")] == [0, 3, 5]
     assert [line["step"] for line in third.run.steps] == [0, 1, 2, 3, 4, 5]

@@ -1,8 +1,9 @@
-"""Lets the command of an updated job decide its learning rate and the like, and not its state.
+"""Takes the learning rate and similar values from the command line instead of the loaded state.
 
-A snapshot or a checkpoint has these values too. Megatron refuses a schedule that differs from the
-loaded one. It matches the optimizer's parameter groups by their learning rates, so it cannot load
-a checkpoint with another --lr at all, and it silently takes the loaded betas.
+A snapshot or a checkpoint stores these values too. Megatron rejects a schedule that differs from
+the stored one, and silently keeps the stored betas. Megatron also matches optimizer parameter
+groups by their learning rates, so it cannot load a checkpoint with another --lr, even with
+--override-opt-param-scheduler.
 """
 
 from __future__ import annotations
@@ -16,34 +17,36 @@ PRIVATE = (
     "megatron.core.optimizer_param_scheduler:OptimizerParamScheduler.load_state_dict",
 )
 
-_OF_A_GROUP: Final = ("max_lr", "min_lr", "start_wd", "end_wd", "betas", "eps", "momentum")
+_SCHEDULE_KEYS: Final = ("max_lr", "min_lr", "start_wd", "end_wd")
+_OPTIMIZER_KEYS: Final = ("betas", "eps", "momentum")
 
 
-def follow_the_command() -> None:
-    """Act as --override-opt-param-scheduler does, in any version, and for Adam's betas too."""
-    from megatron.core.optimizer import distrib_optimizer, optimizer
+def install(*, is_updated: bool) -> None:
+    """Make --override-opt-param-scheduler apply a new learning rate and weight decay.
+
+    A job that `everstep update` has changed behaves as if it had that flag, and also takes Adam's
+    betas and epsilon from its command.
+    """
     from megatron.core.optimizer_param_scheduler import OptimizerParamScheduler
 
-    # Groups that differ only in these values may be confused, as `load` replaces them anyway. The
-    # other keys keep their places, which Megatron has noted.
-    keys = optimizer.param_group_identifier_keys
-    keys = tuple(f"no {key}" if key in _OF_A_GROUP else key for key in keys)
-    for module in optimizer, distrib_optimizer:
-        vars(module)["param_group_identifier_keys"] = keys
+    keys = _SCHEDULE_KEYS + (_OPTIMIZER_KEYS if is_updated else ())
     commanded: dict[int, list[dict[str, Any]]] = {}
 
     def build(call: Call) -> None:
         call()
         scheduler = call.arguments["self"]
-        if not scheduler.use_checkpoint_opt_param_scheduler:
+        if is_updated and not scheduler.use_checkpoint_opt_param_scheduler:
             scheduler.override_opt_param_scheduler = True
+        if is_updated or scheduler.override_opt_param_scheduler:
+            _match_groups_without(keys)
+        if scheduler.override_opt_param_scheduler:
             commanded[id(scheduler)] = [
-                {key: group[key] for key in _OF_A_GROUP if key in group}
+                {key: group[key] for key in keys if key in group}
                 for group in scheduler.optimizer.param_groups
             ]
 
     def load(call: Call) -> None:
-        # The optimizer is loaded before its scheduler.
+        # Megatron loads the optimizer before its scheduler.
         scheduler = call.arguments["self"]
         groups = scheduler.optimizer.param_groups
         for group, values in zip(groups, commanded.get(id(scheduler), ()), strict=False):
@@ -52,3 +55,17 @@ def follow_the_command() -> None:
 
     around(OptimizerParamScheduler, "__init__", build)
     around(OptimizerParamScheduler, "load_state_dict", load)
+
+
+def _match_groups_without(ignored: tuple[str, ...]) -> None:
+    """Make Megatron ignore these keys when it matches stored parameter groups to its own.
+
+    Groups that differ only in these keys may be confused, which is harmless because their values
+    are replaced. The other keys keep their positions, on which Megatron relies.
+    """
+    from megatron.core.optimizer import distrib_optimizer, optimizer
+
+    keys = optimizer.param_group_identifier_keys
+    keys = tuple(f"no {key}" if key in ignored else key for key in keys)
+    for module in optimizer, distrib_optimizer:
+        vars(module)["param_group_identifier_keys"] = keys
