@@ -1,11 +1,12 @@
-"""The folders of checkpoints under a location, which is a path or any URL that fsspec knows.
+"""Checkpoint directories under a location, which is a path or any URL that fsspec supports.
 
-A file appears under its name when it is whole and on the disk, and the manifest is written last. So
-a folder with a valid manifest is a checkpoint, whatever was interrupted when, and every other one
-is a leftover. Locations other than ``file`` and ``memory`` are as durable as their own writes.
+A file gets its final name only when it is complete and on disk, and the manifest is written last.
+So a directory with a valid manifest is a complete checkpoint, however the save was interrupted, and
+any other directory is a leftover. Locations other than ``file`` and ``memory`` are as durable as
+their own writes.
 
-To rename a finished folder is not atomic on object storage, and a file ``latest`` may name what is
-not complete yet, or is gone.
+The usual alternatives are not used: renaming a finished directory is not atomic on object storage,
+and a ``latest`` file may name a checkpoint that is incomplete or deleted.
 """
 
 from __future__ import annotations
@@ -40,11 +41,11 @@ from everstep.elastic.checkpoint.manifest import (
 )
 
 Opener = Callable[[str], BinaryIO]
-"""Opens the file with a path, or URL, to read it. Raises OSError."""
+"""A function that opens a path or URL for reading, and raises OSError if it cannot."""
 
 
 def open_file(path: str) -> BinaryIO:
-    """A file, to read it. Raises OSError."""
+    """Open a path or URL for reading. Raises OSError."""
     files, name = open_location(path)
     # Reading ahead, which is the default for remote files, would fetch more than is asked for.
     return cast("BinaryIO", files.open(name, "rb", cache_type="none"))
@@ -52,7 +53,7 @@ def open_file(path: str) -> BinaryIO:
 
 @dataclass(frozen=True)
 class Checkpoint:
-    """A folder under a location, with its manifest. `opener` opens its files."""
+    """A checkpoint directory under a location, with its manifest. `opener` opens its files."""
 
     location: str
     manifest: Manifest
@@ -60,57 +61,60 @@ class Checkpoint:
 
     @property
     def folder(self) -> str:
-        """Path or URL of the folder."""
+        """The path or URL of the checkpoint's directory."""
         return join(self.location, self.manifest.id.folder)
 
     @cached_property
     def checksums(self) -> dict[str, str]:
-        """Those of the files that the manifest names."""
+        """The checksums of the files that the manifest lists, by file name."""
         return {file.name: file.checksum for file in self.manifest.files}
 
 
 def list_checkpoints(location: str) -> tuple[Checkpoint, ...]:
-    """The checkpoints under a location, newest first; () if it does not exist.
+    """Return the complete checkpoints under a location, newest first.
 
-    Reads manifests, and no other file. Raises OSError if the location cannot be read, and
-    NewerFormat if one of them is of a newer version, as nobody can tell whether it is the newest.
+    Only manifests are read, and a location that does not exist has no checkpoints. Raises OSError
+    if the location cannot be read. Raises NewerFormat if a newer version of everstep wrote one of
+    the checkpoints, because that checkpoint might be the newest.
     """
     found: list[Checkpoint] = []
-    for each in folders(location):
+    for checkpoint in folders(location):
         with suppress(FileNotFoundError, DamagedCheckpoint):
-            found.append(Checkpoint(location, read_manifest(join(location, each.folder))))
+            found.append(Checkpoint(location, read_manifest(join(location, checkpoint.folder))))
     return tuple(found)
 
 
 def leftovers(location: str) -> tuple[CheckpointId, ...]:
-    """Folders under a location that are no checkpoints: saves that were given up, or are under
-    way. Raises OSError if the location cannot be read."""
+    """Return the abandoned and unfinished saves under a location.
+
+    Raises OSError if the location cannot be read.
+    """
     found: list[CheckpointId] = []
-    for each in folders(location):
+    for checkpoint in folders(location):
         try:
-            read_manifest(join(location, each.folder))
+            read_manifest(join(location, checkpoint.folder))
         except (FileNotFoundError, DamagedCheckpoint):
-            found.append(each)
+            found.append(checkpoint)
         except NewerFormat:
             pass
     return tuple(found)
 
 
 def folders(location: str) -> list[CheckpointId]:
-    """All folders under a location with the name of a checkpoint, newest first."""
+    """Return the IDs of all checkpoint directories, complete or not, newest first."""
     files, root = open_location(location)
     try:
         names = [path.rstrip("/").rpartition("/")[2] for path in files.ls(root, detail=False)]
     except FileNotFoundError:
         return []
-    return newest_first(each for name in names if (each := checkpoint_id(name)))
+    return newest_first(checkpoint for name in names if (checkpoint := checkpoint_id(name)))
 
 
 def read_manifest(folder: str, opener: Opener = open_file) -> Manifest:
-    """The manifest in a folder, whose files `opener` opens.
+    """Read the manifest of a checkpoint directory.
 
-    Raises FileNotFoundError if there is none, DamagedCheckpoint or NewerFormat if it cannot be
-    used, and OSError if it cannot be read.
+    Raises FileNotFoundError if there is no manifest, DamagedCheckpoint or NewerFormat if it cannot
+    be used, and OSError if it cannot be read.
     """
     path = join(folder, MANIFEST)
     try:
@@ -118,14 +122,16 @@ def read_manifest(folder: str, opener: Opener = open_file) -> Manifest:
     except (DamagedCheckpoint, NewerFormat) as error:
         raise type(error)(f"{path}: {error}") from None
     if (name := folder.rstrip("/").rpartition("/")[2]) != manifest.id.folder:
-        raise DamagedCheckpoint(f"{path}: it is that of {manifest.id.folder}, not of {name}")
+        raise DamagedCheckpoint(
+            f"{path}: the manifest belongs to {manifest.id.folder}, not to {name}"
+        )
     return manifest
 
 
 def damage_to_manifest(folder: str) -> str | None:
-    """Why the manifest in a folder cannot be used; None if it can, or there is none.
+    """Describe the damage to a directory's manifest, or return None if it is intact or absent.
 
-    Raises OSError, and NewerFormat.
+    Raises OSError and NewerFormat.
     """
     try:
         read_manifest(folder)
@@ -137,16 +143,16 @@ def damage_to_manifest(folder: str) -> str | None:
 
 
 class WrittenShard(NamedTuple):
-    """What the index of a share says, and the records of the share's two files."""
+    """The index of a checkpoint shard, and the records of its data file and its index file."""
 
     contents: ShardIndex
     files: tuple[FileRecord, FileRecord]
 
 
 def written_share(folder: str, share: str) -> WrittenShard:
-    """What is known of a share in a folder from its index alone.
+    """Read the index of a checkpoint shard, without reading the shard's data.
 
-    Raises DamagedCheckpoint if a file is missing, or not of its size, and OSError.
+    Raises DamagedCheckpoint if a file is missing or has the wrong size, and OSError.
     """
     name = index_file(share)
     try:
@@ -154,26 +160,26 @@ def written_share(folder: str, share: str) -> WrittenShard:
         index = decode(data, ShardIndex)
         size = file_size(join(folder, share))
     except FileNotFoundError as error:
-        raise DamagedCheckpoint(f"{folder}: the share {share} is missing: {error}") from None
+        raise DamagedCheckpoint(f"{folder}: the shard {share} is missing: {error}") from None
     except DamagedCheckpoint as error:
         raise DamagedCheckpoint(f"{join(folder, name)}: {error}") from None
     if size != index.file.size:
         raise DamagedCheckpoint(
-            f"{join(folder, share)} has {size} bytes, and had {index.file.size}"
+            f"{join(folder, share)} has {size} bytes instead of {index.file.size}"
         )
     return WrittenShard(index, (index.file, file_record(name, data)))
 
 
 def written_at(folder: str) -> datetime:
-    """When the manifest in a folder was written, in UTC. Raises OSError."""
+    """Return the time, in UTC, at which a directory's manifest was written. Raises OSError."""
     files, path = open_location(join(folder, MANIFEST))
     return cast("datetime", files.modified(path))
 
 
 def remove(location: str, checkpoint: CheckpointId) -> None:
-    """Remove a checkpoint, or what is left of a save. Raises OSError.
+    """Remove a checkpoint or an unfinished save. Raises OSError.
 
-    The manifest goes first, so what an interruption leaves is no checkpoint.
+    The manifest is removed first, so that an interrupted removal never looks like a checkpoint.
     """
     files, folder = open_location(join(location, checkpoint.folder))
     with suppress(FileNotFoundError):
@@ -185,7 +191,7 @@ def remove(location: str, checkpoint: CheckpointId) -> None:
 
 
 def try_to_write(location: str) -> None:
-    """Write a small file under a location, and remove it. Raises what the file system does."""
+    """Write and remove a small file under a location. Raises the file system's own errors."""
     path = join(location, f"{uuid4().hex}.trial")
     with new_file(path) as file:
         file.write(b"\n")
@@ -194,28 +200,28 @@ def try_to_write(location: str) -> None:
 
 
 def join(folder: str, name: str) -> str:
-    """Path or URL of `name` in `folder`."""
+    """Return the path or URL of `name` in `folder`."""
     return f"{folder.rstrip('/')}/{name}"
 
 
 def read_file(path: str, opener: Opener = open_file) -> bytes:
-    """All bytes of a small file. Raises OSError."""
+    """Return all bytes of a small file. Raises OSError."""
     with opener(path) as file:
         return file.read()
 
 
 def file_size(path: str) -> int:
-    """Bytes of a file. Raises OSError."""
+    """Return the size of a file in bytes. Raises OSError."""
     files, name = open_location(path)
     return int(files.size(name))
 
 
 @contextmanager
 def new_file(path: str) -> Iterator[BinaryIO]:
-    """A file to write, that gets its name when the context ends, and is on the disk then.
+    """Write a file atomically: it gets its name, and is on disk, when the block ends.
 
-    Makes the folder if need be. If anything is raised, the file does not appear, and what it would
-    have replaced stays. Raises OSError.
+    The directory is created if necessary. If the block raises, the file does not appear and an
+    existing file of that name is kept. Raises OSError.
     """
     files, name = open_location(path)
     local = isinstance(files, LocalFileSystem)
@@ -241,14 +247,14 @@ def new_file(path: str) -> Iterator[BinaryIO]:
 
 
 def open_location(location: str) -> tuple[AbstractFileSystem, str]:
-    """The file system of a path or URL, and the path in it."""
+    """Return the file system of a path or URL, and the path within that file system."""
     files, path = url_to_fs(location)
     files.invalidate_cache()
     return files, path.rstrip("/")
 
 
 def _make_folder(folder: Path) -> None:
-    """Make a folder, and those above it, such that they survive the loss of power."""
+    """Create a directory and its parents so that they survive a power loss."""
     if not folder.is_dir():
         _make_folder(folder.parent)
         folder.mkdir(exist_ok=True)

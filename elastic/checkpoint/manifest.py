@@ -1,14 +1,14 @@
-"""The records of a checkpoint: what it holds, in which bytes of which files, with checksums.
+"""The manifest and indexes of a checkpoint: which bytes of which files hold each tensor.
 
-A checkpoint is a folder of files. Each slot writes one, its *share*
-(`ntp.layout.checkpoint_shards`), and beside it a `ShardIndex` that says where each region lies in
-it. When all shares are there, the `Manifest` is written, and only then is the folder a checkpoint.
+A checkpoint is a directory. Each slot writes one data file, its checkpoint shard
+(`ntp.layout.checkpoint_shards`), and a `ShardIndex` that locates each chunk in that file. The
+`Manifest` is written once all shards exist, and only then is the directory a checkpoint.
 
-Index and manifest are JSON whose first key, ``checksum``, is that of all bytes behind it; the
-manifest has checksums of all other files. So each byte of a checkpoint is covered, and a file that
-was cut, or of which one bit has changed, is never taken for a whole one.
+Indexes and the manifest are JSON objects whose first key, ``checksum``, covers the bytes after it.
+The manifest also has the checksums of all other files. So every byte of a checkpoint is covered,
+and a truncated file or a single flipped bit is detected.
 
-Checksums are XXH3 with 64 bits, as 16 hexadecimal digits; ``xxhsum -H3 FILE`` prints the same.
+Checksums are 64-bit XXH3 in 16 hexadecimal digits, as ``xxhsum -H3 FILE`` prints them.
 """
 
 from __future__ import annotations
@@ -31,25 +31,26 @@ from everstep.ntp.layout.ranges import Range
 from everstep.ntp.layout.stages import copied_names, stage_chunks, stage_specs
 
 FORMAT = 5
-"""The newest version of the format that this code reads. Its tensors may be `frozen`. A checkpoint
-has the oldest format that suffices, so that earlier versions read it."""
+"""The newest checkpoint format that this code reads, which adds `frozen` tensors. A checkpoint is
+written in the oldest format that can hold it, so that earlier versions can read it."""
 OVERFLOWS_FORMAT = 4
-"""The `loss_scale` may also count the steps that overflowed."""
+"""The format in which `loss_scale` may also count the steps that overflowed."""
 GENERAL_FORMAT = 3
-"""Axes may have any name, tensors may be blocks or buffers, a region may be any box of its tensor,
-and there may be a `next_sample`."""
+"""The format that allows axes of any name, tensors that are blocks or buffers, chunks that are any
+box of their tensor, and `next_sample`."""
 PLAIN_FORMAT = 2
-"""Plain GPTs in regions of whole atoms. Format 1 differs only in its digest of the weights."""
+"""The format for plain GPTs in chunks of whole atoms. Format 1 differs only in its digest of the
+weights."""
 
 MANIFEST = "manifest.json"
 TORCH_METADATA = ".metadata"
-"""What torch's own reader begins with."""
+"""The file that `torch.distributed.checkpoint` reads first."""
 
 _FOLDER = re.compile(r"step-(\d{9,})-g(\d+)")
 
 
 class DamagedCheckpoint(ValueError):
-    """A file of a checkpoint is missing, or is not what was written."""
+    """A checkpoint file is missing, or differs from what was written."""
 
 
 class NewerFormat(ValueError):
@@ -57,20 +58,19 @@ class NewerFormat(ValueError):
 
 
 class StateKind(StrEnum):
-    """What is saved of each parameter, in the order of `ShardState.persistent`."""
+    """The kinds of state saved for each parameter, in the order of `ShardState.persistent`."""
 
     MASTER = "master"
     FIRST_MOMENT = "first_moment"
     SECOND_MOMENT = "second_moment"
 
     def of(self, name: str) -> str:
-        """Name in a checkpoint of this kind of state of the parameter `name`."""
+        """Return the checkpoint key of this kind of state for the parameter `name`."""
         return f"{self}.{name}"
 
 
 class Tier(StrEnum):
-    """Where a checkpoint is: on the disks of the nodes that wrote it, or at the location that all
-    of them reach."""
+    """The storage of a checkpoint: the nodes' local disks, or the location that all nodes share."""
 
     LOCAL = "local"
     SHARED = "shared"
@@ -84,60 +84,67 @@ class CheckpointId(NamedTuple):
 
     @property
     def folder(self) -> str:
-        """Name of the checkpoint's folder under its location."""
+        """The name of the checkpoint's directory under its location."""
         return f"step-{self.step:09}-g{self.generation}"
 
     def precedes(self, other: CheckpointId) -> bool:
-        """Whether it is older, in the order of `newest_first`."""
+        """Return whether this checkpoint is older than `other`, in the order of `newest_first`."""
         return (self.generation, self.step) < (other.generation, other.step)
 
 
 INITIAL = CheckpointId(-1, 0)
-"""The state before the first step. It has no folder, as it follows from the seed."""
+"""The state before the first step. It has no directory, because the seed determines it."""
 
 
 def checkpoint_id(folder: str) -> CheckpointId | None:
-    """What a folder's name says; None if it is not the name of a checkpoint."""
+    """Parse a directory name, or return None if it is not the name of a checkpoint."""
     match = _FOLDER.fullmatch(folder)
     found = match and CheckpointId(int(match[1]), int(match[2]))
     return found if found and found.folder == folder else None
 
 
 def share_file(stage: int, writer: SlotRef) -> str:
-    """Name of the file with the share of a slot in `stage`."""
+    """Return the file name of the checkpoint shard that a slot of a pipeline stage writes."""
     return f"s{stage}-r{writer.replica}-t{writer.slot}.distcp"
 
 
 def index_file(share: str) -> str:
-    """Name, or path, of the index beside a share's file."""
+    """Return the name or path of a checkpoint shard's index file."""
     return share.removesuffix(".distcp") + ".json"
 
 
 def newest_first(ids: Iterable[CheckpointId]) -> list[CheckpointId]:
-    """In the order in which a job should go back to them.
+    """Sort checkpoints in the order in which a job should try to resume from them.
 
-    The generation counts first: it only grows, and a later one may have gone on from an older step.
-    What was saved beyond that step before belongs to a history that was given up.
+    The generation is compared first, because it only grows. A later generation may have resumed
+    from an older step, and checkpoints saved beyond that step belong to an abandoned history.
     """
-    return sorted(ids, key=lambda each: (each.generation, each.step), reverse=True)
+    return sorted(
+        ids, key=lambda checkpoint: (checkpoint.generation, checkpoint.step), reverse=True
+    )
 
 
 def surplus(
     ids: Iterable[CheckpointId], keep: int, keep_every: int | None = None
 ) -> tuple[CheckpointId, ...]:
-    """Which checkpoints may go: all but the `keep` newest, and but the first after each
-    `keep_every` committed steps, where that is given."""
+    """Return the checkpoints that may be deleted.
+
+    The `keep` newest checkpoints are kept. With `keep_every`, so is the first checkpoint after each
+    multiple of that many committed steps.
+    """
     newest = newest_first(ids)
     milestones: dict[int, CheckpointId] = {}
     if keep_every is not None:
-        for each in sorted(newest):
-            milestones.setdefault((each.step + 1) // keep_every, each)
+        for checkpoint in sorted(newest):
+            milestones.setdefault((checkpoint.step + 1) // keep_every, checkpoint)
         milestones.pop(0, None)
-    return tuple(each for each in newest[keep:] if each not in milestones.values())
+    return tuple(
+        checkpoint for checkpoint in newest[keep:] if checkpoint not in milestones.values()
+    )
 
 
 class FileRecord(msgspec.Struct, frozen=True):
-    """A file as it was written: its name in the folder, its size in bytes, and its checksum."""
+    """The name, size in bytes and checksum of a checkpoint file as it was written."""
 
     name: str
     size: int
@@ -145,15 +152,15 @@ class FileRecord(msgspec.Struct, frozen=True):
 
 
 def file_record(name: str, data: bytes) -> FileRecord:
-    """The record of a file with these bytes."""
+    """Return the record of a file that contains `data`."""
     return FileRecord(name, len(data), xxh3_64_hexdigest(data))
 
 
 class ChunkRecord(msgspec.Struct, frozen=True, array_like=True):
-    """A part of a tensor, and the bytes of a file that hold it, saved with torch.save.
+    """A chunk of a tensor, and the bytes of a file that hold it in torch.save's format.
 
-    ``offsets`` and ``sizes`` are those of the part in the global tensor, by dimension; ``begin``
-    and ``length`` those of its bytes in the file.
+    ``offsets`` and ``sizes`` locate the chunk in each dimension of the global tensor. ``begin`` and
+    ``length`` locate its bytes in the file.
     """
 
     tensor: str
@@ -170,33 +177,38 @@ class ChunkRecord(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ShardIndex(msgspec.Struct, frozen=True):
-    """The file with a share, and its regions, which fill the file in this order."""
+    """The data file of a checkpoint shard, and the chunks that fill it, in file order."""
 
     file: FileRecord
     chunks: tuple[ChunkRecord, ...] = msgspec.field(name="regions")
 
 
 class TensorRecord(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A parameter of the model: its shape with the atom dimension split out, and the pipeline
-    stage whose slots save it. ``axis`` is None, and ``atom_dim`` -1, for a replicated one. A
-    ``frozen`` one is saved without moments; the field is not written for others."""
+    """A model parameter, as the manifest lists it."""
 
     name: str
     shape: tuple[int, ...]
+    """The global shape, with the atom dimension split out."""
     axis: Axis | None
+    """The axis along which the parameter is sharded, or None if it is replicated."""
     atom_dim: int
+    """The dimension that counts atoms, or -1 if the parameter is replicated."""
     stage: int
+    """The pipeline stage whose slots save the parameter."""
     frozen: bool = False
+    """Whether the parameter is frozen, and so has no Adam moments. Written only if true."""
 
     @property
     def kinds(self) -> tuple[StateKind, ...]:
-        """What is saved of it."""
+        """The kinds of state that are saved for this parameter."""
         return (StateKind.MASTER,) if self.frozen else tuple(StateKind)
 
 
 class PendingRerunRecord(msgspec.Struct, frozen=True, array_like=True):
-    """A job ended because the result of `step` is not believed, for that `kind` of reason
-    (`elastic.protocol.anomalies`), and no others could repeat what these `devices` computed."""
+    """A suspect step that ended a job, because no other GPUs could rerun it.
+
+    `kind` is the anomaly (`elastic.protocol.anomalies`), and `devices` computed the suspect result.
+    """
 
     step: int
     kind: str
@@ -204,52 +216,53 @@ class PendingRerunRecord(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
-    """What makes a folder a checkpoint.
-
-    ``settings`` are those that change the mathematics, with their values. ``chunks`` counts those
-    of each pipeline stage. ``versions`` are those of torch and megatron-core. ``weights_digest`` is
-    that of the step, where it is known. ``loss_scale`` is the trainer's, if it has one.
-    ``left_out`` are the data steps that no step takes, and ``unsettled`` is what the next run of
-    the job has to find out. ``files`` are all others in the folder; on the disk of a node, they
-    have only what this node wrote (`elastic.checkpoint.node_local`). ``next_sample`` is the number
-    of the first sample behind the step, if steps have left some to later ones.
-    """
+    """The description of a checkpoint, whose presence marks the directory as complete."""
 
     format: int = PLAIN_FORMAT
     job: str
     step: int
     generation: int
     settings: dict[str, Any]
+    """The settings that determine the training result, with their values."""
     settings_digest: str
     layout: ParallelLayout
     stages: int
     chunks: int
+    """The number of model chunks (virtual stages) in each pipeline stage."""
     tensors: tuple[TensorRecord, ...]
     weights_digest: str | None = None
+    """The digest of the weights after `step`, if it is known."""
     loss_scale: tuple[int | float, ...] | None = None
+    """The state of the loss scaler, if the job has one."""
     left_out: tuple[Range, ...] = ()
+    """The data steps that training skips."""
     unsettled: PendingRerunRecord | None = None
+    """The suspect step that the job must rerun when it resumes."""
     versions: dict[str, str] = {}
+    """The versions of torch and megatron-core."""
     files: tuple[FileRecord, ...] = ()
+    """All other files in the directory. On a node's local disk, these are only the files that this
+    node wrote (`elastic.checkpoint.node_local`)."""
     next_sample: int | msgspec.UnsetType = msgspec.UNSET
+    """The index of the first sample after `step`, if steps have deferred samples."""
 
     @property
     def id(self) -> CheckpointId:
-        """Step and generation."""
+        """The step and generation of the checkpoint."""
         return CheckpointId(self.step, self.generation)
 
     @property
     def position(self) -> int | None:
-        """`next_sample`, or None. It is not written at all then, as format 2 has no such field."""
+        """`next_sample`, or None if it is unset. Format 2 has no such field, so None is omitted."""
         return None if self.next_sample is msgspec.UNSET else self.next_sample
 
     @property
     def size(self) -> int:
-        """Bytes of all files that it names."""
+        """The total size of the listed files, in bytes."""
         return sum(file.size for file in self.files)
 
     def shares(self, stages: Iterable[int] | None = None) -> tuple[str, ...]:
-        """Names of the files with the shares of `stages`; of all, for None."""
+        """Return the file names of the checkpoint shards of `stages`, by default of all stages."""
         return tuple(
             share_file(stage, slot)
             for stage in (range(self.stages) if stages is None else sorted(stages))
@@ -258,7 +271,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def present_shares(self) -> tuple[str, ...]:
-        """Names of the shares that are among its files, in order."""
+        """The names of the checkpoint shards that are among `files`, in order."""
         names = {file.name for file in self.files}
         return tuple(share for share in self.shares() if share in names)
 
@@ -266,7 +279,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
 def saved_tensors(
     model: ModelMetadata, stages: int, chunks: int, sequence_parallel: bool
 ) -> tuple[TensorRecord, ...]:
-    """The parameters of a model, each with the stage that saves it: for a tied one, the first."""
+    """List a model's parameters with the stage that saves each. The first saves a tied one."""
     return tuple(
         TensorRecord(spec.name, spec.shape, spec.axis, spec.atom_dim, stage, spec.is_frozen)
         for stage in range(stages)
@@ -277,8 +290,11 @@ def saved_tensors(
 
 
 def differences(saved: Sequence[TensorRecord], wanted: Sequence[TensorRecord]) -> tuple[str, ...]:
-    """How the parameters of a checkpoint differ from those of a model, one line each; () if the
-    model can be restored from it, whatever the stages of either."""
+    """Describe how the parameters of a checkpoint differ from a model's, one line for each.
+
+    The result is empty if the model can be restored from the checkpoint. Pipeline stages may
+    differ.
+    """
     ours = {record.name: record.shape for record in saved}
     theirs = {record.name: record.shape for record in wanted}
     trained = {record.name for record in wanted if not record.frozen}
@@ -295,8 +311,7 @@ def differences(saved: Sequence[TensorRecord], wanted: Sequence[TensorRecord]) -
 
 
 def uncovered(tensors: Sequence[TensorRecord], chunks: Iterable[ChunkRecord]) -> tuple[str, ...]:
-    """What is wrong with the regions of a checkpoint, one line for each tensor that they do not
-    cover exactly once; () if nothing is."""
+    """Describe each tensor that the chunks of a checkpoint do not cover exactly once."""
     found: dict[str, list[ChunkRecord]] = defaultdict(list)
     for chunk in chunks:
         found[chunk.tensor].append(chunk)
@@ -307,17 +322,17 @@ def uncovered(tensors: Sequence[TensorRecord], chunks: Iterable[ChunkRecord]) ->
             if not _cover_once(parts, tensor.shape):
                 parts.sort(key=lambda part: part.offsets)
                 problems.append(
-                    f"{name} has shape {tensor.shape}, and its regions are "
+                    f"{name} has shape {tensor.shape}, but its chunks are "
                     f"{', '.join(map(str, parts)) or 'none'}"
                 )
-    return (*problems, *(f"{name} is no tensor of the model" for name in found))
+    return (*problems, *(f"{name} is not a tensor of the model" for name in found))
 
 
 def _cover_once(chunks: Iterable[ChunkRecord], shape: tuple[int, ...]) -> bool:
-    """Whether each element of a tensor is in exactly one of the regions.
+    """Return whether each element of a tensor is in exactly one of the chunks.
 
-    By inclusion and exclusion, a box is a signed sum of the orthants that begin at its corners.
-    The regions add up to the tensor if all corners cancel except the origin.
+    By inclusion and exclusion, a box is a signed sum of the orthants that begin at its corners. The
+    chunks add up to the tensor if all corners cancel except the origin.
     """
     corners: defaultdict[tuple[int, ...], int] = defaultdict(int)
     for chunk in chunks:
@@ -336,29 +351,30 @@ Record = TypeVar("Record", Manifest, ShardIndex)
 
 
 def encode(record: Manifest | ShardIndex) -> bytes:
-    """The bytes of a record's file."""
+    """Encode a manifest or an index as the bytes of its file."""
     return _with_checksum(msgspec.json.encode(record))
 
 
 def decode(data: bytes, kind: type[Record]) -> Record:
-    """The record that `encode` made `data` of.
+    """Decode the bytes that `encode` produced.
 
-    Raises DamagedCheckpoint if a single bit has changed, and NewerFormat for a manifest that a
+    Raises DamagedCheckpoint if even one bit has changed, and NewerFormat for a manifest that a
     newer version wrote.
     """
     content = b"{" + data[len(_with_checksum(b"{")) :]
     if _with_checksum(content) != data:
-        raise DamagedCheckpoint(
-            f"its {len(data)} bytes do not match the checksum that they begin with"
-        )
+        raise DamagedCheckpoint(f"the file's {len(data)} bytes do not match its checksum")
     if kind is Manifest:
         written = _FORMATS.decode(content).format
         if written > FORMAT:
-            raise NewerFormat(f"it has format {written}, and this version reads up to {FORMAT}")
+            raise NewerFormat(
+                f"the checkpoint has format {written}, but this version of everstep reads only "
+                f"formats up to {FORMAT}"
+            )
     try:
         record: Record = _DECODERS[kind].decode(content)
     except msgspec.ValidationError as error:
-        raise DamagedCheckpoint(f"it is no {kind.__name__}: {error}") from None
+        raise DamagedCheckpoint(f"the file is not a valid {kind.__name__}: {error}") from None
     if isinstance(record, Manifest) and record.format < PLAIN_FORMAT:
         return replace(record, weights_digest=None)
     return record
@@ -368,7 +384,8 @@ class _Format(msgspec.Struct):
     format: int
 
 
-# Made here, as msgspec crashes where two threads are the first to decode the same type.
+# Created at import, because msgspec crashes if two threads race to decode a type for the first
+# time.
 _FORMATS = msgspec.json.Decoder(_Format)
 _DECODERS: Mapping[type, msgspec.json.Decoder[Any]] = {
     kind: msgspec.json.Decoder(kind) for kind in (Manifest, ShardIndex)
@@ -376,5 +393,5 @@ _DECODERS: Mapping[type, msgspec.json.Decoder[Any]] = {
 
 
 def _with_checksum(content: bytes) -> bytes:
-    """A JSON object with the checksum of its bytes as its first key."""
+    """Insert the checksum of a JSON object's bytes as its first key."""
     return b'{"checksum":"%s",%s' % (xxh3_64_hexdigest(content).encode(), content[1:])

@@ -1,7 +1,8 @@
-"""Which checkpoint Megatron would load from a folder, found without torch.
+"""Finds the checkpoint that Megatron would load from a directory, without importing torch.
 
-Megatron names its newest complete checkpoint in a text file. From 0.21 on it first writes the same
-into a file of torch's, and trusts that one where it exists. Megatron Bridge writes only that one.
+Megatron names its newest complete checkpoint in a text file, the tracker. From version 0.21 on, it
+first writes the iteration into a torch file too, and prefers that file if it exists. Megatron
+Bridge writes only the torch file.
 """
 
 from __future__ import annotations
@@ -16,9 +17,9 @@ TRAIN_STATE: Final = "latest_train_state.pt"
 
 
 def latest_iteration(folder: str | Path) -> int | None:
-    """The iteration of that checkpoint: 0 for a release, and None if there is none.
+    """Return the iteration that Megatron would load: 0 for a release, None without a checkpoint.
 
-    Raises OSError, also if the files are damaged.
+    Raises OSError if the files are unreadable or damaged.
     """
     text = None
     with suppress(FileNotFoundError, NotADirectoryError):
@@ -29,15 +30,17 @@ def latest_iteration(folder: str | Path) -> int | None:
         return iteration
     if text is not None and not text.isdecimal():
         raise OSError(
-            f"{folder}/{TRACKER} has {text[:40]!r}; write the iteration of the newest complete "
-            "checkpoint into it"
+            f"{folder}/{TRACKER} contains {text[:40]!r}, which is not an iteration. Write the "
+            "iteration of the newest complete checkpoint into that file."
         )
     return None if text is None else int(text)
 
 
 def _step_in(train_state: Path) -> int | None:
-    """The file is a ZIP archive with an entry for each tensor, and `step` is the first of these.
-    None if it is missing, or was cut short while it was copied."""
+    """Read the step from Megatron's train state, or return None if it is missing or truncated.
+
+    The file is a ZIP archive with one entry for each tensor, and `step` is the first tensor.
+    """
     with (
         suppress(FileNotFoundError, NotADirectoryError, zipfile.BadZipFile),
         zipfile.ZipFile(train_state) as archive,

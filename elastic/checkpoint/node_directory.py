@@ -1,7 +1,7 @@
-"""The directory of a node for parts of checkpoints (`elastic.checkpoint.node_local`).
+"""A node's directory of node-local checkpoints (`elastic.checkpoint.node_local`).
 
-It has a folder for each node that wrote there, with one folder for each checkpoint. So nodes may
-share a disk, and a host that gets another number finds what it wrote before.
+The directory has a subdirectory for each node that wrote there, which has one for each checkpoint.
+So nodes may share a disk, and a host that gets a new node number still finds what it wrote.
 """
 
 from __future__ import annotations
@@ -33,21 +33,21 @@ from everstep.elastic.checkpoint.node_local import LocalCheckpoint
 
 
 def node_folder(node: int) -> str:
-    """Name of the folder that `node` writes to."""
+    """Return the name of the subdirectory that `node` writes to."""
     return f"node{node}"
 
 
 def finalize_part(folder: str, manifest: Manifest) -> Manifest:
-    """Write the manifest of a part, once all of its shares are in `folder`; returns it.
+    """Write and return the manifest of a node-local checkpoint whose shards are all in `folder`.
 
-    `manifest` says what was saved; its files are filled in here. Raises DamagedCheckpoint if a
-    share is not whole, and OSError.
+    `manifest` describes what was saved, and its files are filled in here. Raises DamagedCheckpoint
+    if a shard is incomplete, and OSError.
     """
-    there = {path.name for path in Path(folder).iterdir()}
+    present = {path.name for path in Path(folder).iterdir()}
     files = [
         record
         for share in manifest.shares()
-        if index_file(share) in there
+        if index_file(share) in present
         for record in written_share(folder, share).files
     ]
     part = replace(manifest, files=tuple(files))
@@ -57,14 +57,17 @@ def finalize_part(folder: str, manifest: Manifest) -> Manifest:
 
 
 class Listing(NamedTuple):
-    """The parts in a directory, and the problems of folders that cannot be read."""
+    """The node-local checkpoints in a directory, and the errors of unreadable subdirectories."""
 
     parts: tuple[LocalCheckpoint, ...]
     problems: tuple[str, ...]
 
 
 def list_parts(directory: str) -> Listing:
-    """What a directory has; nothing if it does not exist. Raises OSError if it cannot be read."""
+    """List the node-local checkpoints in a directory, which need not exist.
+
+    Raises OSError if the directory cannot be read.
+    """
     parts: list[LocalCheckpoint] = []
     problems: list[str] = []
     for location in _locations(directory):
@@ -73,11 +76,11 @@ def list_parts(directory: str) -> Listing:
         except OSError as error:
             problems.append(str(error))
             continue
-        for each in checkpoints:
+        for checkpoint in checkpoints:
             try:
-                parts.append(_part(location, each))
+                parts.append(_part(location, checkpoint))
             except (FileNotFoundError, DamagedCheckpoint, NewerFormat):
-                # A save that is under way, or was given up, or is of no use here.
+                # The save is unfinished, abandoned or unusable.
                 pass
             except OSError as error:
                 problems.append(str(error))
@@ -85,26 +88,23 @@ def list_parts(directory: str) -> Listing:
 
 
 def remove_parts(directory: str, kept: Collection[CheckpointId], before: CheckpointId) -> None:
-    """Remove all that is older than `before`, whole or not, but for the checkpoints in `kept`.
-
-    Raises OSError.
-    """
+    """Remove all saves older than `before`, complete or not, except `kept`. Raises OSError."""
     for location in _locations(directory):
-        for each in folders(str(location)):
-            if each.precedes(before) and each not in kept:
-                remove(str(location), each)
+        for checkpoint in folders(str(location)):
+            if checkpoint.precedes(before) and checkpoint not in kept:
+                remove(str(location), checkpoint)
 
 
 def _locations(directory: str) -> list[Path]:
     try:
-        # Unlike `glob`, this says so if the directory cannot be read.
+        # Unlike `glob`, `iterdir` raises if the directory cannot be read.
         return sorted(path for path in Path(directory).iterdir() if path.name.startswith("node"))
     except FileNotFoundError:
         return []
 
 
 def _part(location: Path, checkpoint: CheckpointId) -> LocalCheckpoint:
-    """What a node has of a checkpoint. Raises what `read_manifest` does."""
+    """Describe one node-local checkpoint. Raises the same errors as `read_manifest`."""
     manifest = read_manifest(str(location / checkpoint.folder))
     folder, total = f"{location.name}/{checkpoint.folder}", len(manifest.shares())
     return LocalCheckpoint(

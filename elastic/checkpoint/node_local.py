@@ -1,8 +1,8 @@
-"""Checkpoints whose files are on the disks of the nodes that wrote them.
+"""Checkpoints whose files are on the local disks of the nodes that wrote them.
 
-Pure. Each node has a *part* of such a checkpoint: a folder with the shares of its workers and a
-manifest, which says what belongs to the checkpoint and names the files that are here. The nodes
-that are there have a checkpoint if their parts have all of its shares.
+This module does no I/O. Each node has a node-local checkpoint: a directory with its workers'
+checkpoint shards, and a manifest that describes the whole checkpoint but lists only the local
+files. A checkpoint can be loaded if the available nodes together have all of its shards.
 """
 
 from __future__ import annotations
@@ -16,23 +16,27 @@ from everstep.elastic.checkpoint.manifest import CheckpointId
 
 
 class LocalCheckpoint(msgspec.Struct, frozen=True, array_like=True):
-    """What a node has of `checkpoint`, in `folder`, a path below the node's directory.
-
-    `shares` are the names of their files, and `total` counts those of the whole checkpoint. `size`
-    is that of all files here, in bytes. `next_sample` is the manifest's.
-    """
+    """The files of `checkpoint` that one node has on its local disk."""
 
     checkpoint: CheckpointId
     folder: str
+    """The path of the files, relative to the node's directory."""
     shares: tuple[str, ...]
+    """The file names of the checkpoint shards on this node."""
     total: int
+    """The number of shards in the whole checkpoint."""
     size: int
+    """The size of this node's files, in bytes."""
     next_sample: int | None = None
+    """The manifest's `next_sample`."""
 
 
 class CheckpointSource(msgspec.Struct, frozen=True, array_like=True):
-    """Where `shares` can be read: in the `folder` that the agent at `address` serves
-    (`elastic.checkpoint.served_files`)."""
+    """A directory from which checkpoint shards can be read over the network.
+
+    The agent at `address` serves `folder` (`elastic.checkpoint.served_files`), which contains the
+    shards named in `shares`.
+    """
 
     address: str
     folder: str
@@ -40,17 +44,19 @@ class CheckpointSource(msgspec.Struct, frozen=True, array_like=True):
 
 
 def whole_checkpoints(parts: Iterable[LocalCheckpoint]) -> frozenset[CheckpointId]:
-    """The checkpoints of which these parts have all shares."""
+    """Return the checkpoints of which these node-local checkpoints together have all shards."""
     shares: defaultdict[tuple[CheckpointId, int], set[str]] = defaultdict(set)
     for part in parts:
         shares[part.checkpoint, part.total].update(part.shares)
-    return frozenset(each for (each, total), names in shares.items() if len(names) == total)
+    return frozenset(
+        checkpoint for (checkpoint, total), names in shares.items() if len(names) == total
+    )
 
 
 def sources(
     parts: Mapping[str, Iterable[LocalCheckpoint]], checkpoint: CheckpointId
 ) -> tuple[CheckpointSource, ...]:
-    """Where each share of a checkpoint can be read; `parts` are those of each agent's address."""
+    """Choose a source for each shard of a checkpoint. `parts` is keyed by the agents' addresses."""
     known: set[str] = set()
     found: list[CheckpointSource] = []
     for address, held in parts.items():

@@ -1,11 +1,11 @@
-"""Whose a folder is, on any file system that fsspec knows, without locks or a common clock.
+"""Ownership of a directory on any fsspec file system, without locks or a common clock.
 
-A job has a file NAME.owner in the folder, which it writes anew every few seconds. One that comes
-first writes its own, and then looks for others: so of two that come at once, at least one sees the
-other. A file that does not change is of a job that was killed, and is removed. A job gives way to
-one that holds the folder, and to one that also claims it and has the lower name.
+A job has a file NAME.owner in the directory, and rewrites it every few seconds. A new job first
+writes its own file and then looks for others, so if two jobs start together, at least one sees the
+other. A file that does not change belongs to a job that was killed, and is removed. A job yields to
+any job that holds the directory, and to a competing job whose name sorts first.
 
-The file also shows the processes of one job that they see the same folder.
+The file also lets the processes of one job check that they see the same directory.
 """
 
 from __future__ import annotations
@@ -22,18 +22,21 @@ from everstep.elastic.checkpoint.folder import join, open_location, read_file
 SUFFIX = ".owner"
 RENEW_SECONDS = 3.0
 STALE = 4
-"""Renewals that a job may miss."""
+"""The number of renewals that a job may miss before it loses the directory."""
 CLAIMS, HOLDS = "claims", "holds"
 
 
 class FolderTaken(ValueError):
-    """Another job that lives has the folder; the message names it."""
+    """Another running job owns the directory. The message names that job."""
 
 
 @dataclass(frozen=True, slots=True)
 class Owner:
-    """A job as the owner of `folder`: `name` is the same in all of its processes, and `who` is for
-    people. A folder that cannot be written or read is nobody's: no job ends for that."""
+    """A job as the owner of the directory `folder`.
+
+    `name` is the same in all processes of the job, and `who` describes the job in messages. A
+    directory that cannot be written or read has no owner, so that storage errors end no job.
+    """
 
     folder: str
     name: str
@@ -41,12 +44,12 @@ class Owner:
 
     @property
     def path(self) -> str:
-        """Path or URL of its file."""
+        """The path or URL of the job's owner file."""
         return join(self.folder, self.name + SUFFIX)
 
     def write(self, state: str = CLAIMS) -> bool:
-        """Write its file anew; returns whether that worked."""
-        with suppress(Exception):  # Each adapter of fsspec has its own.
+        """Rewrite the owner file, and return whether that succeeded."""
+        with suppress(Exception):  # Each fsspec backend raises its own exceptions.
             files, path = open_location(self.path)
             files.makedirs(path.rpartition("/")[0], exist_ok=True)
             files.pipe_file(path, f"{state} {uuid4().hex} {self.who}\n".encode())
@@ -54,36 +57,43 @@ class Owner:
         return False
 
     def remove(self) -> None:
-        """Remove its file."""
+        """Remove the owner file."""
         with suppress(Exception):
             files, path = open_location(self.path)
             files.rm_file(path)
 
     def is_missing(self) -> bool:
-        """Whether the folder lacks its file, also after the time in which that is written anew."""
+        """Return whether the owner file stays missing for longer than a renewal may take."""
         return all(
-            (found := _all(self.folder)) is not None and self.name not in found for _ in _looks()
+            (found := _owner_files(self.folder)) is not None and self.name not in found
+            for _ in _polls()
         )
 
     def claim(self, notify: Callable[[str], None]) -> None:
-        """Return once no other job has the folder. Raises FolderTaken; its file stays then."""
+        """Wait until no other job owns the directory, and take it.
+
+        Raises FolderTaken if another job is alive. This job's owner file is not removed then.
+        """
         self.write()
         before = self._others()
         if before:
             seconds = STALE * RENEW_SECONDS
-            notify(f"{self.folder} was another job's: waiting {seconds:g} s for a sign of it")
-        for _ in _looks():
+            notify(
+                f"Another job has used {self.folder}. Waiting up to {seconds:g} s to see whether "
+                "that job is still running."
+            )
+        for _ in _polls():
             now = self._others()
             for name, text in before.items():
                 holds = (now.get(name) or text).startswith(HOLDS)
                 if now.get(name) != text and (holds or (name in now and name < self.name)):
                     if name not in now and self._is_held():
-                        # Another process of this job was first, and has removed it.
+                        # Another process of this job has already removed the stale file.
                         return
                     who = (now.get(name) or text).split(" ", 2)[-1].strip() or "another job"
                     raise FolderTaken(
-                        f"{self.folder} is in use by {who}, and each would remove the other's "
-                        "files; give this job a folder of its own"
+                        f"{self.folder} is in use by {who}, and each job would delete the other's "
+                        "files. Give this job its own directory."
                     )
             if not before.keys() & now.keys():
                 break
@@ -94,7 +104,7 @@ class Owner:
 
     @contextmanager
     def renewed(self) -> Iterator[None]:
-        """Keep its file fresh within the block, which never waits for the folder."""
+        """Keep renewing the owner file in a thread, so that the block never waits for storage."""
         over = threading.Event()
 
         def renew() -> None:
@@ -110,22 +120,31 @@ class Owner:
             thread.join(RENEW_SECONDS)
 
     def _is_held(self) -> bool:
-        return any((_all(self.folder) or {}).get(self.name, "").startswith(HOLDS) for _ in _looks())
+        return any(
+            (_owner_files(self.folder) or {}).get(self.name, "").startswith(HOLDS) for _ in _polls()
+        )
 
     def _others(self) -> dict[str, str]:
-        return {name: text for name, text in (_all(self.folder) or {}).items() if name != self.name}
+        owners = _owner_files(self.folder) or {}
+        return {name: text for name, text in owners.items() if name != self.name}
 
 
 def check_sole(folder: str) -> None:
-    """Raises FolderTaken if two jobs hold the folder: one took it while the other stood still."""
-    holders = [text for text in (_all(folder) or {}).values() if text.startswith(HOLDS)]
+    """Raise FolderTaken if two jobs hold the directory.
+
+    That happens if one job took the directory over while the other was suspended.
+    """
+    holders = [text for text in (_owner_files(folder) or {}).values() if text.startswith(HOLDS)]
     if len(holders) > 1:
         names = " and ".join(text.split(" ", 2)[-1].strip() for text in holders)
-        raise FolderTaken(f"{names} both use it; end one, and remove its file *{SUFFIX} there")
+        raise FolderTaken(
+            f"{names} both use this directory. Stop one of them, and remove its *{SUFFIX} file "
+            "from the directory."
+        )
 
 
-def _all(folder: str) -> dict[str, str] | None:
-    """The files of all owners by their names; None: they cannot be read."""
+def _owner_files(folder: str) -> dict[str, str] | None:
+    """Return the text of each owner file by owner name, or None if they cannot be read."""
     found = {}
     try:
         files, root = open_location(folder)
@@ -139,8 +158,8 @@ def _all(folder: str) -> dict[str, str] | None:
     return found
 
 
-def _looks() -> Iterator[None]:
-    """Now, and again and again until a job that lives has written its file."""
+def _polls() -> Iterator[None]:
+    """Yield at once and then repeatedly, for as long as a running job may take to renew."""
     for _ in range(10 * STALE):
         yield
         time.sleep(RENEW_SECONDS / 10)

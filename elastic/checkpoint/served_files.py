@@ -1,10 +1,9 @@
-"""The parts of checkpoints on a node's disk (`elastic.checkpoint.node_local`), served to other
-nodes.
+"""Serves node-local checkpoints (`elastic.checkpoint.node_local`) to other nodes.
 
-An agent serves them, and workers that go back to such a checkpoint read them. A client asks for
-bytes of one file at a time, and gets them, or the reason why not. Nothing can be written, and no
-file be read outside the folders of checkpoints. `elastic.wire.server` has the protocol, and whom it
-refuses.
+An agent serves the files, and workers that resume from such a checkpoint read them. A client
+requests a byte range of one file at a time, and gets the bytes or an error. Nothing can be written,
+and only checkpoint files can be read. `elastic.wire.server` has the protocol and the
+authentication.
 """
 
 from __future__ import annotations
@@ -27,15 +26,15 @@ from everstep.elastic.wire.client import MessageConnection
 from everstep.elastic.wire.server import MessageServer
 
 MOST_BYTES = 8 << 20
-"""What is sent at once: agents need little memory, whatever is asked for."""
+"""The largest response, which bounds an agent's memory use whatever a client requests."""
 MOST_REQUEST_BYTES = 4096
 NODES = "nodes"
-"""Stands for the location of such checkpoints in the paths of files."""
+"""The placeholder for the location in the paths of served checkpoint files."""
 _SERVED = re.compile(r"node\d+/step-\d+-g\d+/[\w-]+\.(json|distcp)")
 
 
 class Read(msgspec.Struct, frozen=True, array_like=True):
-    """Send `length` bytes of a file from `begin` on; or fewer, if there are no more."""
+    """A request for up to `length` bytes of a file, starting at offset `begin`."""
 
     path: str
     begin: Annotated[int, msgspec.Meta(ge=0)]
@@ -43,13 +42,13 @@ class Read(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Content(msgspec.Struct, frozen=True, tag="Content", array_like=True):
-    """What was asked for."""
+    """A response with the requested bytes."""
 
     data: bytes
 
 
 class Refused(msgspec.Struct, frozen=True, tag="Refused", array_like=True):
-    """The file cannot be read; `is_missing`: it is not there."""
+    """A response that the file cannot be read. `is_missing` is true if it does not exist."""
 
     problem: str
     is_missing: bool
@@ -60,8 +59,10 @@ _ANSWERS: msgspec.msgpack.Decoder[Answer] = msgspec.msgpack.Decoder(Answer)
 
 
 class FileServer(MessageServer[Read]):
-    """Serves the files below `directory`, which may be slow or hang: `threads` read them. Clients
-    need the `token`."""
+    """A server for the checkpoint files below `directory`. Clients must present `token`.
+
+    The files are read in `threads`, because the disk may be slow or hang.
+    """
 
     def __init__(self, directory: str, threads: Executor, token: str) -> None:
         self._directory = Path(directory)
@@ -74,7 +75,7 @@ class FileServer(MessageServer[Read]):
 
     def _answer(self, request: Read) -> Answer:
         if not _SERVED.fullmatch(request.path):
-            return Refused("it is no file of a checkpoint", False)
+            return Refused("the path is not a checkpoint file", False)
         try:
             with (self._directory / request.path).open("rb") as file:
                 file.seek(request.begin)
@@ -85,10 +86,10 @@ class FileServer(MessageServer[Read]):
 
 
 def open_served(address: str, path: str, timeout_seconds: float, token: str) -> BinaryIO:
-    """The file `path` that the agent at `address` (host:port) serves, to read it.
+    """Open a file that the agent at `address` (host:port) serves, for reading.
 
-    Raises OSError, here and while it is read: ConnectionError if the agent is gone, TimeoutError if
-    it is silent for that long, and FileNotFoundError if there is no such file.
+    Opening and reading raise OSError: ConnectionError if the agent is gone, TimeoutError if it is
+    silent for `timeout_seconds`, and FileNotFoundError if the file does not exist.
     """
     return cast("BinaryIO", _ServedFile(address, path, timeout_seconds, token))
 
@@ -99,11 +100,11 @@ def served_checkpoint(
     timeout_seconds: float,
     token: str,
 ) -> Checkpoint:
-    """A checkpoint whose shares are at these sources.
+    """Open a checkpoint whose shards are served by `sources`.
 
-    Raises what `read_manifest` and `open_served` do.
+    Raises the same errors as `read_manifest` and `open_served`.
     """
-    places = {
+    source_of = {
         name: source
         for source in sources
         for share in source.shares
@@ -112,8 +113,8 @@ def served_checkpoint(
 
     def opener(path: str) -> BinaryIO:
         name = path.rpartition("/")[2]
-        # Each part has a manifest, and all say the same of the checkpoint.
-        source = places.get(name, sources[0])
+        # Every node has a manifest, and all describe the checkpoint alike.
+        source = source_of.get(name, sources[0])
         return open_served(source.address, f"{source.folder}/{name}", timeout_seconds, token)
 
     manifest = read_manifest(join(NODES, checkpoint.folder), opener)
@@ -121,7 +122,7 @@ def served_checkpoint(
 
 
 class _ServedFile(io.RawIOBase):
-    """A file of which each read is one request, or several for more than `MOST_BYTES`."""
+    """A remote file. Each read is one request, or several if it exceeds `MOST_BYTES`."""
 
     def __init__(self, address: str, path: str, timeout_seconds: float, token: str) -> None:
         self._name = f"{address}/{path}"
@@ -140,21 +141,21 @@ class _ServedFile(io.RawIOBase):
         super().close()
 
     def readable(self) -> bool:
-        """It is."""
+        """Return True, because the file is open for reading."""
         return True
 
     def seekable(self) -> bool:
-        """It is, but not from its end."""
+        """Return True, although the file can only seek relative to its start."""
         return True
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        """Go on from the byte `offset`."""
+        """Move to the byte at `offset`."""
         assert whence == os.SEEK_SET
         self._at = offset
         return offset
 
     def read(self, size: int = -1) -> bytes:
-        """So many bytes, or all; fewer only at the end of the file."""
+        """Read `size` bytes, or all by default. Fewer are returned only at the end of the file."""
         parts: list[bytes] = []
         while size:
             part = self._ask(size if size > 0 else MOST_BYTES)

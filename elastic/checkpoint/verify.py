@@ -1,4 +1,4 @@
-"""Reads every byte of a checkpoint and names what is not as it was written."""
+"""Verifies every byte of a checkpoint against its checksums."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ CHUNK_BYTES = 4 << 20
 
 @dataclass(frozen=True, slots=True)
 class Damage:
-    """What is wrong in a file of a checkpoint; `chunk` is the part of a tensor that it hits."""
+    """A defect in a checkpoint file. `chunk` is the affected part of a tensor, if it is known."""
 
     checkpoint: CheckpointId
     file: str
@@ -36,21 +36,21 @@ class Damage:
     problem: str
 
     def __str__(self) -> str:
-        chunk = f"region {self.chunk}: " if self.chunk else ""
+        chunk = f"chunk {self.chunk}: " if self.chunk else ""
         return f"{self.checkpoint.folder}/{self.file}: {chunk}{self.problem}"
 
 
 def verify(location: str, checkpoint: CheckpointId) -> tuple[Damage, ...] | None:
-    """Every damage to a checkpoint, () if it is sound; None if the folder is no checkpoint.
+    """Return all damage to a checkpoint, or None if the directory is not a checkpoint.
 
-    Files that the manifest does not name do no harm, and are not looked at.
+    Files that the manifest does not list are harmless, and are ignored.
     """
     folder = join(location, checkpoint.folder)
     try:
         manifest = read_manifest(folder)
         damages = tuple(_damages(checkpoint, folder, manifest))
         if damages:
-            # Its job may have removed it while it was read.
+            # The job may have deleted the checkpoint while it was being read.
             read_manifest(folder)
         return damages
     except FileNotFoundError:
@@ -63,7 +63,7 @@ def verify(location: str, checkpoint: CheckpointId) -> tuple[Damage, ...] | None
 def _damages(checkpoint: CheckpointId, folder: str, manifest: Manifest) -> Iterator[Damage]:
     indexes = {index_file(share): share for share in manifest.shares()}
     chunks: dict[str, tuple[ChunkRecord, ...]] = {}
-    # Indexes come first: they say which tensor a damage to a share hits.
+    # Indexes are read first, because they tell which tensor a damaged byte belongs to.
     for file in sorted(manifest.files, key=lambda file: file.name not in indexes):
         path = join(folder, file.name)
         try:
@@ -74,15 +74,15 @@ def _damages(checkpoint: CheckpointId, folder: str, manifest: Manifest) -> Itera
                 with suppress(DamagedCheckpoint):  # Found above, by its checksum.
                     chunks[indexes[file.name]] = decode(read_file(path), ShardIndex).chunks
         except FileNotFoundError:
-            yield Damage(checkpoint, file.name, None, "it is missing")
+            yield Damage(checkpoint, file.name, None, "the file is missing")
         except OSError as error:
-            yield Damage(checkpoint, file.name, None, f"it cannot be read: {error}")
+            yield Damage(checkpoint, file.name, None, f"the file cannot be read: {error}")
 
 
 def compare(
     opened: BinaryIO, file: FileRecord, chunks: tuple[ChunkRecord, ...]
 ) -> Iterator[tuple[ChunkRecord | None, str]]:
-    """What is wrong with a file, and in which of its regions, as far as they are known."""
+    """Yield each defect of a file, with the affected chunk if `chunks` locates it."""
     whole = xxh3_64()
     size = 0
     located = False
@@ -91,9 +91,9 @@ def compare(
         whole.update(data)
         size += len(data)
         if len(data) < chunk.length:
-            problem = f"{len(data)} of its {chunk.length} bytes are there"
+            problem = f"only {len(data)} of its {chunk.length} bytes are present"
         elif (checksum := xxh3_64_hexdigest(data)) != chunk.checksum:
-            problem = f"its checksum is {checksum}, and was {chunk.checksum}"
+            problem = f"its checksum is {checksum} instead of {chunk.checksum}"
         else:
             continue
         located = True
@@ -102,6 +102,6 @@ def compare(
         whole.update(data)
         size += len(data)
     if size != file.size:
-        yield None, f"it has {size} bytes, and had {file.size}"
+        yield None, f"the file has {size} bytes instead of {file.size}"
     elif whole.hexdigest() != file.checksum and not located:
-        yield None, f"its checksum is {whole.hexdigest()}, and was {file.checksum}"
+        yield None, f"its checksum is {whole.hexdigest()} instead of {file.checksum}"

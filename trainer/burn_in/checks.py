@@ -1,7 +1,7 @@
-"""What a device has to pass before it trains: products, memory, and what it exchanges with others.
+"""The burn-in checks of a device: matmuls, memory, and communication with other GPUs.
 
-The quick checks take a second or two, the long ones up to a minute, in which they also find a
-device that is wrong once in a thousand products. On a CPU the same code runs on its tensors.
+The quick checks take a second or two. The long checks take up to a minute, and also find a device
+that gets one matmul in a thousand wrong. The same code runs on a CPU.
 """
 
 from __future__ import annotations
@@ -23,8 +23,11 @@ COPIES, SUM = "copies between devices", "sum over all devices"
 
 @dataclass(frozen=True, slots=True)
 class Thoroughness:
-    """How much is checked: so many `products` of each format, `memory` bytes, and positions of a
-    single bit in it."""
+    """The amount of checking in a burn-in.
+
+    It runs `products` matmuls in each dtype, and tests `memory` bytes with `walks` positions of a
+    walking bit.
+    """
 
     products: int
     memory: int
@@ -38,47 +41,46 @@ LONG = Thoroughness(products=12_000, memory=512 << 20, walks=8)
 def check_device(
     device: torch.device,
     dtypes: Sequence[torch.dtype],
-    how: Thoroughness,
+    level: Thoroughness,
     multiply: Multiply = torch.matmul,
 ) -> Iterator[Finding]:
-    """Check one device by itself."""
+    """Check the matmuls and the memory of one device."""
     precision = torch.get_float32_matmul_precision()
-    # A faster format in the place of float32 rounds more than a product may be wrong.
+    # TF32 and other fast substitutes for float32 round by more than the checks tolerate.
     torch.set_float32_matmul_precision("highest")
     try:
         for dtype in dtypes:
-            yield _check_products(device, dtype, how.products, multiply)
+            yield _check_matmuls(device, dtype, level.products, multiply)
     finally:
         torch.set_float32_matmul_precision(precision)
     began = time.perf_counter()
-    wrong = wrong_word(how.memory, device, how.walks)
-    passes = 3 + 2 * how.walks
-    speed = passes * how.memory / (time.perf_counter() - began) / GIGABYTE
-    detail = wrong or f"{how.memory >> 20} MiB, {passes} patterns, {speed:.1f} GB/s"
+    wrong = wrong_word(level.memory, device, level.walks)
+    passes = 3 + 2 * level.walks
+    speed = passes * level.memory / (time.perf_counter() - began) / GIGABYTE
+    detail = wrong or f"{level.memory >> 20} MiB, {passes} patterns, {speed:.1f} GB/s"
     yield _finding("memory", device, wrong, detail, speed)
 
 
-def _check_products(
+def _check_matmuls(
     device: torch.device, dtype: torch.dtype, number: int, multiply: Multiply
 ) -> Finding:
     name = f"products in {str(dtype).removeprefix('torch.')}"
-    products = list(known_products(dtype, device))
+    matmuls = list(known_products(dtype, device))
     began = 0.0
-    for place, product in enumerate(islice(cycle(products), len(products) + number)):
-        if place == len(products):
-            # The first ones also load the libraries.
+    for index, matmul in enumerate(islice(cycle(matmuls), len(matmuls) + number)):
+        if index == len(matmuls):
+            # The first round is not timed, because it also loads the libraries.
             began = time.perf_counter()
-        if (wrong := product.wrong_element(multiply)) is not None:
+        if (wrong := matmul.wrong_element(multiply)) is not None:
             return _finding(name, device, wrong, wrong, None)
     speed = number / (time.perf_counter() - began)
-    return _finding(name, device, None, f"{number} products, {speed:.0f} a second", speed)
+    return _finding(name, device, None, f"{number} matmuls, {speed:.0f} per second", speed)
 
 
 def check_exchange(devices: Sequence[torch.device], size: int) -> Iterator[Finding]:
-    """Check what the devices of a node send each other: copies of `size` bytes between neighbours,
-    and a sum over all of them."""
+    """Check copies of `size` bytes between neighboring GPUs, and an all-reduce over all GPUs."""
     if len(devices) < 2 or devices[0].type != "cuda":
-        reason = "this node has fewer than two accelerators"
+        reason = "this node has fewer than two GPUs"
         for check in (COPIES, SUM):
             yield Finding(check, "node", Outcome.NOT_TESTED, reason)
         return
@@ -92,14 +94,14 @@ def check_exchange(devices: Sequence[torch.device], size: int) -> Iterator[Findi
         speed = size / (time.perf_counter() - began) / GIGABYTE
         wrong = None
         if not torch.equal(received.cpu(), numbers):
-            wrong = f"{target} did not get what was sent"
+            wrong = f"the data that {target} received differs from the data that was sent"
         detail = wrong or f"to {target}, {speed:.1f} GB/s"
         yield _finding(COPIES, source, wrong, detail, speed)
     parts = [numbers.to(device) for device in devices]
     torch.cuda.nccl.all_reduce(parts)
     is_right = all(torch.equal(part.cpu(), len(devices) * numbers) for part in parts)
     outcome = Outcome.WELL if is_right else Outcome.WRONG
-    yield Finding(SUM, "node", outcome, f"{len(devices)} devices, NCCL")
+    yield Finding(SUM, "node", outcome, f"NCCL all-reduce over {len(devices)} GPUs")
 
 
 def _finding(

@@ -2,8 +2,8 @@
 
     python -m everstep.trainer.burn_in.command quick|long
 
-`everstep health check` runs this in a process of its own, as a device that is broken may end it, or
-keep it for ever.
+`everstep health check` runs this module in a subprocess, because a broken GPU may crash or hang the
+process.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ EXCHANGED = 64 << 20
 
 
 def main() -> None:
-    """Check, and print."""
-    how = LONG if sys.argv[1] == "long" else QUICK
+    """Run the checks at the level given on the command line, and print the findings."""
+    level = LONG if sys.argv[1] == "long" else QUICK
     print(json.dumps({"started": True}), flush=True)
     torch.set_num_threads(1)
     count = torch.cuda.device_count()
     devices = [torch.device("cuda", index) for index in range(count)] or [torch.device("cpu")]
     for device in devices:
-        _print(check_device(device, DTYPES, how), str(device))
+        _print(check_device(device, DTYPES, level), str(device))
     _print(check_exchange(devices, EXCHANGED), "node")
 
 
@@ -39,9 +39,9 @@ def _print(findings: Iterator[Finding], device: str) -> None:
         for finding in findings:
             print(json.dumps(asdict(finding)), flush=True)
     except RuntimeError as error:
-        # So torch reports what a driver or a device refuses.
-        refused = Finding("all", device, Outcome.WRONG, str(error).splitlines()[0])
-        print(json.dumps(asdict(refused)), flush=True)
+        # torch reports driver and device errors as RuntimeError.
+        failure = Finding("all", device, Outcome.WRONG, str(error).splitlines()[0])
+        print(json.dumps(asdict(failure)), flush=True)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,7 @@
-"""What a check says of a device, and which devices are slow.
+"""The results of burn-in checks, and the detection of slow devices.
 
-Nothing here loads torch: `everstep health check` reads what another process found.
+This module does not import torch, because `everstep health check` only reads the results of a
+subprocess.
 """
 
 from __future__ import annotations
@@ -11,11 +12,11 @@ from enum import StrEnum
 from statistics import median
 
 SLOWER = 1.5
-"""A device that takes so many times as long as usual is slow."""
+"""The factor by which a check must take longer than usual for the device to count as slow."""
 
 
 class Outcome(StrEnum):
-    """What a check says of a device."""
+    """The verdict of one check on one device."""
 
     WELL = "well"
     SLOW = "slow"
@@ -25,7 +26,7 @@ class Outcome(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """A check of `device`. `speed` is a figure to compare with others; its unit is in `detail`."""
+    """The result of a check of `device`. `speed` is for comparisons, and `detail` has its unit."""
 
     check: str
     device: str
@@ -35,18 +36,22 @@ class Finding:
 
     @property
     def is_comparable(self) -> bool:
-        """Whether its speed says something: a CPU is shared with others."""
+        """Whether the speed is meaningful. A CPU's is not, because other processes share the
+        CPU."""
         return self.outcome is Outcome.WELL and self.speed is not None and self.device != "cpu"
 
 
 def compared(findings: Sequence[Finding], before: Mapping[str, Sequence[float]]) -> list[Finding]:
-    """The findings, with those marked as slow that took `SLOWER` times as long as the median of
-    their peers in this node, or of the last passes: `before` has these by `speed_key`."""
-    return [_compared(each, findings, before) for each in findings]
+    """Return the findings, with slow devices marked.
+
+    A device is slow if it took `SLOWER` times as long as the median of the node's other devices, or
+    of its own earlier checks. `before` has the earlier speeds by `speed_key`.
+    """
+    return [_compared(finding, findings, before) for finding in findings]
 
 
 def speed_key(finding: Finding) -> str:
-    """What the speeds of earlier passes are kept under."""
+    """Return the key under which the earlier speeds of a check and device are stored."""
     return f"{finding.device} {finding.check}"
 
 
@@ -56,11 +61,12 @@ def _compared(
     if not finding.is_comparable or finding.speed is None:
         return finding
     peers = [
-        each.speed
-        for each in findings
-        if each.check == finding.check and each is not finding and each.speed is not None
+        other.speed
+        for other in findings
+        if other.check == finding.check and other is not finding and other.speed is not None
     ]
-    for name, speeds in (("its peers", peers), ("before", before.get(speed_key(finding), ()))):
+    earlier = before.get(speed_key(finding), ())
+    for name, speeds in (("its peers", peers), ("before", earlier)):
         if speeds and finding.speed * SLOWER < median(speeds):
             times = median(speeds) / finding.speed
             detail = f"{finding.detail}: {times:.1f} times slower than {name}"

@@ -1,9 +1,9 @@
-"""Matrix products whose results are known: whether a device computes what it should.
+"""Matmuls with known results, which show whether a device computes correctly.
 
-Small whole numbers add up to whole numbers that every format has exactly, so the order of the sums
-does not matter, and a single wrong bit shows. Random numbers also use the parts of the arithmetic
-that whole ones do not; they are right within what rounding explains. The references are made once,
-in float64 on the host.
+Small integers add up to integers that every dtype represents exactly, so the order of summation
+does not matter and a single wrong bit shows. Random numbers exercise the rest of the arithmetic,
+and their results must be correct up to rounding. The expected results are computed once, in float64
+on the host.
 """
 
 from __future__ import annotations
@@ -15,18 +15,18 @@ import torch
 from torch import Tensor
 
 SHAPES = ((64, 64, 64), (128, 128, 128), (33, 129, 65), (256, 64, 192))
-"""Rows, columns and what is summed over."""
+"""The rows, columns and inner dimension of each matmul."""
 LARGE = (4096, 4096, 256)
-"""Occupies all multiprocessors of an accelerator, which the others do not."""
+"""A shape large enough to occupy all streaming multiprocessors of a GPU."""
 LARGEST_SUM = 256
-"""Whole numbers up to here are exact in bfloat16."""
+"""The limit up to which integers are exact in bfloat16."""
 
 Multiply = Callable[[Tensor, Tensor], Tensor]
 
 
 @dataclass(frozen=True, slots=True)
 class Matmul:
-    """Two matrices, and what they give; `tolerance` is absolute, and 0 for whole numbers."""
+    """Two matrices and their expected product. `tolerance` is absolute, and 0 for integers."""
 
     left: Tensor
     right: Tensor
@@ -34,40 +34,40 @@ class Matmul:
     tolerance: float
 
     def wrong_element(self, multiply: Multiply) -> str | None:
-        """Where the device is wrong, with the values; None: nowhere."""
+        """Run the matmul and describe its first wrong element, or return None if all are right."""
         found = multiply(self.left, self.right)
         wrong = (found.double() - self.expected).abs() > self.tolerance
-        # Also what is no number, which no comparison finds.
+        # A comparison with NaN is always false, so NaNs need their own check.
         wrong |= ~torch.isfinite(found)
         if not bool(wrong.any()):
             return None
         row, column = wrong.nonzero()[0].tolist()
         rows, inner, columns = *self.left.shape, self.right.shape[1]
         kind = str(self.left.dtype).removeprefix("torch.")
-        is_value, must_be = (float(each[row, column]) for each in (found, self.expected))
+        actual, expected = (float(matrix[row, column]) for matrix in (found, self.expected))
         return (
-            f"a product of {rows}x{inner} and {inner}x{columns} in {kind} has {is_value:g} in row "
-            f"{row}, column {column}, instead of {must_be:g}"
+            f"a matmul of {rows}x{inner} and {inner}x{columns} in {kind} gave {actual:g} in row "
+            f"{row}, column {column}, instead of {expected:g}"
         )
 
 
 def known_products(dtype: torch.dtype, device: torch.device) -> Iterator[Matmul]:
-    """Products of every shape in this format, with whole and with random numbers."""
+    """Yield matmuls of every shape in `dtype`, with integers and with random numbers."""
     generator = torch.Generator().manual_seed(0)
-    # What a sum is rounded by, if it is computed in float32 or better, and once more as a result.
+    # Sums are accumulated in float32 or better, and then rounded once more to `dtype`.
     exact = min(torch.finfo(dtype).eps, torch.finfo(torch.float32).eps)
     for rows, columns, inner in SHAPES if device.type == "cpu" else (*SHAPES, LARGE):
         assert inner <= LARGEST_SUM
         sizes = (rows, inner), (inner, columns)
-        whole = [torch.randint(-1, 2, size, generator=generator).double() for size in sizes]
+        integers = [torch.randint(-1, 2, size, generator=generator).double() for size in sizes]
         random = [
             torch.randn(size, generator=generator, dtype=torch.float64).to(dtype).double()
             for size in sizes
         ]
-        # The terms are around 1, and so a sum is around the root of their number. Of millions of
-        # sums, some are off by 36 such roundings in another order.
+        # Terms are about 1, so a sum is about the square root of their number. Among millions of
+        # sums, another order of summation changes some by 36 such rounding errors.
         bound = inner**0.5 * (4 * torch.finfo(dtype).eps + 128 * exact)
-        for (left, right), tolerance in ((whole, 0.0), (random, bound)):
+        for (left, right), tolerance in ((integers, 0.0), (random, bound)):
             expected = left @ right
             yield Matmul(
                 left.to(device, dtype), right.to(device, dtype), expected.to(device), tolerance

@@ -1,13 +1,14 @@
-"""Digests of parts of a model's weights that add up to that of the whole.
+"""Digests of chunks of a model's weights, which add up to the digest of the whole model.
 
-The bits of each element are multiplied with odd pseudo-random numbers, one for each of its indexes
-in the *global* tensor, and the products are added modulo 2**64 (multilinear hashing; Lemire and
-Kaser 2014, "Strongly universal string hashing is fast", with products in place of single numbers).
-A sum does not depend on who has which element. So the regions of a checkpoint have the same digest
-as the slots of a replica have (`trainer.step.weights_digest`), at whatever layout.
+The bits of each element are multiplied by odd pseudo-random numbers, one for each of its indexes in
+the *global* tensor, and the results are added modulo 2**64 (multilinear hashing; Lemire and Kaser
+2014, "Strongly universal string hashing is fast", with products in place of single numbers). The
+sum does not depend on which rank holds which element. So the chunks of a checkpoint have the same
+digest as the slots of a replica (`trainer.step.weights_digest`), at any layout.
 
-One word of 32 bits that changes always changes the sum. Several leave it as it is with a chance of
-about 2**-27 at worst: where only signs change, at the corners of a rectangle.
+A change in one 32-bit word always changes the sum. Changes in several words cancel out with a
+probability of at most about 2**-27. The worst case is a change of signs at the corners of a
+rectangle.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from everstep.ntp.model.windows import window_on
 Numbers = NDArray[np.uint64]
 
 LEAST_COLUMNS = 256
-"""Shorter rows take more time than their elements do."""
+"""The shortest efficient row. In shorter rows, the overhead per row dominates."""
 
 _GOLDEN = np.uint64(0x9E3779B97F4A7C15)
 _FIRST = np.uint64(0xBF58476D1CE4E5B9)
@@ -38,16 +39,19 @@ _SECOND = np.uint64(0x94D049BB133111EB)
 
 
 Table = tuple[torch.Tensor, torch.Tensor]
-"""The keys of the rows and of the columns of consecutive 32-bit words. Each word is multiplied with
-the key of its row and with that of its column."""
+"""The row keys and column keys of consecutive 32-bit words. Each word is multiplied by the key of
+its row and the key of its column."""
 
 
 def chunk_keys(
     spec: TensorSpec, owned: Sequence[Range], values: torch.Tensor, first: int = 0
 ) -> list[Table]:
-    """The keys of `values`, float32 or float64: the elements from `first` on of the flattened local
-    tensor of a slot that has the atoms `owned`, in this order. One table spans all of its ranges,
-    so that a reduced replica launches no more kernels than a whole one."""
+    """Return the hash keys of `values`, which are float32 or float64.
+
+    `values` are the elements from `first` on of the flattened local tensor of a slot that owns the
+    atoms `owned`, in this order. One table spans all ranges of atoms, so that a reduced-TP replica
+    launches no more kernels than a full replica.
+    """
     dim, words = spec.atom_dim, values.itemsize // torch.int32.itemsize
     keys_along = cache(partial(_keys_along, spec.name, len(spec.shape), words))
     boxes = [list(starmap(keys_along, enumerate(box))) for _, box in spec.boxes(owned)]
@@ -60,14 +64,14 @@ def chunk_keys(
     for along in boxes:
         shape = tuple(map(len, along))
         for box in boxes_of(shape, range(start, start + values.numel() * words)):
-            some = [keys[at : at + size] for keys, at, size in zip(along, *box, strict=True)]
-            tables.append(_table(some, values.device))
+            box_keys = [keys[at : at + size] for keys, at, size in zip(along, *box, strict=True)]
+            tables.append(_table(box_keys, values.device))
         start -= prod(shape)
     return tables
 
 
 def box_digest(name: str, box: Box, values: torch.Tensor) -> int:
-    """What a box of a saved tensor adds to the digest of the model, modulo 2**64."""
+    """Return the contribution of a box of a saved tensor to the model's digest, modulo 2**64."""
     words = values.itemsize // torch.int32.itemsize
     along = [
         _keys_along(name, len(box.shape), words, dim, (Range(at, at + size),))
@@ -77,28 +81,29 @@ def box_digest(name: str, box: Box, values: torch.Tensor) -> int:
 
 
 def _keys_along(name: str, dims: int, words: int, dim: int, ranges: tuple[Range, ...]) -> Numbers:
-    """The keys of these indexes of a dimension; the last one has `words` keys for each index."""
-    each = words if dim == dims - 1 else 1
-    indexes = [np.arange(run.start * each, run.stop * each, dtype=np.uint64) for run in ranges]
+    """Return the keys of `ranges` in one dimension. The last has `words` keys per index."""
+    per_index = words if dim == dims - 1 else 1
+    indexes = [
+        np.arange(run.start * per_index, run.stop * per_index, dtype=np.uint64) for run in ranges
+    ]
     return _random(f"{name}.{dim}", np.concatenate(indexes))
 
 
 def _table(along: Sequence[Numbers], device: torch.device) -> Table:
-    """The keys of rows and columns, from those `along` each dimension."""
+    """Combine the keys `along` each dimension into row keys and column keys."""
     rows, columns = np.ones(1, np.uint64), along[-1]
     for keys in reversed(along[:-1]):
         if len(columns) < LEAST_COLUMNS:
             columns = np.outer(keys, columns).ravel()
         else:
             rows = np.outer(keys, rows).ravel()
-    # torch multiplies whole numbers with a sign; the products have the same bits.
-    one, other = (torch.from_numpy(each.view(np.int64)) for each in (rows, columns))
-    return one.to(device), other.to(device)
+    # torch multiplies signed integers, which gives the same bits as unsigned ones.
+    row_keys, column_keys = (torch.from_numpy(keys.view(np.int64)) for keys in (rows, columns))
+    return row_keys.to(device), column_keys.to(device)
 
 
 def chunk_digest(values: torch.Tensor, tables: Sequence[Table]) -> torch.Tensor:
-    """What a region of the master parameters adds to the digest of the model, modulo 2**64: a
-    scalar of int64."""
+    """Return the contribution of a chunk of master weights to the digest, as an int64 scalar."""
     sizes = [len(rows) * len(columns) for rows, columns in tables]
     runs = values.reshape(-1).view(torch.int32).split(sizes)
     sums = [_digest(run, *table) for run, table in zip(runs, tables, strict=True)]
@@ -108,7 +113,7 @@ def chunk_digest(values: torch.Tensor, tables: Sequence[Table]) -> torch.Tensor:
 def _digest(values: torch.Tensor, rows: torch.Tensor, columns: torch.Tensor) -> torch.Tensor:
     table = values.view(len(rows), len(columns))
     most = max(1, window_on(values.device) // len(columns))
-    # Memory that is used again is in the cache already, and has been cleared.
+    # One buffer is reused, because fresh memory is not cached and must be zeroed by the kernel.
     products = torch.empty_like(table[:most], dtype=torch.int64)
     sums = torch.empty_like(rows)
     for window, part in zip(table.split(most), sums.split(most), strict=True):
@@ -117,8 +122,10 @@ def _digest(values: torch.Tensor, rows: torch.Tensor, columns: torch.Tensor) -> 
 
 
 def _random(name: str, indexes: Numbers) -> Numbers:
-    """An odd number for each index of a dimension, by splitmix64 (Steele, Lea & Flood 2014) from a
-    seed that follows from the dimension's `name`; uint64 wraps."""
+    """Return an odd pseudo-random number for each index of the dimension called `name`.
+
+    The generator is splitmix64 (Steele, Lea & Flood 2014), seeded by the name. uint64 wraps around.
+    """
     values = indexes * _GOLDEN + np.uint64(xxh3_64_intdigest(name.encode()))
     values = (values ^ (values >> np.uint64(30))) * _FIRST
     values = (values ^ (values >> np.uint64(27))) * _SECOND

@@ -1,12 +1,12 @@
-"""State of a slot to and from the files of a checkpoint.
+"""Writes a slot's state to checkpoint files, and reads it back.
 
-A share is one file: regions of global tensors, one after the other, each as torch.save writes it
-without a zip file around it. So torch's own reader can use it. A region is at most `CHUNK_BYTES`
-long (unless it lies within one atom), and is read whole, checked, and only then used. This bounds
-the memory that writing and reading take, and what is read in vain where a slot needs a part of a
-region only. A region may be any box of its tensor, since an optimizer shard may end within a row.
+A checkpoint shard is one file of consecutive chunks of global tensors. Each chunk has torch.save's
+format without the zip container, so `torch.distributed.checkpoint` can read it. A chunk has at most
+`CHUNK_BYTES` (unless it lies within one atom), and is read whole and verified before it is used.
+This bounds the memory for writing and reading, and the wasted reads when a slot needs only part of
+a chunk. A chunk may be any box of its tensor, since an optimizer shard may end within a row.
 
-The zip file's CRC32 would double the processor time of writing; reading does not depend on it.
+The zip container's CRC32 would double the CPU time of writing, and reading does not need it.
 """
 
 from __future__ import annotations
@@ -50,21 +50,22 @@ class StateChunk(NamedTuple):
 
     @property
     def name(self) -> str:
-        """Name of the global tensor in a checkpoint."""
+        """The name of the global tensor in a checkpoint."""
         return self.kind.of(self.spec.name)
 
 
 def held_chunks(shards: LocalShards, persistent: Sequence[torch.Tensor]) -> list[StateChunk]:
-    """Views of all that a slot holds: what it reads to resume from a checkpoint."""
+    """Return views of a slot's whole state, which it must read to resume from a checkpoint."""
     return of_each_kind(list(as_saved(shards.blocks(persistent[0]))), shards, persistent)
 
 
 def of_each_kind(
     blocks: Sequence[StateBlock], shards: LocalShards, persistent: Sequence[torch.Tensor]
 ) -> list[StateChunk]:
-    """These blocks of the master weights, and then those that are not frozen of each moment.
+    """Return chunks for these blocks of the master weights, and then for each Adam moment.
 
-    `persistent` are the flat tensors of a `ShardState`, with the map `shards`.
+    Frozen blocks have no moments. `persistent` are the flat tensors of a `ShardState`, and `shards`
+    is their map.
     """
     chunks, starts = [], []
     for kind, of_kind, flat in zip(StateKind, shards.kinds, persistent, strict=True):
@@ -78,7 +79,7 @@ def of_each_kind(
 
 
 def as_saved(blocks: Iterable[StateBlock], is_bounded: bool = False) -> Iterator[StateBlock]:
-    """The same elements as blocks of the saved tensors, which have whole KV groups and experts.
+    """Convert local blocks to blocks of the saved tensors, which have whole KV groups and experts.
 
     With `is_bounded`, each block has at most `CHUNK_BYTES`, or lies within one atom.
     """
@@ -111,12 +112,12 @@ def as_saved(blocks: Iterable[StateBlock], is_bounded: bool = False) -> Iterator
 
 
 def write_share(path: str, chunks: Iterable[StateChunk]) -> FileRecord:
-    """Write the file of a share and the index beside it; both are on the disk when this returns.
+    """Write a checkpoint shard and its index to disk, and return the record of the shard's file.
 
-    Returns the record of the share's file. Raises OSError; then there is no such file.
+    Raises OSError, and then leaves no partial file.
     """
     records: list[ChunkRecord] = []
-    # By shape: what torch.save writes before the values takes far longer than a small region does.
+    # torch.save's headers are cached by shape, as one takes far longer to make than a small chunk.
     heads: dict[torch.Size, bytes] = {}
     with new_file(path) as file:
         output = _Checksummed(file)
@@ -138,19 +139,18 @@ def read_chunks(
     targets: Sequence[StateChunk],
     advanced: Callable[[], None] = lambda: None,
 ) -> int:
-    """Fill the values of `targets` from a checkpoint, whatever the layout that saved it.
+    """Fill `targets` from a checkpoint saved at any layout, and return the number of bytes read.
 
-    Reads the regions that have some of them, each once and in the order of the files, and checks
-    them before their values are used. Calls `advanced` behind each. Returns how many bytes of
-    shares were read.
+    Each chunk that overlaps a target is read once, in file order, and verified before its values
+    are used. `advanced` is called after each chunk.
 
-    Raises DamagedCheckpoint, which names file, region and tensor, or OSError; some of the values
-    may have been set then.
+    Raises OSError, or DamagedCheckpoint with the file, chunk and tensor. The targets may then be
+    partly filled.
     """
     wanted: dict[str, list[StateChunk]] = defaultdict(list)
     for target in targets:
         wanted[target.name].append(target)
-    missing = {name: sum(each.values.numel() for each in wanted[name]) for name in wanted}
+    missing = {name: sum(target.values.numel() for target in wanted[name]) for name in wanted}
     size = 0
     for share, records in _needed(checkpoint, wanted):
         with _open_share(checkpoint, share) as file:
@@ -163,26 +163,26 @@ def read_chunks(
     for name, elements in missing.items():
         if elements:
             raise DamagedCheckpoint(
-                f"{checkpoint.folder}: {elements} elements of {name} are in none of its regions"
+                f"{checkpoint.folder}: {elements} elements of {name} are missing from its chunks"
             )
     return size
 
 
 def read_chunk(file: BinaryIO, record: ChunkRecord, share: str) -> torch.Tensor:
-    """The values of a region, from the file of the share that it is in.
+    """Read the values of a chunk from the file of its checkpoint shard.
 
-    Raises DamagedCheckpoint if its bytes are not those that were written.
+    Raises DamagedCheckpoint if the bytes differ from those that were written.
     """
     file.seek(record.begin)
     data = file.read(record.length)
     if len(data) < record.length:
         raise DamagedCheckpoint(
-            f"{share}: region {record} has {len(data)} bytes instead of {record.length}; "
-            "the file was cut"
+            f"{share}: chunk {record} has {len(data)} bytes instead of {record.length}, so "
+            "the file was truncated"
         )
     if (found := xxh3_64_hexdigest(data)) != record.checksum:
         raise DamagedCheckpoint(
-            f"{share}: region {record} has checksum {found} instead of {record.checksum}"
+            f"{share}: chunk {record} has checksum {found} instead of {record.checksum}"
         )
     values = torch.load(BytesIO(data), map_location="cpu", weights_only=True)
     assert isinstance(values, torch.Tensor) and values.shape == record.sizes, record
@@ -190,9 +190,9 @@ def read_chunk(file: BinaryIO, record: ChunkRecord, share: str) -> torch.Tensor:
 
 
 def read_index(checkpoint: Checkpoint, share: str) -> ShardIndex:
-    """The index of a share.
+    """Read the index of a checkpoint shard.
 
-    Raises DamagedCheckpoint if it is missing, or is not the one that the manifest names.
+    Raises DamagedCheckpoint if the index is missing, or does not match the manifest's checksum.
     """
     name = index_file(share)
     path = join(checkpoint.folder, name)
@@ -201,7 +201,7 @@ def read_index(checkpoint: Checkpoint, share: str) -> ShardIndex:
     except FileNotFoundError:
         raise DamagedCheckpoint(f"{path} is missing") from None
     found = xxh3_64_hexdigest(data)
-    # The manifest of a node names the files there. An index has a checksum of its own too.
+    # A node-local manifest lists only that node's files. Every index also has its own checksum.
     if found != (checksum := checkpoint.checksums.get(name, found)):
         raise DamagedCheckpoint(f"{path} has checksum {found} instead of {checksum}")
     return decode(data, ShardIndex)
@@ -210,7 +210,7 @@ def read_index(checkpoint: Checkpoint, share: str) -> ShardIndex:
 def _needed(
     checkpoint: Checkpoint, wanted: Mapping[str, Sequence[StateChunk]]
 ) -> Iterator[tuple[str, list[ChunkRecord]]]:
-    """The shares with regions that have some of what is wanted, and these regions."""
+    """Yield each checkpoint shard that overlaps `wanted`, with its overlapping chunks."""
     names = {chunk.spec.name for chunks in wanted.values() for chunk in chunks}
     manifest = checkpoint.manifest
     stages = {tensor.stage for tensor in manifest.tensors if tensor.name in names}
@@ -237,11 +237,11 @@ def _common(record: ChunkRecord, target: StateChunk) -> Box:
 
 
 def _copy_common(record: ChunkRecord, values: torch.Tensor, target: StateChunk) -> int:
-    """Copy what a saved region has of `target`. Returns the number of elements."""
+    """Copy the overlap of a saved chunk into `target`, and return the number of elements."""
     box = _common(record, target)
     if box.size:
-        there = box.slices_in(Box(record.offsets, record.sizes))
-        target.values[box.slices_in(target.box)].copy_(values[there])
+        overlap = box.slices_in(Box(record.offsets, record.sizes))
+        target.values[box.slices_in(target.box)].copy_(values[overlap])
     return box.size
 
 
@@ -258,16 +258,16 @@ def _record(chunk: StateChunk, begin: int, output: _Checksummed) -> ChunkRecord:
 
 
 def _head(values: torch.Tensor) -> bytes:
-    """What torch.save writes before the values of a tensor: it depends on type and shape only."""
+    """Return the header that torch.save writes for a tensor, which depends on dtype and shape."""
     saved = BytesIO()
-    # A view would be saved with all of its storage. A zip file would take twice the processor time,
-    # for checksums of its own, and four times the bytes around a small tensor.
+    # A view would be saved with its whole storage. The zip format would take twice the CPU time,
+    # for its own checksums, and four times the overhead in bytes for a small tensor.
     torch.save(values.clone(), saved, _use_new_zipfile_serialization=False)
     return saved.getvalue()[: -values.nbytes]
 
 
 class _Checksummed:
-    """A file that is written, with checksums of all its bytes and of those of the last region."""
+    """An output file with running checksums of the whole file and of the current chunk."""
 
     def __init__(self, file: BinaryIO) -> None:
         self.size = 0
@@ -276,12 +276,12 @@ class _Checksummed:
         self._file = file
 
     def begin_chunk(self) -> int:
-        """Begin the checksum of a region. Returns where in the file it begins."""
+        """Start the checksum of a new chunk, and return the chunk's offset in the file."""
         self.chunk.reset()
         return self.size
 
     def write(self, data: bytes | memoryview) -> None:
-        """Write bytes."""
+        """Write `data`, and add it to both checksums."""
         self._file.write(data)
         self.whole.update(data)
         self.chunk.update(data)

@@ -1,4 +1,4 @@
-"""Injected faults that strike a worker while it saves, or the writer beside it."""
+"""Injected faults that fire in a worker or its checkpoint writer during a save."""
 
 from __future__ import annotations
 
@@ -15,32 +15,33 @@ from everstep.elastic.worker.machine import WorkerMachine
 
 @dataclass(frozen=True, slots=True)
 class SaveFaults:
-    """The `faults` that are due in the saves of one worker. Any thread may call the methods."""
+    """The injected faults of one worker's saves. Any thread may call the methods."""
 
     faults: FaultHook
     machine: WorkerMachine
     clock: JobClock
 
     def strike(self, checkpoint: CheckpointId, moment: SaveMoment) -> None:
-        """Strike this worker, if that is due at this moment of a save."""
+        """Fire the fault in this worker that is due at this moment of a save, if there is one."""
         if not self.faults.is_empty:
             self.faults.forget(self.machine.struck)
-            place, now = self.machine.coordinate, self.clock.now()
-            self.faults.strike(place, checkpoint.step, FaultPhase.CHECKPOINT, now, moment)
+            coordinate, now = self.machine.coordinate, self.clock.now()
+            self.faults.strike(coordinate, checkpoint.step, FaultPhase.CHECKPOINT, now, moment)
 
     def for_writer(self, checkpoint: CheckpointId, moment: SaveMoment) -> Fault | None:
-        """The fault that the writer is to carry out at this moment of a save."""
+        """Return the fault that the writer must fire at this moment of a save, if there is one."""
         if self.faults.is_empty or not self._is_first:
             return None
         self.faults.forget(self.machine.struck)
         return self.faults.take_for_writer(checkpoint.step, moment, self.clock.now())
 
     def for_scratch(self, checkpoint: CheckpointId) -> Fault | None:
-        """The fault that the writer is to carry out on the disk of the node."""
+        """Return the fault that the writer must fire on the node's local disk, if there is one."""
         return self.faults.take_for_scratch(checkpoint.step, self.clock.now())
 
     def damage(self, checkpoint: CheckpointId, folder: str) -> None:
-        """Damage what was just sealed in `folder`, if that is due and the storage allows it."""
+        """Damage the checkpoint just finalized in `folder`, if a fault is due and storage
+        allows."""
         if self.faults.is_empty:
             return
         with suppress(OSError):

@@ -1,4 +1,4 @@
-"""What the checkpoints of a job hold, as it follows from its configuration and layout."""
+"""The contents of a job's checkpoints, derived from its configuration and layout."""
 
 from __future__ import annotations
 
@@ -34,14 +34,14 @@ from everstep.trainer.model.metadata import model_metadata, sharded
 from everstep.trainer.model.resume_invariants import settings_digest, stored_settings
 
 PLAIN_SCALE_FIELDS = 3
-"""The numbers that a loss scale has before format 4."""
+"""The number of fields in a saved loss scale before format 4."""
 
 
 class SlotState(NamedTuple):
-    """What a slot holds: the map of its elements, and one flat tensor for each kind of state.
+    """The state of a slot: the map of its elements, and one flat tensor for each kind of state.
 
-    An optimizer shard comes with the `holders` of the plan. The experts of an expert-parallel
-    group come with the layout of these groups and the slot in it, as `ep_group`.
+    For an optimizer shard, `holders` are the plan's holders of all shards. For experts, `ep_group`
+    is the layout of the expert-parallel groups and this slot's position in it.
     """
 
     shards: LocalShards
@@ -52,12 +52,12 @@ class SlotState(NamedTuple):
     def written(
         self, layout: ParallelLayout, slot: SlotRef, copies: frozenset[str]
     ) -> list[StateChunk]:
-        """The regions that `slot` writes. An earlier stage writes the tensors named `copies`."""
+        """Return the chunks that `slot` writes. An earlier stage writes the tensors in `copies`."""
         part, flat = self.shards.part, self.persistent[0]
-        specs = [each.spec for each in self.shards.placements]
+        specs = [placement.spec for placement in self.shards.placements]
         everywhere = [spec for spec in specs if part is None or spec.axis is None]
         boxes = share(everywhere, *(self.ep_group or (layout, slot)))
-        blocks = [each for each in self.shards.blocks(flat) if each.spec.name not in copies]
+        blocks = [block for block in self.shards.blocks(flat) if block.spec.name not in copies]
         common = (
             StateBlock(spec, box, values[box.slices_in(held)])
             for spec, held, values in blocks
@@ -78,8 +78,11 @@ class SlotState(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class SavedJob:
-    """A job that trains on the data with the fingerprint `corpus`; `sources` has those of all
-    of its stages, by path."""
+    """A job, as its checkpoints describe it.
+
+    `corpus` is the fingerprint of the training data. `sources` has the fingerprints of the data of
+    all training stages, by path.
+    """
 
     config: RunConfig
     corpus: str
@@ -88,7 +91,8 @@ class SavedJob:
     def share_of(
         self, layout: ParallelLayout, place: Coordinate, states: Sequence[SlotState]
     ) -> tuple[CheckpointShard, tuple[StateChunk, ...]]:
-        """What the slot at `place` writes, and where it lies in its state."""
+        """Return the checkpoint shard of the slot at `place`, and views of its chunks in
+        `states`."""
         model, parallel = model_metadata(self.config), self.config.parallel
         model_chunks = stage_chunks(
             model.layers, parallel.pipeline, place.stage, parallel.virtual_pipeline
@@ -110,7 +114,7 @@ class SavedJob:
         finalize: Finalize,
         loss_scale: tuple[int | float, ...] | None = None,
     ) -> Manifest:
-        """The manifest of a checkpoint that was saved at `layout`, but for its files."""
+        """Return the manifest of a checkpoint saved at `layout`, without its list of files."""
         config, parallel = self.config, self.config.parallel
         settings = stored_settings(config, self.corpus, self.sources)
         is_plain = config.model.is_plain and sharded(config) is model_metadata(config)

@@ -1,23 +1,23 @@
-"""Saves the shares of one worker, while its training thread goes on.
+"""Saves one worker's checkpoint shards asynchronously, while training continues.
 
-Three threads work for the training thread. One prepares memory for the share of a layout, and
-copies the state there. Only the next update of the parameters changes the state, so the copy may go
-on beside forward and backward. What has not begun by then, the training thread does itself. Another
-thread gives orders to the writer (`trainer.checkpoint.writer`) and reports what became of them. So
-whatever happens to the writer or to the storage, training waits for a copy in memory and for
-nothing else.
+Three threads work for the training thread. The copy thread prepares staging memory for a layout,
+and copies the state into it. The state changes only in the next optimizer step, so the copy can
+overlap with forward and backward. The training thread itself does any copying that has not started
+by then. The order thread sends orders to the writer process (`trainer.checkpoint.writer`) and
+reports their results. So whatever happens to the writer or the storage, training waits only for a
+copy in memory.
 
-Memory is prepared beside the second step of a layout, as the first one ends a recovery, and has to
-be quick.
+Staging memory is prepared during the second step of a layout, because the first step ends a
+recovery and must be fast.
 
-Where the nodes' disks have checkpoints too, each share is written there first, and copied from
-there to the location of checkpoints if it is due for that. If the disk takes nothing, or loses it,
-the location gets it anyway. The third thread seals what this node has of a checkpoint, so that this
-does not wait for the location. The next save does: the writer reads the memory until it has copied
-the share.
+With node-local checkpoints, each shard is written to the node's disk first, and copied from there
+to the checkpoint location when a shared checkpoint is due. If the local disk fails or loses the
+shard, the location still gets it. The finalize thread completes the node-local checkpoint without
+waiting for the location. The next save does wait, because the writer needs the staging memory until
+it has copied the shard.
 
-Saves are numbered. To drop one is to say that all up to its number are dropped, which the copying
-thread and the writer see between two parts of their work.
+Saves are numbered, and dropping a save drops all saves up to its number. The copy thread and the
+writer check for this between two pieces of their work.
 """
 
 from __future__ import annotations
@@ -66,8 +66,10 @@ SHARED = frozenset({Tier.SHARED})
 
 @dataclass(slots=True)
 class _Save:
-    """One save for some `tiers`, for which the training thread stood still for `stall_seconds`. On
-    a GPU, the state is that `after` an event."""
+    """One save to `tiers`, which has blocked the training thread for `stall_seconds`.
+
+    On a GPU, the copy waits for the CUDA event `after`.
+    """
 
     checkpoint: CheckpointId
     tiers: frozenset[Tier]
@@ -79,12 +81,12 @@ class _Save:
 
 
 class _Tasks:
-    """Tasks that a thread of their own carries out in their order."""
+    """A queue of tasks that a dedicated thread runs in order."""
 
     def __init__(self, name: str) -> None:
         self._waiting: deque[Callable[[], None]] = deque()
         self._added: SimpleQueue[None] = SimpleQueue()
-        # Held while tasks are carried out.
+        # Held while tasks are running.
         self._turn = threading.Lock()
         threading.Thread(target=self._work, name=name, daemon=True).start()
 
@@ -94,8 +96,11 @@ class _Tasks:
         self._added.put(None)
 
     def finish(self) -> None:
-        """Return when all tasks are done. The caller does those that the thread has not begun: on
-        busy cores the thread may have to wait for its turn far longer than they take."""
+        """Return once all tasks are done.
+
+        The caller runs the tasks that the thread has not started, because on busy cores the thread
+        may wait far longer to be scheduled than the tasks take.
+        """
         with self._turn:
             while self._waiting:
                 self._waiting.popleft()()
@@ -107,11 +112,9 @@ class _Tasks:
 
 
 class Saver:
-    """Saves what `member` holds of the state of `job`, and has `report` send what became of it.
+    """The saver of `member`'s part of the state of `job`, which sends its results to `report`.
 
-    Injected faults strike as `strikes` says.
-
-    Only the training thread calls the methods, but for `finalize`.
+    Only the training thread may call the methods, except for `finalize`.
     """
 
     def __init__(
@@ -120,13 +123,13 @@ class Saver:
         writer: Writer,
         member: Member,
         report: Callable[[SaveReport], None],
-        strikes: SaveFaults | None = None,
+        faults: SaveFaults | None = None,
     ) -> None:
         self._job = job
         self._writer = writer
         self._member = member
         self._report = report
-        self._strikes = strikes
+        self._faults = faults
         checkpoints = job.config.checkpoint
         self._locations = {Tier.SHARED: checkpoints.location}
         if checkpoints.local.directory is not None:
@@ -136,7 +139,7 @@ class Saver:
         self._copies = _Tasks("checkpoint-copy")
         self._orders = _Tasks("checkpoint-order")
         self._finalizes = _Tasks("checkpoint-seal")
-        # Held while a part of the state is copied.
+        # Held while a piece of the state is being copied.
         self._copying = threading.Lock()
         # Held from the first copy into the memory until the writer has read it.
         self._memory_in_use = threading.Lock()
@@ -149,15 +152,15 @@ class Saver:
 
     @property
     def is_busy(self) -> bool:
-        """Whether the share of an earlier save is not written yet, nor given up by the writer."""
+        """Whether the writer has yet to finish or abandon the shard of an earlier save."""
         return self._begun > self._ended
 
     def prepare(
         self, layout: ParallelLayout, place: Coordinate, states: Sequence[SlotState]
     ) -> None:
-        """Prepare to save `states`, which are those of `place` in `layout`, until the next `drop`.
+        """Prepare to save `states`, which belong to `place` in `layout`, until the next `drop`.
 
-        Does nothing if that was done before.
+        Further calls before that `drop` do nothing.
         """
         if not self._is_prepared:
             self._is_prepared = True
@@ -165,8 +168,10 @@ class Saver:
             self._copies.put(partial(self._prepare, layout, place, states, self._number))
 
     def save(self, checkpoint: CheckpointId, tiers: frozenset[Tier] = SHARED) -> None:
-        """Copy the state, and have it written for these tiers. It must not change before
-        `wait_for_copy`."""
+        """Start to copy the state and write it to `tiers`.
+
+        The state must not change until `wait_for_copy` has returned.
+        """
         began = time.perf_counter()
         self._number += 1
         self._begun += 1
@@ -174,11 +179,11 @@ class Saver:
         after = torch.cuda.current_stream().record_event() if on_gpu else None
         self._newest = save = _Save(checkpoint, tiers, self._number, after)
         self._copies.put(partial(self._copy, save))
-        self._strike(checkpoint, SaveMoment.STAGING)
+        self._inject_fault(checkpoint, SaveMoment.STAGING)
         save.stall_seconds = time.perf_counter() - began
 
     def wait_for_copy(self) -> None:
-        """Wait until the state that was saved last may change."""
+        """Wait until the last save has copied the state, so that the state may change."""
         save, self._newest = self._newest, None
         if save is not None:
             began = time.perf_counter()
@@ -186,7 +191,7 @@ class Saver:
             save.stall_seconds += time.perf_counter() - began
 
     def drop(self) -> None:
-        """Give up what is being saved, and forget the layout. The state may change then."""
+        """Abandon any save in progress, and forget the layout. The state may change afterwards."""
         self._newest, self._is_prepared = None, False
         with self._copying:
             self._dropped = self._number
@@ -201,8 +206,10 @@ class Saver:
         loss_scale: tuple[int | float, ...] | None = None,
         update: Update | None = None,
     ) -> None:
-        """Have a checkpoint sealed that was saved at `layout`, with the stages of an `update`. Any
-        thread may call this."""
+        """Start to write the manifest of a checkpoint saved at `layout`. Any thread may call this.
+
+        The manifest gets the training stages of `update`, if there is one.
+        """
         sources = {**self._job.sources, **sources_of(update)}
         job = replace(self._job, config=with_update(self._job.config, update), sources=sources)
         manifest = partial(job.manifest, layout, finalize, loss_scale)
@@ -211,7 +218,7 @@ class Saver:
         else:
             self._finalizes.put(partial(self._finalize_part, manifest, finalize, self._number))
 
-    # In the thread that copies.
+    # These methods run in the copy thread.
 
     def _prepare(
         self,
@@ -229,7 +236,7 @@ class Saver:
             try:
                 staging = Staging(self._writer.memory, *self._job.share_of(layout, place, states))
             except Exception as error:
-                self._problem = f"the state cannot be copied: {error}"
+                self._problem = f"the state cannot be copied to host memory: {error}"
                 return
             with self._copying:
                 self._staging = staging
@@ -248,50 +255,51 @@ class Saver:
                         return
                     self._staging.copy(part, save.after)
         except Exception as error:
-            save.problem = f"the state cannot be copied: {error}"
+            save.problem = f"the state cannot be copied to host memory: {error}"
         finally:
             save.copied_at = time.monotonic()
             self._orders.put(partial(self._write, save))
 
-    # In the thread that gives orders to the writer.
+    # These methods run in the order thread.
 
     def _write(self, save: _Save) -> None:
         tiers = [tier for tier in Tier if tier in save.tiers | self._locations.keys() - SHARED]
         written: Written | None = None
         for tier in tiers:
-            result: Written | NotWritten = NotWritten(save.problem or "it was dropped")
+            result: Written | NotWritten = NotWritten(save.problem or "the save was canceled")
             if save.problem is None and save.number > self._dropped:
                 result = self._write_for(tier, save, written)
             if tier is tiers[-1]:
                 self._memory_in_use.release()
                 self._ended += 1
             if save.number > self._dropped:
-                self._report_share(tier, save, result)
+                self._report_shard(tier, save, result)
             written = result if isinstance(result, Written) else None
 
     def _write_for(self, tier: Tier, save: _Save, written: Written | None) -> Written | NotWritten:
-        """Have the share written for a tier, or copied if it is `written` on the node's disk."""
+        """Have the shard written to a tier, or copied there if it is `written` on the local
+        disk."""
         assert self._staging is not None
-        checkpoint, share = save.checkpoint, self._staging.share
+        checkpoint, shard = save.checkpoint, self._staging.share
         folder = self._folder(tier, checkpoint)
         fault = None
         if tier is Tier.SHARED:
-            self._strike(checkpoint, SaveMoment.WRITING)
+            self._inject_fault(checkpoint, SaveMoment.WRITING)
             fault = self._fault_for_writer(checkpoint, SaveMoment.WRITING)
-        elif self._strikes is not None:
-            fault = self._strikes.for_scratch(checkpoint)
-        order: WriteShard | CopyShard = WriteShard(save.number, folder, share, fault)
+        elif self._faults is not None:
+            fault = self._faults.for_scratch(checkpoint)
+        order: WriteShard | CopyShard = WriteShard(save.number, folder, shard, fault)
         if written is not None:
             source = self._folder(Tier.LOCAL, checkpoint)
-            order = CopyShard(save.number, folder, source, share, written, fault)
+            order = CopyShard(save.number, folder, source, shard, written, fault)
         return self._writer.carry_out(order, self._timeout_seconds)
 
-    def _report_share(self, tier: Tier, save: _Save, result: Written | NotWritten) -> None:
+    def _report_shard(self, tier: Tier, save: _Save, result: Written | NotWritten) -> None:
         checkpoint, member = save.checkpoint, self._member
         match result:
             case Written(size, digest):
                 if tier is Tier.SHARED:
-                    self._strike(checkpoint, SaveMoment.FINALIZING)
+                    self._inject_fault(checkpoint, SaveMoment.FINALIZING)
                 seconds = time.monotonic() - save.copied_at
                 stall = save.stall_seconds
                 self._report(ShardWritten(checkpoint, member, size, digest, stall, seconds, tier))
@@ -306,8 +314,8 @@ class Saver:
         fault = self._fault_for_writer(checkpoint, SaveMoment.FINALIZING)
         order = WriteManifest(folder, manifest(), fault)
         result = self._writer.carry_out(order, self._timeout_seconds)
-        if isinstance(result, Written) and self._strikes is not None:
-            self._strikes.damage(checkpoint, folder)
+        if isinstance(result, Written) and self._faults is not None:
+            self._faults.damage(checkpoint, folder)
         self._report_finalized(finalize, result)
 
     def _report_finalized(self, finalize: Finalize, result: Written | NotWritten) -> None:
@@ -317,7 +325,7 @@ class Saver:
             case NotWritten(reason):
                 self._report(SaveFailed(finalize.checkpoint, self._member, reason, finalize.tier))
 
-    # In the thread that seals what this node has.
+    # This method runs in the finalize thread.
 
     def _finalize_part(
         self, manifest: Callable[[], Manifest], finalize: Finalize, number: int
@@ -332,16 +340,16 @@ class Saver:
         else:
             self._report_finalized(finalize, Written(part.size))
 
-    # In the threads that write and seal.
+    # This method runs in the order thread and in the finalize thread.
 
     def _folder(self, tier: Tier, checkpoint: CheckpointId) -> str:
         return join(self._locations[tier], checkpoint.folder)
 
     # Injected faults.
 
-    def _strike(self, checkpoint: CheckpointId, moment: SaveMoment) -> None:
-        if self._strikes is not None:
-            self._strikes.strike(checkpoint, moment)
+    def _inject_fault(self, checkpoint: CheckpointId, moment: SaveMoment) -> None:
+        if self._faults is not None:
+            self._faults.strike(checkpoint, moment)
 
     def _fault_for_writer(self, checkpoint: CheckpointId, moment: SaveMoment) -> Fault | None:
-        return None if self._strikes is None else self._strikes.for_writer(checkpoint, moment)
+        return None if self._faults is None else self._faults.for_writer(checkpoint, moment)

@@ -1,11 +1,12 @@
-"""Memory that a worker shares with its writer, and the copy of the state that is made there.
+"""The staging memory that a worker shares with its checkpoint writer, and copies its state to.
 
-The memory is a file without a name (memfd), which both processes have from the start, so nothing is
-left of it when they are killed. Its first page has one number: saves up to that one are dropped.
-The share of the worker's slot follows.
+The memory is an anonymous file (memfd) that both processes have from the start, so nothing is left
+behind when they are killed. Its first page holds the number of the last dropped save. The worker's
+checkpoint shard follows.
 
-For each layout the memory is allocated, mapped and touched before the first save, which would
-otherwise wait for the kernel to find and clear pages, several times as long as for the copy.
+For each layout, the memory is allocated, mapped and touched before the first save. That save would
+otherwise wait for the kernel to allocate and zero pages, which takes several times as long as the
+copy.
 """
 
 from __future__ import annotations
@@ -25,33 +26,33 @@ from everstep.trainer.checkpoint.chunk_file import StateChunk
 
 HEADER_BYTES = mmap.PAGESIZE
 COPY_BYTES = 8 << 20
-"""Bytes that are copied at a time: who gives a save up waits for no more than that."""
+"""The number of bytes copied at a time, which bounds the wait when a save is abandoned."""
 
 
 Copies = tuple[list[torch.Tensor], list[torch.Tensor]]
-"""Where to copy, and what, one by one."""
+"""The target tensors and the matching source tensors of one batched copy."""
 
 
 def new_memory() -> int:
-    """A descriptor of new memory, which a forked process inherits."""
+    """Create staging memory, and return a file descriptor that a forked process inherits."""
     memory = memfd_create("checkpoint")
     os.ftruncate(memory, HEADER_BYTES)
     return memory
 
 
 def drop_up_to(memory: int, number: int) -> None:
-    """Tell the writer to drop the saves up to this one."""
+    """Tell the writer to drop all saves up to and including `number`."""
     os.pwrite(memory, number.to_bytes(8, "little"), 0)
 
 
 def is_dropped(memory: int, number: int) -> bool:
-    """Whether the writer is to drop this save."""
+    """Return whether the writer must drop the save with this number."""
     return int.from_bytes(os.pread(memory, 8, 0), "little") >= number
 
 
 @dataclass(frozen=True, slots=True)
 class CheckpointShard:
-    """What a slot writes of each checkpoint of a layout, into `file`."""
+    """The chunks that a slot writes to `file` in every checkpoint of a layout."""
 
     file: str
     dtype: torch.dtype
@@ -59,7 +60,7 @@ class CheckpointShard:
 
     @property
     def saved(self) -> list[tuple[StateKind, TensorSpec, Box]]:
-        """All regions of one kind of state, then those of the next. Frozen ones have no moments."""
+        """All chunks, ordered by kind of state. Frozen chunks have no Adam moments."""
         return [
             (kind, spec, box)
             for kind in StateKind
@@ -69,16 +70,16 @@ class CheckpointShard:
 
     @property
     def elements(self) -> int:
-        """Elements of the values."""
+        """The total number of elements in all chunks."""
         return sum(box.size for _, _, box in self.saved)
 
     def mapped(self, memory: int) -> torch.Tensor:
-        """The part of `memory` that is for the values, as one vector."""
+        """Map the part of `memory` after the header as one flat tensor."""
         size = HEADER_BYTES + max(1, self.elements) * self.dtype.itemsize
         return torch.frombuffer(mmap.mmap(memory, size), dtype=self.dtype, offset=HEADER_BYTES)
 
     def staged(self, mapped: torch.Tensor) -> Iterator[StateChunk]:
-        """The regions as they lie in `mapped`, in the order of `saved`."""
+        """Yield the chunks as views of `mapped`, in the order of `saved`."""
         end = 0
         for kind, spec, box in self.saved:
             begin, end = end, end + box.size
@@ -86,10 +87,10 @@ class CheckpointShard:
 
 
 class Staging:
-    """The memory of one share, and the regions of the state that are copied there, in `parts`.
+    """The staging memory of one checkpoint shard, and the batched copies (`parts`) that fill it.
 
-    Making one allocates the memory, so nobody may use an earlier share there any more. Raises
-    OSError if there is not enough.
+    The constructor allocates the memory, so no earlier shard there may still be in use. It raises
+    OSError if there is not enough memory.
     """
 
     def __init__(self, memory: int, share: CheckpointShard, state: Sequence[StateChunk]) -> None:
@@ -104,14 +105,14 @@ class Staging:
         self._stream: torch.cuda.Stream | None = None
         if state and state[0].values.is_cuda:
             device, address = state[0].values.device, self._mapped.data_ptr()
-            # A new thread's device is the first one, where each worker would get a context.
+            # A new thread defaults to GPU 0, where every worker would create a CUDA context.
             with torch.cuda.device(device):
                 runtime = torch.cuda.cudart()
                 torch.cuda.check_error(runtime.cudaHostRegister(address, self._mapped.nbytes, 0))
                 self._stream = torch.cuda.Stream(device)
 
     def copy(self, part: Copies, after: torch.cuda.Event | None) -> None:
-        """Copy one of the `parts`; on a GPU, as the state is after this event."""
+        """Run one of the batched copies. On a GPU, the copy first waits for the event `after`."""
         targets, sources = part
         if self._stream is None:
             torch._foreach_copy_(targets, sources)
@@ -123,11 +124,11 @@ class Staging:
             self._stream.synchronize()
 
     def forget_state(self) -> None:
-        """Hold on to the state no longer; there is nothing to copy any more."""
+        """Release the references to the state, so that nothing is left to copy."""
         self.parts = []
 
     def close(self) -> None:
-        """Leave the memory to the next share."""
+        """Unpin the memory, so that the next shard can use it."""
         if self._stream is not None:
             address = self._mapped.data_ptr()
             with torch.cuda.device(self._stream.device):
@@ -135,8 +136,10 @@ class Staging:
 
 
 def _grouped(staged: Iterable[StateChunk], state: Iterable[StateChunk]) -> Iterator[Copies]:
-    """Equal regions in lists of about `COPY_BYTES`, as one call for each would take longer than
-    many of the copies do."""
+    """Group matching chunks into copies of about `COPY_BYTES`.
+
+    One call for each chunk would often take longer than the copy itself.
+    """
     targets: list[torch.Tensor] = []
     sources: list[torch.Tensor] = []
     size = 0

@@ -1,11 +1,12 @@
-"""Completes a checkpoint: torch's own description of it, and then the manifest.
+"""Finalizes a checkpoint by writing torch's metadata file and then the manifest.
 
-With ``.metadata`` in its folder, ``torch.distributed.checkpoint.load`` reads a checkpoint without
-any code of this project. The classes that describe where regions lie are private to torch; tested
-with torch 2.13. This code only writes that file: it is a pickle, and is never read here.
+With ``.metadata`` in its directory, ``torch.distributed.checkpoint.load`` reads a checkpoint
+without any everstep code. The classes that locate chunks are private to torch, and were tested with
+torch 2.13. The file is a pickle, which this code writes but never reads.
 
-torch's own saving is not used: it begins with collectives, in which a lost rank holds up all
-others. safetensors has one entry for a name in a file, and a slot may have two regions of a tensor.
+torch's own save function is not used, because it begins with collectives in which a lost rank
+blocks all others. safetensors is not used, because it allows one entry per name in a file, and a
+slot may have two chunks of a tensor.
 """
 
 from __future__ import annotations
@@ -44,17 +45,17 @@ from everstep.elastic.checkpoint.manifest import (
 
 
 def finalize(folder: str, manifest: Manifest) -> Manifest:
-    """Make a folder that has the shares of all slots a checkpoint; returns its whole manifest.
+    """Turn a directory with the shards of all slots into a checkpoint, and return its manifest.
 
-    `manifest` says what was saved; its files and versions are filled in here. Shares are not read,
-    only their indexes. Raises DamagedCheckpoint if the shares do not hold each element of the model
-    once, and OSError; then the folder is no checkpoint.
+    `manifest` describes what was saved, and its files and versions are filled in here. Only the
+    indexes of the shards are read. Raises DamagedCheckpoint unless the shards hold each element of
+    the model exactly once, and OSError. After an error, the directory is not a checkpoint.
     """
     files: list[FileRecord] = []
     indexes: dict[str, ShardIndex] = {}
-    for share in manifest.shares():
-        written = written_share(folder, share)
-        indexes[share] = written.contents
+    for shard in manifest.shares():
+        written = written_share(folder, shard)
+        indexes[shard] = written.contents
         files += written.files
     chunks = [chunk for index in indexes.values() for chunk in index.chunks]
     if problems := uncovered(manifest.tensors, chunks):
@@ -63,23 +64,23 @@ def finalize(folder: str, manifest: Manifest) -> Manifest:
     metadata = pickle.dumps(torch_metadata(manifest, indexes))
     files.append(file_record(TORCH_METADATA, metadata))
     versions = {name: version(name) for name in ("torch", "megatron-core")}
-    whole = replace(manifest, files=tuple(files), versions=versions)
-    for name, data in ((TORCH_METADATA, metadata), (MANIFEST, encode(whole))):
+    complete = replace(manifest, files=tuple(files), versions=versions)
+    for name, data in ((TORCH_METADATA, metadata), (MANIFEST, encode(complete))):
         with new_file(join(folder, name)) as file:
             file.write(data)
-    return whole
+    return complete
 
 
 def torch_metadata(manifest: Manifest, indexes: Mapping[str, ShardIndex]) -> Metadata:
-    """The description of a checkpoint that torch's own reader begins with.
+    """Build the metadata that `torch.distributed.checkpoint` needs to read a checkpoint.
 
     Tensors are named ``<kind>.<parameter>``, so a state dict may also have a dict for each kind.
     """
-    places = {
+    storage = {
         MetadataIndex(intern(chunk.tensor), chunk.offsets): _StorageInfo(
-            share, chunk.begin, chunk.length
+            shard, chunk.begin, chunk.length
         )
-        for share, index in indexes.items()
+        for shard, index in indexes.items()
         for chunk in index.chunks
     }
     chunks: dict[str, list[ChunkRecord]] = defaultdict(list)
@@ -107,5 +108,5 @@ def torch_metadata(manifest: Manifest, indexes: Mapping[str, ShardIndex]) -> Met
             for tensor in manifest.tensors
             if kind in tensor.kinds
         },
-        storage_data=places,
+        storage_data=storage,
     )

@@ -1,15 +1,15 @@
-"""The process beside a worker that writes its shares, and seals checkpoints.
+"""The process that writes a worker's checkpoint shards and finalizes checkpoints.
 
-A writer carries out one order after the other, at a low priority. The first one of a worker is
-forked before the worker has threads, in milliseconds. One that was killed, or that takes too long
-and is killed for it, is followed by another program that has to import torch first: nothing may
-fork from a process with threads. The worker's training thread never waits for any of this.
+A writer runs one order at a time, at a low priority. A worker's first writer is forked before the
+worker has threads, which takes milliseconds. A writer that dies, or is killed for taking too long,
+is replaced by a new Python process that must first import torch, because a process with threads
+must not fork. The worker's training thread never waits for any of this.
 
 A writer is in the worker's process group, so a signal to the group reaches both, and the kernel
-kills it when its worker ends. It has none of the worker's other connections.
+kills the writer when its worker ends. The writer has none of the worker's other connections.
 
-A thread in its place would compete with training for Python's lock, and one that hangs in a broken
-file system may keep its process from ending.
+A thread would compete with training for Python's global interpreter lock, and a thread that hangs
+in a broken file system may keep its process from exiting.
 """
 
 from __future__ import annotations
@@ -43,14 +43,14 @@ from everstep.trainer.checkpoint.staging import COPY_BYTES, CheckpointShard, is_
 from everstep.trainer.checkpoint.torch_metadata import finalize
 
 NICENESS = 10
-"""Added to the worker's. The kernel derives the priority for input and output from it."""
+"""The writer's niceness relative to the worker. The kernel derives the I/O priority from it."""
 
 
 @dataclass(frozen=True, slots=True)
 class WriteShard:
-    """Write `share`, which lies in memory, into `folder`, unless `number` is dropped.
+    """An order to write a shard from staging memory to `folder`, unless save `number` is dropped.
 
-    An injected `fault` strikes halfway.
+    An injected `fault` fires halfway through.
     """
 
     number: int
@@ -61,7 +61,7 @@ class WriteShard:
 
 @dataclass(frozen=True, slots=True)
 class WriteManifest:
-    """Seal the checkpoint in `folder`. An injected `fault` strikes before that."""
+    """An order to finalize the checkpoint in `folder`. An injected `fault` fires first."""
 
     folder: str
     manifest: Manifest
@@ -70,10 +70,10 @@ class WriteManifest:
 
 @dataclass(frozen=True, slots=True)
 class Written:
-    """What was ordered is on the disk.
+    """The result of an order whose files are on disk.
 
-    `size` is that of the share, or of the whole checkpoint, in bytes; `weights_digest` that of the
-    master parameters in the share.
+    `size` is the size of the shard, or of the whole checkpoint, in bytes. `weights_digest` is the
+    digest of the master weights in the shard.
     """
 
     size: int
@@ -82,10 +82,11 @@ class Written:
 
 @dataclass(frozen=True, slots=True)
 class CopyShard:
-    """Copy the file of `share`, which was `written` in the folder `source`, and its index to
-    `folder`, unless `number` is dropped. An injected `fault` strikes between the two.
+    """An order to copy a shard and its index from `source` to `folder`.
 
-    What cannot be read there is written from memory instead.
+    `written` is the result of writing the shard to `source`. If the shard cannot be read there, it
+    is written from staging memory instead. The copy stops if save `number` is dropped. An injected
+    `fault` fires between the two files.
     """
 
     number: int
@@ -98,7 +99,7 @@ class CopyShard:
 
 @dataclass(frozen=True, slots=True)
 class NotWritten:
-    """An order could not be carried out."""
+    """The result of an order that failed."""
 
     reason: str
 
@@ -107,22 +108,22 @@ Order = WriteShard | CopyShard | WriteManifest
 
 
 class _Dropped(Exception):
-    """The save is given up."""
+    """The worker has abandoned the save."""
 
 
 class _SourceFails(Exception):
-    """The disk of the node does not return what was written there."""
+    """The node's local disk does not return the bytes that were written to it."""
 
 
 class Writer:
-    """The writer of this process, which reads shares from `memory`.
+    """The worker's handle on its writer process, which reads checkpoint shards from `memory`.
 
-    `pid` is None if it ended and no other could be started yet. One that replaces another may take
-    `start_seconds` longer for its first order.
+    `pid` is None if the writer has ended and no replacement could be started yet. A replacement may
+    take `start_seconds` longer for its first order.
 
-    To be made before the process has threads. After that all methods are called by one thread,
-    which must not end before the process does: the kernel kills a writer with the thread that made
-    it.
+    Create this object before the process has threads. After that, one thread must call all methods
+    and must live as long as the process, because the kernel kills a writer when the thread that
+    started it ends.
     """
 
     def __init__(self, memory: int, start_seconds: float) -> None:
@@ -138,13 +139,13 @@ class Writer:
         theirs.close()
 
     def carry_out(self, order: Order, timeout_seconds: float) -> Written | NotWritten:
-        """Have an order carried out, and wait for that; one that is dropped is not written."""
+        """Send an order to the writer, and wait for its result. A dropped save is not written."""
         if self.pid is not None and os.waitpid(self.pid, os.WNOHANG)[0]:
             self.pid = None
         try:
             pid = self.pid or self._start()
         except OSError as error:
-            return NotWritten(f"no writer can be started: {error}")
+            return NotWritten(f"the checkpoint writer cannot be started: {error}")
         limit = timeout_seconds + self._start_seconds * self._is_starting
         late = threading.Event()
 
@@ -152,7 +153,7 @@ class Writer:
             late.set()
             os.kill(pid, signal.SIGKILL)
 
-        # Also sending blocks, if the writer is stopped.
+        # The timer also covers `send`, which blocks if the writer is stopped.
         timer = threading.Timer(limit, kill)
         timer.start()
         try:
@@ -165,20 +166,20 @@ class Writer:
             _, status = os.waitpid(pid, 0)
             self.pid = None
             with suppress(OSError):
-                # It imports torch before anything is to be written.
+                # Start the replacement early, so that it has imported torch by the next save.
                 self._start()
             if late.is_set():
                 return NotWritten(
-                    f"{order.folder}: the writer was not done after {duration(limit)}, which "
-                    "checkpoint.timeout_seconds allows"
+                    f"{order.folder}: the checkpoint writer was not done after {duration(limit)} "
+                    "(checkpoint.timeout_seconds)"
                 )
             how = describe_exit(os.waitstatus_to_exitcode(status))
-            return NotWritten(f"{order.folder}: the writer ended: {how}")
+            return NotWritten(f"{order.folder}: the checkpoint writer ended: {how}")
         finally:
             timer.cancel()
 
     def _start(self) -> int:
-        """Start another writer in the place of one that ended. Raises OSError."""
+        """Start a replacement for a writer that has ended. Raises OSError."""
         self._connection.close()
         self._connection, theirs = Pipe()
         command = (
@@ -186,15 +187,15 @@ class Writer:
             "from everstep.trainer.checkpoint.writer import main; "
             f"main({theirs.fileno()}, {self.memory}, {os.getpid()})"
         )
-        # This closes all other descriptors first: communicators' sockets must close when they are
-        # severed, and not once torch is imported.
+        # Popen closes all other descriptors at once. A communicator's sockets must close as soon as
+        # it is aborted, and not only after the writer has imported torch.
         with theirs:
             process = subprocess.Popen(
                 [sys.executable, "-c", command],
                 stdin=subprocess.DEVNULL,
                 pass_fds=[theirs.fileno(), self.memory],
             )
-        # It is waited for by its id, as the first one is.
+        # The process is reaped with `waitpid`, like the first writer.
         process.returncode = 0
         self.pid = process.pid
         self._is_starting = True
@@ -202,7 +203,7 @@ class Writer:
 
 
 def main(connection: int, memory: int, worker: int) -> NoReturn:
-    """Carry out orders until the process `worker` ends."""
+    """Run the worker's orders until the process `worker` ends."""
     status = 1
     try:
         if end_with(worker):
@@ -220,7 +221,7 @@ def main(connection: int, memory: int, worker: int) -> NoReturn:
 
 
 def _close_others(kept: set[int]) -> None:
-    """Close all descriptors but those of the three standard files and `kept`."""
+    """Close all file descriptors except the three standard streams and `kept`."""
     begin = 3
     for descriptor in sorted(kept):
         os.closerange(begin, descriptor)
@@ -232,39 +233,39 @@ def _carry_out(order: Order, memory: int) -> Written | NotWritten:
     try:
         match order:
             case WriteShard():
-                return _write_share(order, memory)
+                return _write_shard(order, memory)
             case CopyShard(number, folder, _, share, _, fault):
                 try:
-                    return _copy_share(order, memory)
+                    return _copy_shard(order, memory)
                 except _SourceFails:
-                    return _write_share(WriteShard(number, folder, share, fault), memory)
+                    return _write_shard(WriteShard(number, folder, share, fault), memory)
             case WriteManifest(folder, manifest, fault):
                 if fault is not None:
                     carry_out(fault, folder)
                 return Written(finalize(folder, manifest).size)
     except _Dropped:
-        return NotWritten("it was dropped")
+        return NotWritten("the save was canceled")
     except Exception as error:
         return not_written(order.folder, error)
 
 
 def not_written(folder: str, error: Exception) -> NotWritten:
-    """What to say of an `error` that came up while `folder` was written."""
+    """Describe an error that occurred while `folder` was being written."""
     if isinstance(error, OSError):
         return NotWritten(f"{error.filename or folder}: {error.strerror or error}")
-    # The libraries behind a URL raise errors of their own.
+    # The backends for URLs raise their own exception types.
     return NotWritten(f"{folder}: {type(error).__name__}: {error}")
 
 
-def _write_share(order: WriteShard, memory: int) -> Written:
-    share = order.share
-    path = join(order.folder, share.file)
+def _write_shard(order: WriteShard, memory: int) -> Written:
+    shard = order.share
+    path = join(order.folder, shard.file)
     digest = 0
 
     def staged() -> Iterator[StateChunk]:
         nonlocal digest
-        halfway = len(share.saved) // 2
-        for number, chunk in enumerate(share.staged(share.mapped(memory))):
+        halfway = len(shard.saved) // 2
+        for number, chunk in enumerate(shard.staged(shard.mapped(memory))):
             if order.fault is not None and number == halfway:
                 carry_out(order.fault, path)
             if is_dropped(memory, order.number):
@@ -277,26 +278,26 @@ def _write_share(order: WriteShard, memory: int) -> Written:
     return Written(record.size, digest % 2**64)
 
 
-def _copy_share(order: CopyShard, memory: int) -> Written:
-    """Copy a share. Raises _SourceFails."""
+def _copy_shard(order: CopyShard, memory: int) -> Written:
+    """Copy a checkpoint shard and its index from the local disk. Raises _SourceFails."""
     try:
-        share, index = written_share(order.source, order.share.file).files
+        shard, index = written_share(order.source, order.share.file).files
     except (DamagedCheckpoint, OSError):
         raise _SourceFails from None
-    for record in (share, index):
+    for record in (shard, index):
         target = join(order.folder, record.name)
         with new_file(target) as file:
             for data in _read(join(order.source, record.name), record.checksum):
                 if is_dropped(memory, order.number):
                     raise _Dropped
                 file.write(data)
-        if order.fault is not None and record is share:
+        if order.fault is not None and record is shard:
             carry_out(order.fault, target)
     return order.written
 
 
 def _read(path: str, checksum: str) -> Iterator[bytes]:
-    """The content of a file, in parts. Raises _SourceFails, also for another checksum."""
+    """Yield a file's bytes in pieces. Raises _SourceFails on a read error or a wrong checksum."""
     found = xxh3_64()
     try:
         with open_file(path) as file:

@@ -1,1 +1,1 @@
-"""What the worker processes of both loops share."""
+"""Code that the worker processes of both training loops share."""

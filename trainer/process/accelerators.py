@@ -1,7 +1,8 @@
-"""Which accelerator of its host a worker uses.
+"""Chooses the GPU that a worker uses on its host.
 
-Pure. A host that has one for each device of the cluster runs all nodes, as `everstep run` does on
-one machine; otherwise it is one node of the cluster. A host without any runs its workers on CPUs.
+This module does no I/O. A host with a GPU for every device of the cluster runs all nodes, as
+`everstep run` does on one machine. A host with fewer GPUs is one node of the cluster, and a host
+without GPUs runs its workers on CPUs.
 """
 
 from __future__ import annotations
@@ -11,9 +12,9 @@ from everstep.health.events import DeviceId
 
 
 def accelerator_of(device: DeviceId, cluster: ClusterConfig, present: int) -> int | None:
-    """The index among the host's `present` accelerators; None: the CPU.
+    """Return a device's index among the `present` GPUs of its host, or None for the CPU.
 
-    Raises ValueError where there are some, but too few for one node, and workers may not share
+    Raises ValueError if the host has GPUs, but too few for one node, and workers may not share
     them.
     """
     if present == 0:
@@ -23,7 +24,7 @@ def accelerator_of(device: DeviceId, cluster: ClusterConfig, present: int) -> in
     if present >= cluster.devices_per_node:
         return device.index
     raise ValueError(
-        f"this host has {present} accelerators, but cluster.devices_per_node is "
-        f"{cluster.devices_per_node}; lower it, or hide them all to run on CPUs "
-        "(CUDA_VISIBLE_DEVICES=)"
+        f"This host has {present} GPUs, but cluster.devices_per_node is "
+        f"{cluster.devices_per_node}. Lower that setting, or set CUDA_VISIBLE_DEVICES to an empty "
+        "string to run on CPUs."
     )

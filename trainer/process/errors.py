@@ -1,4 +1,4 @@
-"""Records why a worker process fails, for its agent. Importing this file loads no torch."""
+"""Records why a worker process fails, for its agent. Importing this module loads no torch."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from everstep.elastic.agent.processes import PRINT_STACKS, WorkerSpec
 
 NO_MEMORY = re.compile(r"MemoryError|can't allocate memory")
 UNKNOWN_GROUP = "is not initialized in the world group map"
-"""When a collective raises, torch tries to log its group. For groups that `new_group` did not
-create, that fails with this message, which would hide the real error."""
+"""Part of a torch error that would hide the real one. When a collective raises, torch tries to log
+its group, which fails for groups that `new_group` did not create."""
 
 
 @contextlib.contextmanager
 def recording_errors(spec: WorkerSpec) -> Iterator[None]:
-    """Leave what the block raises in `spec.error_file`, as torch elastic records it.
+    """Write any exception of the block to `spec.error_file`, in torch elastic's format.
 
-    If another thread raises, the process exits with code 1, as it might wait for that thread's work
-    for ever. A crash inside native code leaves the Python stacks in the log.
+    If another thread raises, the process exits with code 1, because it might otherwise wait for
+    that thread forever. A crash in native code leaves the Python stacks in the log.
     """
     os.environ["TORCHELASTIC_ERROR_FILE"] = str(spec.error_file)
     from torch.distributed.elastic.multiprocessing.errors import get_error_handler
@@ -57,10 +57,12 @@ def recording_errors(spec: WorkerSpec) -> Iterator[None]:
 
 
 def _largest() -> str:
-    """The three largest tensors that Python holds, without their views."""
+    """Describe the three largest tensors that Python holds, not counting views."""
     import torch
 
-    tensors = (each for each in gc.get_objects() if issubclass(type(each), torch.Tensor))
-    own = [each for each in tensors if each._base is None and not each.is_meta]
+    tensors = (
+        candidate for candidate in gc.get_objects() if issubclass(type(candidate), torch.Tensor)
+    )
+    own = [tensor for tensor in tensors if tensor._base is None and not tensor.is_meta]
     sized = sorted((t.numel() * t.element_size(), [*t.shape], str(t.device)) for t in own)
     return ", ".join(f"{size / 1e6:,.1f} MB {shape} on {at}" for size, shape, at in sized[:-4:-1])

@@ -1,4 +1,4 @@
-"""What the figures of a step say of GPUs: their number, their peak FLOP/s, and their memory."""
+"""The GPU values in a step's metrics: GPU count, peak FLOP/s and peak memory."""
 
 from __future__ import annotations
 
@@ -22,36 +22,35 @@ PEAK_TFLOPS: Final = {
     "A100": (312, 0, 0),
     "L40S": (362, 733, 0),
 }
-"""Dense peaks in 16 bits, FP8 and FP4, by the words of a GPU's name; the first match counts.
+"""Dense peak TFLOP/s in 16 bits, FP8 and FP4, by words in the GPU's name. The first match counts.
 
 Blackwell and H100 are from "Peak Theoretical Throughput" in the README of NVIDIA's
-dgxc-benchmarking. The others are from the TFLOPS table in Stas Bekman's ml-engineering.
-"""
+dgxc-benchmarking. The others are from the TFLOPS table in Stas Bekman's ml-engineering."""
 _COLUMNS: Final = {"bfloat16": 0, "float16": 0, "fp8": 1, "fp4": 2}
-"""There is none for float32, whose peak depends on whether each kernel uses TF32."""
+"""The column of each precision. float32 has none, because its peak depends on the use of TF32."""
 _OTHER_PEAKS: Final = frozenset({"NVL", "MIG"})
-"""These variants and slices of a GPU are slower than its row says."""
+"""Words that mark variants and slices of a GPU that are slower than the table says."""
 
 
 def gpus_of(config: RunConfig, plan: Plan) -> int:
-    """How many GPUs the job has at its present size if none is missing, without spares."""
+    """Return the job's GPU count at its current size, including lost GPUs but not spares."""
     parallel = config.parallel
     return parallel.tensor * parallel.pipeline * (plan.full_replicas or parallel.replicas)
 
 
 def peak_flops(config: RunConfig, device: torch.device, layers: object) -> float | None:
-    """The FLOP/s of `device` in the job's precision; None if they are not known.
+    """Return the peak FLOP/s of `device` in the job's precision, or None if it is unknown.
 
-    `layers` are Megatron's flags or its TransformerConfig, which say whether FP8 or FP4 is on.
+    `layers` is Megatron's arguments or its TransformerConfig, which say whether FP8 or FP4 is on.
     """
     if config.model.peak_flops or device.type != "cuda":
         return config.model.peak_flops
-    narrow = (each for each in ("fp4", "fp8") if getattr(layers, each, None))
+    narrow = (precision for precision in ("fp4", "fp8") if getattr(layers, precision, None))
     return listed_peak(torch.cuda.get_device_name(device), next(narrow, config.train.dtype))
 
 
 def listed_peak(name: str, precision: str) -> float | None:
-    """The FLOP/s of the GPU that CUDA gives this name; None if the table lacks them."""
+    """Look up the peak FLOP/s of a GPU by its CUDA name, or return None if it is not listed."""
     words = set(re.split(r"[\s-]", name))
     if precision not in _COLUMNS or words & _OTHER_PEAKS:
         return None
@@ -60,13 +59,16 @@ def listed_peak(name: str, precision: str) -> float | None:
 
 
 def peak_memory(device: torch.device) -> int | None:
-    """`torch.cuda.max_memory_allocated`; None on a CPU. The allocator counts it on the host, so
-    reading it neither launches a kernel nor waits for the GPU."""
+    """Return `torch.cuda.max_memory_allocated`, or None on a CPU.
+
+    The allocator keeps this statistic on the host, so reading it neither launches a kernel nor
+    waits for the GPU.
+    """
     if device.type != "cuda":
         return None
     try:
         # torch's own function would flatten and sort all statistics, in every step.
         stats = torch.cuda.memory_stats_as_nested_dict(device)
-    except RuntimeError:  # A pluggable allocator keeps none.
+    except RuntimeError:  # A pluggable allocator keeps no statistics.
         return None
     return int(stats["allocated_bytes"]["all"]["peak"])

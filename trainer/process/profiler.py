@@ -1,12 +1,13 @@
 """Records a torch profiler trace of some steps of this rank, when `everstep profile` asks for it.
 
-torch holds Python's lock while it starts a profiler, stops it and exports its events. So the rank
-announces these pauses, and is not taken for hung. The export goes to the host's temporary
-directory, and a background thread compresses it into the run directory, which may be slow.
+torch holds Python's global interpreter lock while it starts a profiler, stops it and exports its
+events. The rank announces these pauses, so that they are not mistaken for hangs. The trace is
+exported to the host's temporary directory, and a background thread compresses it into the run
+directory, which may be slow.
 
 The profiler is started and stopped only between two steps. Stopping waits for the GPU, which could
-hold up a recovery; so after a failure the trace is dropped at the first step that follows.
-Whatever goes wrong here is reported to the command, and training continues.
+delay a recovery, so after a failure the trace is dropped at the next step. Any error here is
+reported to the command, and training continues.
 """
 
 from __future__ import annotations
@@ -36,11 +37,14 @@ from everstep.elastic.worker.link import AgentLink
 
 CHUNK_BYTES = 1 << 20
 KERNEL = re.compile(rb'"cat":\s*"kernel"')
-OTHER_PROFILER = "the script runs its own profiler, as with Megatron's --profile; try after that"
+OTHER_PROFILER = (
+    "the script is running its own profiler, as with Megatron's --profile. Try again after that "
+    "profiler has stopped."
+)
 
 
 class Profiler:
-    """The profiles of one process. It takes the requests that arrive over `link`."""
+    """The profiler of one worker process, which serves the requests that arrive over `link`."""
 
     def __init__(self, spec: WorkerSpec, link: AgentLink, has_gpu: bool) -> None:
         self._spec, self._link, self._has_gpu = spec, link, has_gpu
@@ -54,10 +58,10 @@ class Profiler:
         self._writer = threading.Thread()
 
     def step_begins(self, step: int, plan: Plan, rank: int) -> None:
-        """Call it in the training thread before each step."""
+        """Start, advance or export the profile. The training thread calls this before each step."""
         generation = plan.generation
         if self._note is not None and self._note.generation != generation:
-            self._give_up("the job changed its generation")
+            self._give_up("a new generation of the job interrupted the profile")
         while self._requests:
             self._take(self._requests.popleft(), generation, rank)
         if (note := self._note) is None or step < note.first_step:
@@ -104,7 +108,7 @@ class Profiler:
         self._report(note, ProfileState.RECORDING)
 
     def _yield_to(self, owner: type, name: str) -> None:
-        """Give up when the script starts a profiler, which would raise beside this one."""
+        """Abandon the profile when the script starts its own profiler, as two cannot coexist."""
         original, training = getattr(owner, name), threading.get_ident()
 
         def yielding(*given: Any, **named: Any) -> Any:
@@ -126,7 +130,7 @@ class Profiler:
     def _export(self, note: ProfileProgress) -> None:
         with tempfile.TemporaryDirectory(prefix="everstep-profile-") as folder:
             self._stop(note).export_chrome_trace(f"{folder}/trace.json")
-            # The file loses its name here, so that nothing is left if the rank is killed.
+            # The open file is unlinked here, so that nothing is left if the rank is killed.
             exported = _open_if_complete(Path(folder, "trace.json"))
         self._note = None
         self._report(note, ProfileState.WRITING)
@@ -150,7 +154,10 @@ class Profiler:
                 partial.unlink()
             self._report(note, ProfileState.FAILED, problem=f"{trace} cannot be written: {error}")
             return
-        problem = "it has no CUDA kernels: torch lacks CUPTI here, or a tool such as nsys holds it"
+        problem = (
+            "the trace has no CUDA kernels, because torch lacks CUPTI on this host or another "
+            "tool, such as nsys, is using CUPTI"
+        )
         where = {"host": socket.gethostname(), "path": str(trace)}
         self._report(note, ProfileState.WRITTEN, problem=problem * lacks_kernels, **where)
 
@@ -167,15 +174,20 @@ class Profiler:
 
 
 def _is_another_profiler_on() -> bool:
-    """torch does not report one that is in the warm-up of its schedule, so look for its object."""
+    """Return whether the script is running a torch profiler.
+
+    torch does not report a profiler that is in its warm-up phase, so its object is searched for.
+    """
     return torch.autograd._profiler_enabled() or any(
-        type(each) is profiler.profile and each.entered and each.kineto_results is None
-        for each in gc.get_objects()
+        type(candidate) is profiler.profile
+        and candidate.entered
+        and candidate.kineto_results is None
+        for candidate in gc.get_objects()
     )
 
 
 def _open_if_complete(path: Path) -> IO[bytes]:
-    """torch only logs that it could not write a trace. Raises OSError then."""
+    """Open an exported trace, or raise OSError if it is incomplete, which torch only logs."""
     with suppress(OSError), ExitStack() as opened:
         file = opened.enter_context(path.open("rb"))
         file.seek(-64, os.SEEK_END)
@@ -183,4 +195,4 @@ def _open_if_complete(path: Path) -> IO[bytes]:
             file.seek(0)
             opened.pop_all()
             return file
-    raise OSError(f"torch could not export the trace to {path.parents[1]}; free space there")
+    raise OSError(f"torch could not export the trace to {path.parents[1]}. Free some space there.")
