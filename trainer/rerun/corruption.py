@@ -1,11 +1,13 @@
-"""Whose state is corrupt, by the digests of all ranks.
+"""Locates silent data corruption by comparing the state digests of all ranks.
 
-Pure. What all have in common must have the same digest everywhere: tensors that every slot holds
-whole, in each slot of a stage; the atoms of a stage together, in each replica. Where most agree,
-the others are wrong. In a replica that is wrong, the slot is found beside one of the same layout;
-without one, all of its slots count as wrong. A rank whose own digest changed between its last
-update and the next use of the state is wrong whatever the others have, which is how two replicas
-settle it. If nothing settles it, it is tied.
+This module does no I/O. Replicated tensors must have the same digest in every slot of a pipeline
+stage, and the sharded tensors of a stage must add up to the same digest in every replica. The
+majority is taken to be right. In a corrupt replica, the corrupt slot is found by comparison with a
+healthy replica of the same layout. Without such a replica, all its slots count as corrupt.
+
+A rank whose own digest changed between its last update and the next use of the state is corrupt
+whatever the others have, which decides between two replicas. If nothing decides, the result is a
+tie.
 """
 
 from __future__ import annotations
@@ -19,14 +21,17 @@ from everstep.ntp.layout.geometry import ShardMap
 from everstep.ntp.layout.groups import Coordinate
 
 Digests = tuple[tuple[int, int], ...]
-"""For each kind of state the digest of a slot's own atoms, and that of replicated tensors."""
+"""For each kind of state, the digest of a slot's own atoms and the digest of replicated tensors."""
 MODULUS = 1 << 64
 Holder = TypeVar("Holder", bound=Hashable)
 
 
 @dataclass(frozen=True, slots=True)
 class Corruption:
-    """The places whose state is wrong. `is_tied`: state differs, and nothing tells who is wrong."""
+    """The coordinates of the ranks whose state is corrupt.
+
+    `is_tied` is true if state differs between ranks, but the corrupt ranks cannot be identified.
+    """
 
     wrong: frozenset[Coordinate]
     is_tied: bool
@@ -37,29 +42,34 @@ def find_corruption(
     altered: Iterable[Coordinate],
     shards: Mapping[int, ShardMap],
 ) -> Corruption:
-    """Compare the digests of all places. `altered` are those whose own digest changed at rest, and
-    `shards` the layout of each replica."""
+    """Compare the digests of all ranks, and return the corrupt ranks.
+
+    `altered` are the ranks whose digest changed without an update, and `shards` has the layout of
+    each replica.
+    """
     wrong, is_tied = set(altered), False
-    for stage in sorted({place.stage for place in digests}):
+    for stage in sorted({coordinate.stage for coordinate in digests}):
         for kind in range(len(next(iter(digests.values())))):
             held = {
-                place: each[kind]
-                for place, each in digests.items()
-                if place.stage == stage and place not in wrong
+                coordinate: pairs[kind]
+                for coordinate, pairs in digests.items()
+                if coordinate.stage == stage and coordinate not in wrong
             }
-            copies = _minority({place: whole for place, (_, whole) in held.items()})
+            copies = _minority(
+                {coordinate: replicated for coordinate, (_, replicated) in held.items()}
+            )
             parts: defaultdict[int, dict[int, int]] = defaultdict(dict)
-            for place, (own, _) in held.items():
-                parts[place.replica][place.slot] = own
-            # What is altered is replaced, so the rest of its replica need not add up.
-            broken = {place.replica for place in wrong if place.stage == stage}
+            for coordinate, (own, _) in held.items():
+                parts[coordinate.replica][coordinate.slot] = own
+            # Altered state is replaced anyway, so the rest of its replica need not add up.
+            broken = {coordinate.replica for coordinate in wrong if coordinate.stage == stage}
             sums = {r: sum(own.values()) % MODULUS for r, own in parts.items() if r not in broken}
             replicas = _minority(sums)
             is_tied |= copies is None or replicas is None
             wrong.update(copies or ())
             for replica in replicas or ():
-                sound = sums.keys() - (replicas or ())
-                like = (each for each in sound if shards[each] == shards[replica])
+                healthy = sums.keys() - (replicas or ())
+                like = (other for other in healthy if shards[other] == shards[replica])
                 right = parts.get(next(like, -1), {})
                 slots = [slot for slot, own in parts[replica].items() if right.get(slot) != own]
                 wrong.update(Coordinate(replica, stage, slot) for slot in slots)
@@ -67,7 +77,7 @@ def find_corruption(
 
 
 def _minority(values: Mapping[Holder, int]) -> frozenset[Holder] | None:
-    """Who does not have the value that most have; None if no value has more holders than others."""
+    """Return the holders that disagree with the most common value, or None if there is a tie."""
     ranking = Counter(values.values()).most_common(2)
     if len(ranking) > 1 and ranking[0][1] == ranking[1][1]:
         return None

@@ -1,10 +1,11 @@
-"""Which device of a replica computed wrongly.
+"""Identifies the GPU of a replica that computed a wrong result.
 
-Pure. Each rank says which of the things that it gave to others was the first wrong one, by its
-number in the run (`ntp.comm.partial_sums`): wrong is what is not finite, or what differs from
-another run of the same samples. In a tensor-parallel group all ranks take part in the same
-collectives, and what one gave wrongly is in all that the others give later; so the smallest number
-names the rank. A stage whose first wrong thing came from another stage has no part in it.
+This module does no I/O. Each rank reports the sequence number of the first wrong tensor that it
+sent to other ranks (`ntp.comm.partial_sums`). A tensor is wrong if it is not finite, or differs
+from another run of the same samples. All ranks of a tensor-parallel group take part in the same
+collectives, so one rank's error spreads to everything that the others send later. The smallest
+sequence number therefore identifies the rank. A pipeline stage is not to blame if its first wrong
+tensor came from another stage.
 """
 
 from __future__ import annotations
@@ -18,28 +19,35 @@ from everstep.ntp.layout.groups import Coordinate
 
 @dataclass(frozen=True, slots=True)
 class FirstWrong:
-    """The number of the first wrong thing in a rank's run, and whether it came from another stage;
-    None: there was none."""
+    """The first wrong tensor in one rank's run of a step.
+
+    `number` is its sequence number, or None if no tensor was wrong. `is_foreign` is true if the
+    tensor came from another pipeline stage.
+    """
 
     number: int | None
     is_foreign: bool = False
 
 
 def find_culprit(signs: Mapping[Coordinate, FirstWrong]) -> Coordinate | None:
-    """The place of the device that was wrong first, by what each rank saw.
+    """Return the coordinate of the rank that was wrong first.
 
-    None where nobody was, or several were at the same moment: then the data or the model may be the
-    cause, or it cannot be told.
+    Returns None if no rank was wrong, or several were wrong at the same point. The data or the
+    model may then be the cause.
     """
     stages: defaultdict[tuple[int, int], list[tuple[int, Coordinate]]] = defaultdict(list)
-    for place, sign in signs.items():
+    for coordinate, sign in signs.items():
         if sign.number is not None:
-            stages[place.replica, place.stage].append((sign.number, place))
+            stages[coordinate.replica, coordinate.stage].append((sign.number, coordinate))
     firsts = map(_first, stages.values())
-    culprits = [place for place in firsts if place is not None and not signs[place].is_foreign]
+    culprits = [
+        coordinate
+        for coordinate in firsts
+        if coordinate is not None and not signs[coordinate].is_foreign
+    ]
     return culprits[0] if len(culprits) == 1 else None
 
 
 def _first(group: Iterable[tuple[int, Coordinate]]) -> Coordinate | None:
-    (number, place), *others = sorted(group)
-    return None if others and others[0][0] == number else place
+    (number, coordinate), *others = sorted(group)
+    return None if others and others[0][0] == number else coordinate

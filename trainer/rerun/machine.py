@@ -1,28 +1,27 @@
-"""What becomes of a step whose numbers are wrong: whether it runs again, where, and the diagnosis.
+"""The state machine that reruns a step with a suspect result, and diagnoses the cause.
 
-Pure, and the same on all ranks: each has a machine and tells it what the vote of every run said, so
-all do the same next without asking each other. States and diagnoses have the names that they have
-in megatron-core's `RerunStateMachine`. That needs two restarts of the job, as a process can only
-get other devices from a checkpoint; here all happens within the step, as the other replicas have
-the same weights. The rules:
+This module does no I/O. Every rank has a machine and gives it the result of each commit vote, so
+all ranks reach the same decision without further communication. States and diagnoses are named as
+in megatron-core's `RerunStateMachine`. That machine needs two restarts of the job, because a
+process can only move to other GPUs through a checkpoint. Here everything happens within the step,
+because the other replicas have the same weights. The states are:
 
-    NOT_RUNNING_YET                  between two steps
-    INITIAL_RUN                      the step runs; most are believed, and committed
-    RERUNNING_IN_PLACE               it runs again, on the same samples and devices. Another result:
-                                     a transient error, and the new result counts, if it is believed
-    WILL_RERUN_FROM_CHECKPOINT       the same result again: other devices are to repeat it
-    RERUNNING_FROM_CHECKPOINT        each replica computes the share of the one before it. Another
-                                     result: a persistent error, of the replica that is outvoted, or
-                                     whose results are the larger ones. The same: a correct result
-    RERUNNING_AGAIN_FROM_CHECKPOINT  there are no other devices: undecided
+    NOT_RUNNING_YET                  Between two steps.
+    INITIAL_RUN                      The step runs. Most results are normal, and are committed.
+    RERUNNING_IN_PLACE               The step runs again on the same samples and GPUs. A different
+                                     result means a transient error, and counts if it is normal.
+    WILL_RERUN_FROM_CHECKPOINT       The result was the same, so other GPUs must rerun the step.
+    RERUNNING_FROM_CHECKPOINT        Each replica computes the previous replica's local batch. A
+                                     different result means a persistent error in the replica that
+                                     is outvoted or has the larger values. Otherwise it is correct.
+    RERUNNING_AGAIN_FROM_CHECKPOINT  There are no other GPUs, so the cause is undecided.
 
-A single replica leaves the step to the controller. That gives the places of suspects to other
-devices, if there are any, and the next generation begins in one of the last two states
-(`elastic.protocol.plan.Doubt`). So does a job that ended because of a step that stayed undecided,
-and was started again.
+A job with one replica leaves the step to the controller, which moves the suspect ranks to other
+GPUs if there are any. The next generation then begins in one of the last two states
+(`elastic.protocol.plan.PendingRerun`). So does a job that is restarted after it ended on an
+undecided step.
 
-A failure in any of these ends the step as it ends any other, and the machine begins anew with the
-next generation.
+A failure in any of these states ends the step as usual, and the next generation gets a new machine.
 """
 
 from __future__ import annotations
@@ -37,11 +36,12 @@ from everstep.elastic.protocol.plan import PendingRerun
 from everstep.trainer.rerun.results import LocalBatchResult, StepResult, arbitrate
 
 MOST_RERUNS = 3
-"""Runs in place, each with a new result that is not believed either, before others repeat it."""
+"""The number of reruns in place, each with a new suspect result, before other GPUs rerun the step.
+"""
 
 
 class RerunMode(StrEnum):
-    """What the machine is for."""
+    """The values of `rerun.mode`."""
 
     DISABLED = "disabled"
     VALIDATE_RESULTS = "validate_results"
@@ -49,7 +49,7 @@ class RerunMode(StrEnum):
 
 
 class RerunState(StrEnum):
-    """Where the step in flight is."""
+    """The state of the current step."""
 
     NOT_RUNNING_YET = "not_running_yet"
     INITIAL_RUN = "initial_run"
@@ -60,7 +60,7 @@ class RerunState(StrEnum):
 
 
 class RerunValidationStatus(StrEnum):
-    """What a run said of a result that is not believed, as megatron-core's tracker file has it."""
+    """The outcome of one run of a suspect step, named as in megatron-core's tracker file."""
 
     RERUN_DISABLED = "rerun_disabled"
     INITIAL_RUN = "initial_run"
@@ -71,18 +71,18 @@ class RerunValidationStatus(StrEnum):
 
 
 class Next(Enum):
-    """What a rank does with the step in flight."""
+    """The action that a rank takes next for the current step."""
 
     COMMIT = auto()
     """Apply the update."""
     SKIP = auto()
     """Commit the step without an update."""
     RUN_IN_PLACE = auto()
-    """Run the step again as it was."""
+    """Run the step again on the same samples and GPUs."""
     RUN_ELSEWHERE = auto()
-    """Compute the share of the replica before this one, and compare."""
+    """Compute the previous replica's local batch, and compare the results."""
     RUN_TO_APPLY = auto()
-    """Run the step again, as its gradients are gone, and commit it whatever it gives."""
+    """Run the step again to recompute its gradients, and commit it whatever the result is."""
     GIVE_UP = auto()
     """Leave the step to the controller, and wait for its plan."""
 
@@ -93,12 +93,12 @@ class Next(Enum):
 
 
 class RerunStateError(RuntimeError):
-    """An event that the machine's state does not allow: a bug in the caller."""
+    """An event that the machine's state does not allow, which is a bug in the caller."""
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """What the machine found out. `replica`: the place of the one that computed wrongly."""
+    """The diagnosis of a suspect step. `replica` is the index of the faulty replica, if known."""
 
     kind: AnomalyKind
     diagnosis: Diagnosis
@@ -109,7 +109,7 @@ class Finding:
 
 @dataclass(frozen=True, slots=True)
 class Ruling:
-    """What to do next, what the last run said, and what is found out by now."""
+    """The next action, the outcome of the last run, and the diagnosis if there is one yet."""
 
     next: Next
     status: RerunValidationStatus | None = None
@@ -117,11 +117,11 @@ class Ruling:
 
 
 class RerunMachine:
-    """Decides on the steps of one generation, in which there are so many `replicas`.
+    """The rerun decisions for the steps of one generation that has `replicas` replicas.
 
-    `pending_rerun` is what an earlier generation left open. `patience`: finite spikes in a row
-    before a rollback. `rounding`: the relative difference that two layouts make; 0 if all replicas
-    have the same one.
+    `pending_rerun` is a rerun that an earlier generation left open. `patience` is the number of
+    consecutive finite spikes before a rollback. `rounding` is the relative difference that two
+    layouts may cause, and 0 if all replicas have the same layout.
     """
 
     def __init__(
@@ -140,7 +140,7 @@ class RerunMachine:
         self._in_place_tolerance = settings.tolerance or 0.0
         self._tolerance = max(self._in_place_tolerance, rounding)
         self._pending_rerun = pending_rerun
-        # The step for which the job ended before.
+        # The step at which the job ended before it was restarted.
         self._left_at = (
             pending_rerun.step if pending_rerun is not None and pending_rerun.has_resumed else None
         )
@@ -148,17 +148,17 @@ class RerunMachine:
         self.forget()
 
     def forget(self) -> None:
-        """Forget the runs of the step in flight."""
+        """Forget all runs of the current step."""
         self.state = RerunState.NOT_RUNNING_YET
         self._kind: AnomalyKind | None = None
         self._result: StepResult | None = None
         self._reruns = self._in_a_row = 0
-        # Whether the gradients are still those of the step, when it is decided what to do with it.
+        # Whether the gradient buffers still hold this step's gradients when it is diagnosed.
         self._holds_gradients = False
         self._is_settled = False
 
     def begin(self, step: int = 0) -> None:
-        """The `step` runs, for the first time or again."""
+        """Record that a run of `step` begins, whether it is the first run or a rerun."""
         self._step = step
         match self.state:
             case RerunState.NOT_RUNNING_YET:
@@ -174,7 +174,7 @@ class RerunMachine:
             case RerunState.INITIAL_RUN | RerunState.RERUNNING_IN_PLACE:
                 pass
             case _:
-                raise RerunStateError(f"a run begins in state {self.state}")
+                raise RerunStateError(f"A run cannot begin in state {self.state}.")
 
     def judge(
         self,
@@ -183,11 +183,11 @@ class RerunMachine:
         in_a_row: int = 1,
         is_whole: bool = True,
     ) -> Ruling:
-        """The vote gave this `result`, in which this is wrong, if anything.
+        """Decide the next action from the `result` of a commit vote and its `anomaly`, if any.
 
-        `in_a_row`: this step and those right before it, so many in all, were anomalous. Not
-        `is_whole`: gradients that were kept of an interrupted attempt are in the result. No run can
-        repeat it to the bit, so the next one counts as the first.
+        `in_a_row` counts the consecutive anomalous steps, including this one. `is_whole` is false
+        if the result includes kept gradients of an interrupted attempt. No rerun can reproduce such
+        a result bitwise, so the next run counts as the first.
         """
         match self.state:
             case RerunState.INITIAL_RUN:
@@ -199,27 +199,29 @@ class RerunMachine:
             ) if self._pending_rerun is not None:
                 return self._settle(self._pending_rerun, result, anomaly, in_a_row)
             case _:
-                raise RerunStateError(f"a vote is held in state {self.state}")
+                raise RerunStateError(f"A vote cannot be held in state {self.state}.")
 
     def compare(
         self, own: Sequence[LocalBatchResult], others: Sequence[LocalBatchResult]
     ) -> Ruling:
-        """Each replica's result of its own share, and that of the replica after it."""
+        """Decide the next action by comparing two results for each replica's local batch.
+
+        `own` has each replica's own result, and `others` the next replica's result for that batch.
+        """
         if self.state is not RerunState.RERUNNING_FROM_CHECKPOINT:
-            raise RerunStateError(f"replicas are compared in state {self.state}")
+            raise RerunStateError(f"Replicas cannot be compared in state {self.state}.")
         verdict = arbitrate(own, others, self._tolerance)
         if not verdict.disputed:
             return self._accept(
                 Diagnosis.CORRECT,
                 RerunValidationStatus.SECOND_RERUN_REPRODUCIBLE,
-                "another replica computes the same: the data or the model are the cause",
+                "another replica computed the same result, so the data or the model is the cause",
             )
         status = RerunValidationStatus.SECOND_RERUN_NOT_REPRODUCIBLE
         if verdict.replica is None:
-            return self._accept(
-                Diagnosis.UNDECIDED, status, "replicas disagree, and nothing tells who is wrong"
-            )
-        reason = "it gives the same result again, and another replica a different one"
+            reason = "the replicas disagree, and the faulty replica cannot be identified"
+            return self._accept(Diagnosis.UNDECIDED, status, reason)
+        reason = "a rerun in place gave the same result, but another replica gave a different one"
         return self._end(
             Next.GIVE_UP, status, Diagnosis.PERSISTENT, Remedy.FENCE, reason, verdict.replica
         )
@@ -252,15 +254,15 @@ class RerunMachine:
             return Ruling(Next.COMMIT if result.is_applicable else Next.SKIP)
         if difference <= self._in_place_tolerance:
             if anomaly is None and difference:
-                # Rounding took the first run over a bound. Other devices would stay below it too,
-                # and these would be blamed.
+                # Rounding pushed the first run over a spike bound. Other GPUs would also stay below
+                # the bound, so these GPUs would be blamed wrongly.
                 self.forget()
                 return Ruling(Next.COMMIT)
             self._result = result
             return self._ask_others()
         status = RerunValidationStatus.FIRST_RERUN_NOT_REPRODUCIBLE
         if anomaly is None:
-            reason = "the step was run again, and gave another result"
+            reason = "a rerun of the step gave a different result"
             return self._end(Next.COMMIT, status, Diagnosis.TRANSIENT, Remedy.REDO, reason)
         self._result, self._kind = result, anomaly
         self._reruns += 1
@@ -276,12 +278,12 @@ class RerunMachine:
         if self._replicas > 1:
             self.state = RerunState.WILL_RERUN_FROM_CHECKPOINT
             return Ruling(Next.RUN_ELSEWHERE, status)
-        reason = "there is no other replica that could repeat the step, so other devices are to"
+        reason = "the job has no other replica that could rerun the step, so it needs other GPUs"
         return self._end(Next.GIVE_UP, status, Diagnosis.UNDECIDED, Remedy.REDO, reason)
 
     def _blame_for_sums(self, status: RerunValidationStatus, replica: int | None) -> Ruling:
-        """Replicas have different sums of the gradients again, so it is not what they computed."""
-        reason = "replicas have different sums of the gradients, also when the step is run again"
+        """Diagnose all-reduced gradients that still differ between replicas in a rerun."""
+        reason = "the all-reduced gradients differ between replicas, even in a rerun of the step"
         if replica is None:
             return self._accept(Diagnosis.UNDECIDED, status, reason)
         return self._end(Next.GIVE_UP, status, Diagnosis.PERSISTENT, Remedy.FENCE, reason, replica)
@@ -293,29 +295,29 @@ class RerunMachine:
         anomaly: AnomalyKind | None,
         in_a_row: int,
     ) -> Ruling:
-        """The step was run again behind a change of generation."""
+        """Diagnose a step that was rerun in a new generation."""
         self._pending_rerun, self._holds_gradients = None, True
         self._result, self._kind, self._in_a_row = result, anomaly or pending_rerun.kind, in_a_row
         if anomaly is not None and pending_rerun.has_moved:
             status = RerunValidationStatus.SECOND_RERUN_REPRODUCIBLE
-            reason = "other devices compute the same: the data or the model are the cause"
+            reason = "other GPUs computed the same result, so the data or the model is the cause"
             return self._accept(Diagnosis.CORRECT, status, reason)
         if anomaly is not None:
             status = RerunValidationStatus.SECOND_RERUN_REPRODUCIBLE
-            reason = "there are no other devices that could repeat the step"
+            reason = "there are no other GPUs that could rerun the step"
             return self._accept(Diagnosis.UNDECIDED, status, reason)
         status = RerunValidationStatus.SECOND_RERUN_NOT_REPRODUCIBLE
         if pending_rerun.has_moved:
-            reason = "in its place another device gives another result"
+            reason = "another GPU in the same position gave a different result"
             return self._end(Next.COMMIT, status, Diagnosis.PERSISTENT, Remedy.FENCE, reason)
-        reason = "the step was taken again, and gave another result"
+        reason = "a rerun of the step in a new generation gave a different result"
         return self._end(Next.COMMIT, status, Diagnosis.TRANSIENT, Remedy.REDO, reason)
 
     def _accept(self, diagnosis: Diagnosis, status: RerunValidationStatus, reason: str) -> Ruling:
-        """No device is known to be wrong: what then follows is set."""
+        """Apply the configured policy to a suspect step for which no GPU is known to be faulty."""
         assert self._result is not None
         may_apply, policy = self._result.is_applicable, self._settings.on_correct_result
-        # A job that was started again for this step would end for it again and again.
+        # A job that was restarted for this step would otherwise exit at the same step forever.
         may_exit = self._settings.on_undecided == "exit" and self._step != self._left_at
         if (diagnosis is Diagnosis.UNDECIDED and may_exit) or policy == "halt":
             return self._end(Next.GIVE_UP, status, diagnosis, Remedy.HALT, reason)

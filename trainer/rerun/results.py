@@ -1,7 +1,8 @@
-"""What the runs of a step gave, and how two of them are compared.
+"""The results of the runs of a step, and their comparison.
 
-Pure. Two runs of the same samples on the same devices give the same bits where the arithmetic is
-deterministic. On other devices they do if the layouts are the same, and differ by rounding if not.
+This module does no I/O. With deterministic kernels, two runs of the same samples on the same GPUs
+give the same bits. So do runs on other GPUs with the same layout. Runs at different layouts differ
+by rounding.
 """
 
 from __future__ import annotations
@@ -16,8 +17,10 @@ from everstep.trainer.rerun.spike import Bounds
 
 @dataclass(frozen=True, slots=True)
 class LocalBatchResult:
-    """What one replica computed of one share of the batch: the mean loss, and the norm of that
-    loss's gradient in the tensors that are cut over slots."""
+    """One replica's result for one local batch.
+
+    `loss` is the mean loss, and `grad_norm` the norm of its gradient in the TP-sharded tensors.
+    """
 
     loss: float
     grad_norm: float
@@ -25,27 +28,26 @@ class LocalBatchResult:
 
 @dataclass(frozen=True, slots=True)
 class StepResult:
-    """What all ranks know after the vote: the mean loss of each replica's share, that of the batch,
-    and the norm of its gradient.
-
-    `sums_agree`: the replicas have the same sums of the gradients, as far as that was checked.
-    `outvoted`: the place of the one that has others than most.
-    """
+    """The result of a step, which all ranks know after the commit vote."""
 
     losses: tuple[float, ...]
+    """The mean loss of each replica's local batch."""
     loss: float
+    """The mean loss of the global batch."""
     grad_norm: float
     sums_agree: bool = True
+    """Whether all replicas have the same all-reduced gradients, as far as that was checked."""
     outvoted: int | None = None
+    """The index of the replica whose all-reduced gradients differ from the majority's."""
 
     def anomaly(self, bounds: Bounds | None) -> AnomalyKind | None:
-        """What is wrong with the step, if anything; nothing finite is without `bounds`."""
+        """Return the step's anomaly, if it has one. Spikes are detected only with `bounds`."""
         if not self.sums_agree:
             return AnomalyKind.GRAD_SUM
-        figures = (self.loss, self.grad_norm)
-        if any(map(math.isnan, figures)):
+        values = (self.loss, self.grad_norm)
+        if any(map(math.isnan, values)):
             return AnomalyKind.NAN
-        if any(map(math.isinf, figures)):
+        if any(map(math.isinf, values)):
             return AnomalyKind.INF
         if bounds is not None and self.loss > bounds.loss:
             return AnomalyKind.SPIKE
@@ -59,16 +61,18 @@ class StepResult:
         return self.sums_agree and math.isfinite(self.loss) and math.isfinite(self.grad_norm)
 
     def difference(self, other: StepResult) -> float:
-        """The largest relative difference to another run of the step."""
+        """Return the largest relative difference from another run of the step."""
         if self.sums_agree != other.sums_agree:
             return math.inf
-        mine, theirs = ((*each.losses, each.loss, each.grad_norm) for each in (self, other))
+        mine, theirs = ((*run.losses, run.loss, run.grad_norm) for run in (self, other))
         return max(map(relative_difference, mine, theirs))
 
 
 def relative_difference(first: float, second: float) -> float:
-    """The difference over the mean: 0 for equal values, and for two that are no number; infinite
-    where only one of both is finite."""
+    """Return the difference of two values divided by their mean.
+
+    The result is 0 for equal values and for two NaNs, and infinite if only one value is finite.
+    """
     if first == second or (math.isnan(first) and math.isnan(second)):
         return 0.0
     if not (math.isfinite(first) and math.isfinite(second)) or first == -second:
@@ -77,15 +81,18 @@ def relative_difference(first: float, second: float) -> float:
 
 
 def differ(first: LocalBatchResult, second: LocalBatchResult, tolerance: float) -> bool:
-    """Whether two replicas computed different things of the same samples."""
+    """Return whether two results for the same samples differ by more than `tolerance`."""
     pairs = (first.loss, second.loss), (first.grad_norm, second.grad_norm)
     return any(relative_difference(*pair) > tolerance for pair in pairs)
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """Whom two runs of each share speak against. `disputed`: some of them differ. `replica`: the
-    place of the one that is wrong in the order of replicas; None if that is open, or none is."""
+    """The outcome of comparing two runs of each local batch.
+
+    `disputed` is true if any two runs differ. `replica` is the index of the faulty replica, or None
+    if there is none or it cannot be identified.
+    """
 
     disputed: bool
     replica: int | None = None
@@ -94,40 +101,42 @@ class Verdict:
 def arbitrate(
     own: Sequence[LocalBatchResult], others: Sequence[LocalBatchResult], tolerance: float
 ) -> Verdict:
-    """Decide which replica is wrong, as shown by the shares of all of them.
+    """Decide which replica is faulty, from two results for every local batch.
 
-    ``own[i]`` is what replica i computed of its share, ``others[i]`` what the replica after it made
-    of the same samples; the first one comes after the last. A replica that is wrong is so in two
-    comparisons, its neighbours in one. With two replicas, or where one is wrong only with some
-    samples, the result that is not finite, or the larger one, speaks against who computed it: too
-    large is what led here.
+    ``own[i]`` is replica i's result for its local batch, and ``others[i]`` is the next replica's
+    result for the same samples. The first replica follows the last. A faulty replica disagrees in
+    two comparisons, and each of its neighbors in one. With two replicas, or if only some samples
+    trigger the fault, the non-finite or larger result counts against its replica, because too large
+    a value caused the rerun.
     """
     count = len(own)
     against = [0] * count
-    for place, (mine, theirs) in enumerate(zip(own, others, strict=True)):
+    for replica, (mine, theirs) in enumerate(zip(own, others, strict=True)):
         if differ(mine, theirs, tolerance):
-            after = (place + 1) % count
-            against[place] += 2
+            after = (replica + 1) % count
+            against[replica] += 2
             against[after] += 2
             match _larger(mine, theirs):
                 case 0:
-                    against[place] += 1
+                    against[replica] += 1
                 case 1:
                     against[after] += 1
     worst = max(against)
-    wrong = [place for place, points in enumerate(against) if points == worst]
+    wrong = [replica for replica, points in enumerate(against) if points == worst]
     return Verdict(worst > 0, wrong[0] if worst > 0 and len(wrong) == 1 else None)
 
 
 def _larger(first: LocalBatchResult, second: LocalBatchResult) -> int | None:
-    """Which of two results is too large, 0 or 1; None if neither is more so than the other."""
+    """Return the index (0 or 1) of the larger result, or None if neither exceeds the other more."""
     ratio = _excess(first, second), _excess(second, first)
     return None if ratio[0] == ratio[1] else int(ratio[1] > ratio[0])
 
 
 def _excess(first: LocalBatchResult, second: LocalBatchResult) -> float:
-    """How many times as large as the second one the first is, in loss or norm; infinite where only
-    the first is not finite."""
+    """Return the larger of the loss ratio and the norm ratio of `first` to `second`.
+
+    A ratio is infinite if only the first value is not finite.
+    """
     pairs = (first.loss, second.loss), (first.grad_norm, second.grad_norm)
     return max(map(_ratio, pairs))
 

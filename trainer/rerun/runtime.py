@@ -1,8 +1,8 @@
-"""The shell of the rerun machine: tells it what votes say, and finds the device behind an error.
+"""Connects the rerun state machine with the training loop, and finds the GPU that caused an error.
 
-Every rank has one, and all go through the same rulings. The collectives in this file are beside
-those of every step, and take place only once a result is not believed. Where replicas work
-in teams, a team is what the machine calls a replica: no less can repeat a share by itself.
+Every rank has a `Reruns` object, and all reach the same rulings. The collectives in this module run
+only after a suspect result. With expert or context parallelism, the state machine treats a whole EP
+group as one replica, because no smaller unit can rerun a local batch by itself.
 """
 
 from __future__ import annotations
@@ -26,16 +26,18 @@ from everstep.trainer.rerun.machine import Finding, Next, RerunMachine, RerunSta
 from everstep.trainer.rerun.results import LocalBatchResult, StepResult
 
 CLEARLY = 4
-"""A difference names a GPU only if it is so many times the tolerance."""
+"""The multiple of the tolerance that a difference must exceed to identify a GPU."""
 MOST_TOLERANCE = 0.01
-"""Of a job that sets none. Loss and gradient norm average the rounding errors of 16-bit floats."""
+"""The largest default of `rerun.tolerance`. It suffices for 16-bit floats, because the loss and the
+gradient norm average their rounding errors."""
 
 
 class Reruns:
-    """The reruns of one generation, in the process at `place`.
+    """The reruns of one generation, on the rank at coordinate `place`.
 
-    `sums` are those of the run in flight. `patience`: spikes in a row before a rollback. `rounding`
-    is the relative difference that another layout makes in the model's precision.
+    `sums` records what this rank sends in the current run. `patience` is the number of consecutive
+    spikes before a rollback. `rounding` is the relative difference that another layout may cause in
+    the model's precision.
     """
 
     def __init__(
@@ -54,18 +56,18 @@ class Reruns:
             if plan.keeps_kernels:
                 torch.use_deterministic_algorithms(True)
             else:
-                # Statistics of determinism are about the kernels that the job trains with.
+                # Determinism statistics must describe the kernels that the job trains with.
                 self._switches_kernels = settings.mode == "validate_results"
                 settings = settings.model_copy(update={"tolerance": min(rounding, MOST_TOLERANCE)})
-        # Whether the run in flight is of a suspect step, and whether reruns repeat to the bit.
+        # Whether the current step is suspect, and whether its reruns are bitwise reproducible.
         self._is_suspect = self._are_exact = False
         size = plan.ep_group_size
         ep_groups = [
-            [(e.replica % size, e.shards) for e in ep_group]
+            [(replica.replica % size, replica.shards) for replica in ep_group]
             for ep_group in plan.by_ep_group.values()
         ]
-        self.are_alike = all(each == ep_groups[0] for each in ep_groups)
-        # NCCL's order of a sum depends on the group, and on where a number lies in its tensor.
+        self.are_alike = all(layout == ep_groups[0] for layout in ep_groups)
+        # NCCL's order of summation depends on the group, and on an element's offset in its tensor.
         tolerance = 0.0 if self.are_alike and not groups.world.queues else rounding
         self._machine = RerunMachine(
             settings, len(ep_groups), patience, tolerance, plan.pending_rerun
@@ -76,18 +78,19 @@ class Reruns:
         sums.takes_norms = bool(settings.tolerance)
         self._plan, self._place = plan, place
         self._groups, self._device, self._sums = groups, device, sums
-        # Of the last run of the own share, of the run before it, and of that of another share.
+        # The traces of the last run of the own local batch, of the run before it, and of the run of
+        # another replica's local batch.
         self._own = self._before = self._elsewhere = Trace()
-        self._shares: tuple[LocalBatchResult, ...] = ()
+        self._local_results: tuple[LocalBatchResult, ...] = ()
         self._step = 0
 
     @property
     def difference(self) -> float | None:
-        """Between the two runs of the last step, where each step runs twice."""
+        """The relative difference between the last step's two runs, if every step runs twice."""
         return self._machine.difference
 
     def begin(self, step: int, again: bool) -> None:
-        """A run of the `step` begins. `again`: it is not the first one."""
+        """Record that a run of `step` begins. `again` is true for a rerun."""
         self._step = step
         self._machine.begin(step)
         self._sums.begin(again)
@@ -97,8 +100,8 @@ class Reruns:
     def kernels(self, has_user_code: bool) -> Iterator[None]:
         """Use deterministic kernels within the block if the step is suspect.
 
-        User code may call an operator that has none. That only gives a warning, as an error would
-        end the job at its first suspect step.
+        User code may call an operator that has no deterministic kernel. That only causes a warning,
+        because an error would end the job at its first suspect step.
         """
         is_on = torch.are_deterministic_algorithms_enabled()
         if is_on or not (self._switches_kernels and self._is_suspect):
@@ -112,7 +115,7 @@ class Reruns:
             torch.use_deterministic_algorithms(False)
 
     def forget(self) -> None:
-        """The runs of the step in flight say nothing, as user code failed in one of them."""
+        """Discard the runs of the current step, because user code failed in one of them."""
         self._machine.forget()
 
     def judge(
@@ -121,41 +124,46 @@ class Reruns:
         anomaly: AnomalyKind | None,
         *,
         in_a_row: int,
-        shares: tuple[LocalBatchResult, ...],
+        local_results: tuple[LocalBatchResult, ...],
         is_whole: bool,
     ) -> Ruling:
-        """A vote was held. `shares` is what each replica computed of its own share, where that is
-        known; for the rest see `RerunMachine.judge`."""
+        """Decide the next action after a commit vote, as `RerunMachine.judge` does.
+
+        `local_results` has each replica's result for its own local batch, if that is known.
+        """
         ruling = self._machine.judge(result, anomaly, in_a_row, is_whole)
         if ruling.next is not Next.COMMIT or ruling.finding is not None:
-            self._shares = shares
+            self._local_results = local_results
             self._before, self._own = self._own, self._sums.trace()
         if ruling.finding is not None and ruling.finding.diagnosis is Diagnosis.TRANSIENT:
             self._sums.is_thorough = True
         return ruling
 
     def compare(self, computed: Sequence[LocalBatchResult]) -> Ruling:
-        """Each replica `computed` the share of the one before it, in the layout's order."""
+        """Decide the next action after each replica has computed its predecessor's local batch.
+
+        `computed` has the results in the layout's order of replicas.
+        """
         self._elsewhere = self._sums.trace()
-        return self._machine.compare(self._shares, (*computed[1:], computed[0]))
+        return self._machine.compare(self._local_results, (*computed[1:], computed[0]))
 
     def suspects(self, finding: Finding) -> tuple[Member, ...]:
-        """The worker that computed wrongly, by what all ranks saw; all of them must ask.
+        """Return the worker that computed a wrong result. All ranks must call this together.
 
-        All of its replica, if no more is known. Nobody where no device is at fault, or one was but
-        once, and nothing tells which.
+        If only the replica is known, all its workers are returned. The result is empty if no GPU is
+        at fault, or if a transient error cannot be traced to one GPU.
         """
         pending_rerun = self._plan.pending_rerun
         if finding.diagnosis is Diagnosis.TRANSIENT:
             if pending_rerun is not None and pending_rerun.step == self._step:
-                # The runs before were in an earlier generation, and their sums are gone.
+                # The earlier runs were in a previous generation, so their traces are gone.
                 return pending_rerun.suspects if len(pending_rerun.suspects) == 1 else ()
             return self._culprit(*self._first_difference(self._before))
         if finding.diagnosis is Diagnosis.PERSISTENT and finding.replica is None:
             return pending_rerun.suspects if pending_rerun is not None else ()
         if finding.diagnosis is Diagnosis.UNDECIDED and finding.remedy is Remedy.REDO:
-            all_of_them = tuple(member for _, member in self._plan.placement)
-            return self._culprit(self._own.first_not_finite()) or all_of_them
+            all_workers = tuple(member for _, member in self._plan.placement)
+            return self._culprit(self._own.first_not_finite()) or all_workers
         if finding.diagnosis is Diagnosis.UNDECIDED and finding.remedy is Remedy.HALT:
             return (
                 pending_rerun.suspects
@@ -179,43 +187,45 @@ class Reruns:
         return found or whole_ep_group
 
     def _first_difference(self, other: Trace) -> tuple[int | None, bool]:
-        """Where this rank first differs from another run, and whether it does so by far.
+        """Return where this rank first differs from another run, and whether by a wide margin.
 
-        An error within the tolerance spreads to all ranks and grows. Any of them may then be the
-        first to exceed the tolerance, and will do so narrowly.
+        An error within the tolerance spreads to all ranks and grows. Any rank may then be the first
+        to exceed the tolerance, and will do so narrowly.
         """
         first = self._own.first_difference(other, self._trace_tolerance)
         return first, first == self._own.first_difference(other, CLEARLY * self._trace_tolerance)
 
     def _culprit(self, first: int | None, is_clear: bool = True) -> tuple[Member, ...]:
-        """The worker that was wrong first, if it can be told; `first` is where this rank was. A
-        difference that is not clear counts like one that came from another stage."""
+        """Return the worker that was wrong first, if it can be identified.
+
+        `first` is the sequence number of this rank's first wrong tensor. A difference that is not
+        clear is treated like one that came from another pipeline stage.
+        """
         table = torch.zeros(len(self._plan.placement), 2, dtype=torch.float64, device=self._device)
-        places = [place for place, _ in self._plan.placement]
+        coordinates = [coordinate for coordinate, _ in self._plan.placement]
         if first is not None:
             sign = [first + 1.0, float(self._own.is_foreign[first] or not is_clear)]
-            table[places.index(self._place)] = torch.tensor(sign)
+            table[coordinates.index(self._place)] = torch.tensor(sign)
         dist.all_reduce(table, group=self._groups.world)
         signs = {
-            place: FirstWrong(int(number) - 1 if number else None, bool(is_foreign))
-            for place, (number, is_foreign) in zip(
-                places, self._groups.world.read_together(table).tolist(), strict=True
+            coordinate: FirstWrong(int(number) - 1 if number else None, bool(is_foreign))
+            for coordinate, (number, is_foreign) in zip(
+                coordinates, self._groups.world.read_together(table).tolist(), strict=True
             )
         }
         culprit = find_culprit(signs)
-        return tuple(member for place, member in self._plan.placement if place == culprit)
+        return tuple(member for coordinate, member in self._plan.placement if coordinate == culprit)
 
     def _trace_of(self, ep_group: int) -> Trace:
-        """The trace that the worker of `ep_group` in the same place has of the share that it
-        computed for another one."""
+        """Fetch the trace of this rank's counterpart in `ep_group`, for the batch that it reran."""
         mine = self._elsewhere
         length = torch.tensor([len(mine.sums)], device=self._device)
         dist.all_reduce(length, dist.ReduceOp.MAX, group=self._groups.world)
         own = self._plan.ep_group_of(self._place.replica)
-        places = [place for place, _ in self._plan.ep_group_row(own)]
-        size = len(places), int(self._groups.world.read_together(length))
+        coordinates = [coordinate for coordinate, _ in self._plan.ep_group_row(own)]
+        size = len(coordinates), int(self._groups.world.read_together(length))
         table: Tensor = torch.zeros(size, dtype=torch.float64, device=self._device)
-        row = places.index(self._place)
+        row = coordinates.index(self._place)
         if own == ep_group:
             table[row, : len(mine.sums)] = torch.tensor(mine.sums, dtype=torch.float64)
         dist.all_reduce(table, group=self._groups.world)

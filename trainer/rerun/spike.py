@@ -1,22 +1,22 @@
-"""When a finite loss or gradient norm is too large to be believed.
+"""Detects spikes in the loss and the gradient norm.
 
-Pure. For each of the two, loss and logarithm of the gradient norm, the detector knows the newest
-values, and by how much each lay above the median of those before it. That median is the trend: it
-takes no notice of single spikes, and does not run ahead of a curve that bends. From the scatter
-follows, before a step is taken, the largest value that is still believed. A value is a spike
+This module does no I/O. For the loss and for the logarithm of the gradient norm, the detector keeps
+the recent values, and how far each was above the median of the values before it. That median is the
+trend: it ignores single spikes, and does not overshoot a curve that bends. Before each step, the
+scatter gives the largest value that is still normal. A value is a spike
 
-- if it lies `threshold` median absolute deviations (MAD) above the trend, and three times as far as
-  any other of the window;
-- or, if one of the two steps before it came near that, two thirds of the threshold, and 1.3 times a
-  large value of the window.
+- if it is `threshold` median absolute deviations (MAD) above the trend, and three times as far
+  above it as any other value in the window;
+- or, if one of the two previous steps came near that bound, if it exceeds two thirds of the
+  threshold and 1.3 times a large deviation of the window.
 
-The first rule finds what one wrong computation causes, the second a jump that stays. Beside the MAD
-they ask for the largest values, as the MAD alone says nothing of how heavy the tails are. At the
-default there is at most 1 false alarm in 10,000 steps, in normal noise and in noise with heavy
-tails (Laplace; Student's t with 5 degrees of freedom), and jumps by 8 MADs are found within 2 steps
+The first rule finds a single wrong computation, and the second a lasting jump. Both consider the
+largest values as well as the MAD, because the MAD says nothing about heavy tails. The default gives
+at most 1 false alarm in 10,000 steps, in normal noise and in heavy-tailed noise (Laplace, and
+Student's t with 5 degrees of freedom), and finds jumps of 8 MADs within 2 steps
 (`tests/unit/trainer/rerun/test_spike.py`).
 
-Spikes are not added to the scatter: else the second one would be believed.
+Spikes are not added to the scatter, because a second spike would then look normal.
 """
 
 from __future__ import annotations
@@ -32,34 +32,34 @@ import numpy as np
 from everstep.elastic.config.numerics import SpikeConfig
 
 ABOVE_LARGEST = 3.0
-"""How many times as far above the trend as the largest known value a spike lies."""
+"""The factor by which a spike's deviation from the trend exceeds the largest known deviation."""
 NEAR = 2.0 / 3.0
-"""What is near a spike, in thresholds."""
+"""The fraction of the threshold above which a value is near a spike."""
 NEAR_LARGEST, STEPS_PER_RANK = 1.3, 64
-"""The same, in units of a large known value: the largest one of 64 steps, on average."""
+"""A value near a spike also exceeds 1.3 times a deviation that occurs once in 64 steps."""
 STEPS_PER_TREND = 8
-"""The window is this many times as long as the part of it that gives the trend."""
+"""The length of the window divided by the number of values that give the trend."""
 QUIET = 1e-4
-"""Scatter below this part of the trend is taken for this much: numbers are rounded."""
+"""The smallest scatter, as a fraction of the trend, which allows for rounding."""
 LEAST, LARGEST_LOGARITHM = 1e-300, 700.0
-"""A norm may be 0, and no number has a larger logarithm than about 709."""
+"""Limits for logarithms: a norm may be 0, and exp overflows above about 709."""
 FIRST_VALUES = 100
-"""How many values megatron-core's rule knows."""
+"""The number of initial values that megatron-core's rule observes."""
 
 
 @dataclass(frozen=True, slots=True)
 class Bounds:
-    """The largest loss and the largest gradient norm that are believed in a step."""
+    """The largest loss and the largest gradient norm that do not count as spikes."""
 
     loss: float
     grad_norm: float
 
 
 class SpikeDetector:
-    """Knows the steps that it was told of, in order. `in_a_row`: so many of the newest were spikes.
+    """A spike detector that observes steps in order. `in_a_row` counts consecutive recent spikes.
 
-    Two detectors that were told of the same steps since they became `ready` say the same, whenever
-    they began.
+    Two detectors that have observed the same steps since they first had bounds give the same
+    answers, whenever each of them started.
     """
 
     def __init__(self, settings: SpikeConfig) -> None:
@@ -67,9 +67,9 @@ class SpikeDetector:
         self.forget()
 
     def forget(self) -> None:
-        """What was known does not hold for the steps that follow."""
-        self._loss: _Figure
-        self._grad_norm: _Figure
+        """Discard the history, because it does not apply to the steps that follow."""
+        self._loss: _Series
+        self._grad_norm: _Series
         if self._settings.rule == "megatron":
             self._loss, self._grad_norm = (_LargestOfFirst(self._settings) for _ in range(2))
         else:
@@ -79,20 +79,22 @@ class SpikeDetector:
 
     @property
     def bounds(self) -> Bounds | None:
-        """What is believed of the next step; None while too few steps are known."""
+        """The spike bounds of the next step, or None while too few steps are known."""
         loss, grad_norm = self._loss.bound, self._grad_norm.bound
         return None if loss is None or grad_norm is None else Bounds(loss, grad_norm)
 
     def observe(self, loss: float, grad_norm: float, in_a_row: int) -> None:
-        """A step had these figures, both finite. `in_a_row`: of it and the steps before it, so many
-        were spikes."""
+        """Record the finite loss and gradient norm of a step.
+
+        `in_a_row` counts the consecutive spikes up to and including this step.
+        """
         self.in_a_row = in_a_row
         self._loss.observe(loss, in_a_row > 0)
         self._grad_norm.observe(grad_norm, in_a_row > 0)
 
 
-class _Figure(Protocol):
-    """One of the two figures. `bound`: the largest next value that is believed, once known."""
+class _Series(Protocol):
+    """The history of the loss or the gradient norm. `bound` is the largest normal next value."""
 
     @property
     def bound(self) -> float | None: ...
@@ -100,21 +102,21 @@ class _Figure(Protocol):
 
 
 class _Scatter:
-    """The newest values, and how they scatter around their trend."""
+    """The recent values of a series, and their scatter around its trend."""
 
     def __init__(self, settings: SpikeConfig) -> None:
         self.bound: float | None = None
         self._threshold = settings.threshold
         self._values: deque[float] = deque(maxlen=max(2, settings.window // STEPS_PER_TREND))
-        # By how much the newest values lay above their trend: a ring, as their order is of no use.
+        # The recent deviations from the trend, in a ring buffer because their order is irrelevant.
         self._above = np.zeros(settings.window)
         self._known = 0
-        # What is near a spike, and whether the last two values were.
+        # The deviation that counts as near a spike, and whether the last two values exceeded it.
         self._near = math.inf
         self._nears: deque[bool] = deque(maxlen=2)
 
     def observe(self, value: float, is_spike: bool) -> None:
-        """A step had this value."""
+        """Record the value of one step."""
         if len(self._values) == self._values.maxlen:
             above = value - _middle(self._values)
             self._nears.append(above > self._near)
@@ -123,9 +125,9 @@ class _Scatter:
                 self._known += 1
         self._values.append(value)
         if self._known >= len(self._above):
-            self._believe()
+            self._update_bound()
 
-    def _believe(self) -> None:
+    def _update_bound(self) -> None:
         above, trend, window = np.sort(self._above), _middle(self._values), len(self._above)
         middle = above[window // 2]
         deviation = np.sort(np.abs(above - middle))[window // 2]
@@ -138,15 +140,15 @@ class _Scatter:
 
 
 def _middle(values: Iterable[float]) -> float:
-    """The median, or the upper one of two."""
+    """Return the median, or the upper of the two middle values."""
     ordered = sorted(values)
     return ordered[len(ordered) // 2]
 
 
 class _OfLogarithm:
-    """A figure whose logarithm scatters evenly."""
+    """A series whose spikes are detected in its logarithm, which scatters evenly."""
 
-    def __init__(self, logarithm: _Figure) -> None:
+    def __init__(self, logarithm: _Series) -> None:
         self._logarithm = logarithm
 
     @property
@@ -159,7 +161,7 @@ class _OfLogarithm:
 
 
 class _LargestOfFirst:
-    """megatron-core's rule: a multiple of the largest absolute value of the first hundred."""
+    """megatron-core's rule: the bound is a multiple of the largest of the first 100 magnitudes."""
 
     def __init__(self, settings: SpikeConfig) -> None:
         self.bound: float | None = None

@@ -1,4 +1,4 @@
-"""Tells the controller what was wrong with a step, and which workers are suspected."""
+"""Reports the anomalies of a step, and the suspected workers, to the controller."""
 
 from __future__ import annotations
 
@@ -15,8 +15,11 @@ from everstep.trainer.step.train_state import TrainState
 
 
 class AnomalyReports:
-    """The reports of a worker whose state `current` returns. All ranks make the same calls, as
-    suspects are found by collectives. `count` is that of the step in flight."""
+    """The anomaly reports of a worker whose training state `current` returns.
+
+    All ranks must make the same calls, because collectives find the suspects. `count` is the number
+    of reports in the current step.
+    """
 
     def __init__(
         self, config: RunConfig, worker: Worker, clock: JobClock, current: Callable[[], TrainState]
@@ -26,7 +29,7 @@ class AnomalyReports:
         self.count = 0
 
     def continues_after(self, anomaly: Anomaly) -> bool:
-        """Report an anomaly, and give the step up if the controller has to act on it."""
+        """Report an anomaly and return whether the step continues, or the controller must act."""
         if anomaly.needs_controller:
             self._worker.give_up_step(anomaly)
         else:
@@ -34,17 +37,21 @@ class AnomalyReports:
         return not anomaly.needs_controller
 
     def find_outvoted(self) -> int | None:
-        """Find the workers whose reduced gradients differ from the majority's; returns the index
-        of their team, if it is one."""
+        """Find the workers whose all-reduced gradients differ from the majority's.
+
+        Returns the index of their EP group, or None unless they are all in one group.
+        """
         plan, found = self._current().plan, self._current().check.find_wrong_sums()
-        self._outvoted = tuple(member for place, member in plan.placement if place in found.wrong)
-        ep_groups = {plan.ep_group_of(place.replica) for place in found.wrong}
+        self._outvoted = tuple(
+            member for coordinate, member in plan.placement if coordinate in found.wrong
+        )
+        ep_groups = {plan.ep_group_of(coordinate.replica) for coordinate in found.wrong}
         if found.is_tied or len(ep_groups) != 1:
             return None
         return list(plan.by_ep_group).index(*ep_groups)
 
     def of_rerun(self, finding: Finding | None) -> Anomaly:
-        """The report of what reruns found."""
+        """Build the report of a rerun's diagnosis."""
         assert finding is not None
         suspects = self._outvoted
         if finding.kind is not AnomalyKind.GRAD_SUM:
@@ -52,21 +59,26 @@ class AnomalyReports:
         return self.of(finding, suspects, self._config.rerun.rollback_steps)
 
     def of_corruption(self) -> Anomaly:
-        """The report of state that changed without an update, or differs between replicas."""
+        """Build the report of state that changed without an update or differs between replicas."""
         plan, policy = self._current().plan, self._config.sdc.on_tie
         corruption = self._current().check.find()
-        wrong = tuple(member for place, member in plan.placement if place in corruption.wrong)
+        wrong = tuple(
+            member for coordinate, member in plan.placement if coordinate in corruption.wrong
+        )
         diagnosis, remedy = Diagnosis.TRANSIENT, Remedy.REPAIR
-        reason = "parameters or moments changed without an update"
+        reason = "parameters or Adam moments changed without an optimizer step"
         if corruption.is_tied:
             remedies = {"restore": Remedy.ROLLBACK, "halt": Remedy.HALT}
             diagnosis, remedy = Diagnosis.UNDECIDED, remedies.get(policy, Remedy.CONTINUE)
-            reason = "replicas differ in parameters or moments, and nothing tells who is wrong"
+            reason = (
+                "parameters or Adam moments differ between replicas, and the corrupt replica "
+                "cannot be identified"
+            )
         finding = Finding(AnomalyKind.WEIGHTS, diagnosis, remedy, None, reason)
         return self.of(finding, wrong, self._config.sdc.every_steps or 0)
 
     def of(self, finding: Finding, suspects: tuple[Member, ...], steps_back: int = 0) -> Anomaly:
-        """The report of a finding, whose cause may lie `steps_back`."""
+        """Build the report of a finding whose cause may be up to `steps_back` steps old."""
         machine = self._worker.machine
         step = machine.session.step
         self.count += 1

@@ -1,8 +1,8 @@
-"""Which rank calls a script's `on_step`, and what follows if that fails.
+"""Calls a script's `on_step` callback, and handles its exceptions.
 
-The first rank calls it after each commit. If it raises, the next commit vote says so, and the last
-rank repeats the call before that step is committed. If it raises there too, the job halts with a
-checkpoint of the step whose callback failed.
+The first rank calls the callback after each commit. If it raises, the next commit vote reports the
+error, and the last rank repeats the call before that step is committed. If the callback raises
+there too, the job halts with a checkpoint of the step whose callback failed.
 """
 
 from __future__ import annotations
@@ -24,13 +24,15 @@ from everstep.trainer.step.anomaly_reports import AnomalyReports
 from everstep.trainer.step.train_state import TrainState
 from everstep.trainer.step.user_code import UserCode, describe
 
-REMEDY = "Fix the callback, or catch the exception in it, and resume"
+REMEDY = "Fix the callback or catch the exception in it, and then resume the job."
 
 
 @dataclass(slots=True)
 class Callbacks:
-    """The callback of a job, if it has one. `errors` counts the newest steps in a row after
-    which it raised on this rank."""
+    """The runner of a job's `on_step` callback, if the job has one.
+
+    `errors` counts the most recent consecutive steps after which the callback raised on this rank.
+    """
 
     on_step: Callable[[Mapping[str, Any]], object] | None
     timeout_seconds: float
@@ -41,11 +43,11 @@ class Callbacks:
     _newest: dict[str, Any] = field(default_factory=dict)
     _printed: list[str] = field(default_factory=list)
 
-    def after(self, current: TrainState, step: int, figures: StepMetrics) -> str:
-        """`step` is applied. Returns what the callback printed since the step before."""
+    def after(self, current: TrainState, step: int, metrics: StepMetrics) -> str:
+        """Call the callback for an applied step, and return its output since the previous step."""
         if self.on_step is None:
             return ""
-        self._newest = {"step": step, **asdict(figures), "metrics": dict(figures.metrics)}
+        self._newest = {"step": step, **asdict(metrics), "metrics": dict(metrics.metrics)}
         is_first = current.place == current.plan.placement[0].coordinate
         failure = self._call(step) if is_first else None
         self.errors = self.errors + 1 if failure else 0
@@ -55,7 +57,10 @@ class Callbacks:
         return "\n".join(printed)
 
     def repeat(self, current: TrainState, user_code: UserCode, errors: int) -> Anomaly | None:
-        """Have the last rank repeat the callback of the step before; None if the job continues."""
+        """Repeat the previous step's callback on the last rank.
+
+        Returns the anomaly to report, or None if the job continues unchanged.
+        """
         step = self.worker.machine.session.step - 1
         if current.place == current.plan.placement[-1].coordinate:
             user_code.record(self._call(step), REMEDY)
@@ -63,7 +68,7 @@ class Callbacks:
         return self.reports.of(*verdict) if verdict else None
 
     def _call(self, step: int) -> UserError | None:
-        """Call it with the metrics of `step`, unless this worker joined the job after that step."""
+        """Call the callback with the metrics of `step`, unless this worker joined after it."""
         if self.on_step is None or self._newest.get("step") != step:
             return None
         # The callback may use the data set, or the random generators that are seeded for it.

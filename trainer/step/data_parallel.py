@@ -1,4 +1,4 @@
-"""Connects a rank's DDP buckets with the other replicas, by the roles that a plan gives them."""
+"""Connects a rank's DDP buckets with the other replicas, according to their roles in the plan."""
 
 from __future__ import annotations
 
@@ -33,29 +33,30 @@ def connect(
     specs: Sequence[TensorSpec],
     is_tied: bool,
 ) -> GradientSync:
-    """The sync of the dense state and the copies of experts that are `held` at `place`.
+    """Build the gradient sync of the dense state and the expert copies `held` at `place`.
 
-    `specs` are all tensors of the stage. `is_tied`: another stage has the embedding too.
+    `specs` are all tensors of the pipeline stage. `is_tied` is true if another stage holds the
+    embedding too.
     """
     dense, *experts = held
     roles = Roles.of(plan.layout, plan.holders)
     peers = Peers(plan.layout, roles, place.slot_ref, plan.stage_ranks())
-    cut = [each for each in dense.buckets if not each.is_replicated]
+    sharded = [each for each in dense.buckets if not each.is_replicated]
     syncs = [
         _tensor_parallel(bucket, turn, peers, groups, groups.home)
-        for turn, bucket in enumerate(cut)
+        for turn, bucket in enumerate(sharded)
         if not bucket.is_frozen
     ]
     is_first = place.slot == dense.state.layout.active[0]
     replicated = (each for each in dense.buckets if each.is_replicated and not each.is_frozen)
     syncs += [_replicated(each, groups, is_first) for each in replicated]
     syncs += _experts(plan, place, groups, experts) if experts else []
-    by_specs = {each.bucket.specs: each for each in syncs}
+    by_specs = {sync.bucket.specs: sync for sync in syncs}
     return GradientSync(
-        [by_specs[each] for each in in_backward_order(list(by_specs), specs)],
+        [by_specs[bucket_specs] for bucket_specs in in_backward_order(list(by_specs), specs)],
         groups.stage.queues,
         dense.state.master.device,
-        ParameterSync(cut[::-1], chunks, peers, groups) if plan.holders and cut else None,
+        ParameterSync(sharded[::-1], chunks, peers, groups) if plan.holders and sharded else None,
         # A tied weight is complete only once its two stages' gradients are summed.
         late=frozenset({EMBEDDING} if is_tied else ()),
     )
@@ -79,9 +80,12 @@ def _tensor_parallel(
 
 
 def _replicated(bucket: DdpBucket, groups: ProcessGroups, is_first_slot: bool) -> BucketSync:
-    """All ranks of the stage reduce these together, so that all get the same bits. One slot of
-    each replica contributes a gradient, and every slot one that is a partial sum."""
-    names = (each.name for each in bucket.specs if not is_first_slot and not each.partial_gradient)
+    """Build the sync of a bucket of replicated tensors.
+
+    All ranks of the stage reduce the bucket together, so that all get the same bits. One slot of
+    each replica contributes a complete gradient, and every slot contributes a partial gradient.
+    """
+    names = (spec.name for spec in bucket.specs if not is_first_slot and not spec.partial_gradient)
     copies = groups.stage if groups.stage.size() > 1 else None
     return BucketSync(bucket, groups.stage, copies=copies, zeroed=[*map(bucket.gradient, names)])
 
@@ -89,8 +93,11 @@ def _replicated(bucket: DdpBucket, groups: ProcessGroups, is_first_slot: bool) -
 def _experts(
     plan: Plan, place: Coordinate, groups: ProcessGroups, held: Sequence[Optimizer]
 ) -> list[BucketSync]:
-    """Teams take the place of replicas. A mirror gets the finished gradients before it votes, so
-    it can apply its owner's update even if that is dead."""
+    """Build the syncs of the expert buckets, in which EP groups act as the replicas.
+
+    A mirror receives the reduced gradients before it votes, so it can apply the update even if the
+    expert's owner has died.
+    """
     experts, ranks = plan.experts, plan.stage_ranks()
     assert experts is not None
     own, *mirrored = experts.held[place.slot_ref]

@@ -1,4 +1,4 @@
-"""The device of a worker process, the backend of its groups, and its choice of kernels."""
+"""Selects a worker process's device, its communication backend and its kernels."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from everstep.trainer.process.accelerators import accelerator_of
 
 
 def take_device(device: DeviceId, config: RunConfig) -> tuple[torch.device, str]:
-    """Have this process compute on `device`; returns it as torch names it, and the backend."""
+    """Make this process compute on `device`, and return the torch device and the backend name."""
     torch.set_num_threads(1)
     sharing = config.cluster.share_gpus
     index = accelerator_of(device, config.cluster, torch.cuda.device_count())
@@ -22,7 +22,7 @@ def take_device(device: DeviceId, config: RunConfig) -> tuple[torch.device, str]
     if sharing == "nccl":
         os.environ["NCCL_MULTI_RANK_GPU_ENABLE"] = "1"
     if config.rerun.mode != "disabled" and not config.rerun.tolerance:
-        # Deterministic matmuls need this, and it is read only once, before the first of them.
+        # Deterministic matmuls need this variable, which cuBLAS reads once, before the first one.
         os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
         torch.utils.deterministic.fill_uninitialized_memory = False  # type: ignore[attr-defined]
         if config.rerun.tolerance == 0:

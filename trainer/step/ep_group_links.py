@@ -1,4 +1,4 @@
-"""What the model of a slot exchanges with its team, under one plan."""
+"""Connects a slot's model with its expert-parallel and context-parallel peers under one plan."""
 
 from __future__ import annotations
 
@@ -27,38 +27,42 @@ def link_to_ep_group(
     model: Any,
     device: torch.device,
 ) -> None:
-    """Give the `slot` at `place` its context and dispatch. `model` is the whole model's
-    configuration."""
+    """Set up expert dispatch and context parallelism for the `slot` at `place`.
+
+    `model` is the configuration of the whole model.
+    """
     ep_groups, ep_group, sums = plan.ep_groups, groups.ep_group, groups.tensor.sums
     if ep_groups is None or ep_group is None:
         return
-    mates = plan.by_ep_group[plan.ep_group_of(place.replica)]
-    slots = [SlotRef(each.replica, number) for each in mates for number in each.active]
+    replicas = plan.by_ep_group[plan.ep_group_of(place.replica)]
+    slots = [SlotRef(layout.replica, number) for layout in replicas for number in layout.active]
     if (experts := plan.experts) is not None:
-        owned = (experts.atoms(experts.held[each][0]) for each in slots)
+        owned = (experts.atoms(experts.held[ref][0]) for ref in slots)
         slot.dispatch = Dispatch(
             [experts_of(e, slot.blocks) for e in owned], ep_group, device, sums
         )
     if ep_groups.context > 1:
         group = [
-            e for e in mates if e.replica // ep_groups.context == place.replica // ep_groups.context
+            e
+            for e in replicas
+            if e.replica // ep_groups.context == place.replica // ep_groups.context
         ]
-        cut = ep_groups.positions(group, config.train.seq_length)
+        split = ep_groups.positions(group, config.train.seq_length)
         cp_ranks = {
-            slots.index(SlotRef(each.replica, number)): CpRank(
-                each.replica, positions, _kv_groups(model, each.shards, number)
+            slots.index(SlotRef(member.replica, number)): CpRank(
+                member.replica, positions, _kv_groups(model, member.shards, number)
             )
-            for each, positions in zip(group, cut, strict=True)
-            for number in each.active
+            for member, positions in zip(group, split, strict=True)
+            for number in member.active
         }
         multiple = groups.tensor.size() if config.parallel.sequence_parallel else 1
         slot.context = ContextParallel(cp_ranks, ep_group, multiple, device, sums)
 
 
 def _kv_groups(model: Any, shards: ShardMap, number: int) -> list[int]:
-    """The KV group of each head of keys and values that a slot computes with."""
+    """Return the KV group of each key/value head that a slot computes with."""
     slot = Slot.of(shards, number, None)
     if not slot.all_heads:
         return [group for run in slot.owned[KV_GROUP] for group in range(run.start, run.stop)]
-    cut = SplitKvGroups.of(model, slot)
-    return [group for group, run in cut.runs for _ in range(len(run) // cut.together)]
+    split = SplitKvGroups.of(model, slot)
+    return [group for group, run in split.runs for _ in range(len(run) // split.together)]

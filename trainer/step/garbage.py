@@ -1,7 +1,7 @@
-"""Garbage collection at the same steps on all ranks.
+"""Runs Python's garbage collector at the same steps on all ranks.
 
-Python would collect at a different moment on each rank, and all others would wait for that one in
-the next collective. The larger the job, the more steps that would delay. A recovery makes many
+Python would collect at a different moment on each rank, and all other ranks would wait for it in
+the next collective. The larger the job, the more steps would be delayed. A recovery creates many
 objects, so it would be delayed too.
 """
 
@@ -16,14 +16,14 @@ FULL_COLLECTION_STEPS = 100
 
 @contextmanager
 def manual_collection() -> Iterator[Callable[[int], None]]:
-    """Turn automatic collection off; yields the function to call with the steps that are done.
+    """Turn automatic collection off, and yield a function to call with the completed step count.
 
     Nothing is collected if the user's code has turned the collector off.
     """
     was_enabled = gc.isenabled()
 
     def collect(steps: int) -> None:
-        # A cycle may hold GPU memory, so the young objects, which are few, are not left waiting.
+        # A reference cycle may hold GPU memory, so the few young objects are collected every step.
         if was_enabled:
             gc.collect(1 if steps % FULL_COLLECTION_STEPS else 2)
 

@@ -1,13 +1,13 @@
-"""The weights that a run begins with: read, or a function of seed, a tensor's name, and an index.
+"""The initial weights of a run, which are loaded or derived from the seed, tensor name and index.
 
-Each element is drawn from its own counter, its index in the *global* tensor (Salmon et al. 2011,
-"Parallel random numbers: as easy as 1, 2, 3"). So a slot draws only what it holds, on its device,
-and every layout, stage and replica has the same values.
+Each element is drawn from its own counter, which is its index in the *global* tensor (Salmon et al.
+2011, "Parallel random numbers: as easy as 1, 2, 3"). So a slot draws only the elements that it
+holds, on its own device, and every layout, stage and replica gets the same values.
 
-They must be the same to the last bit, also between a vectorised loop and its tail, and between two
-kinds of device; logarithms and cosines are not. So all is done in whole numbers: splitmix64
-(Steele, Lea & Flood 2014) makes two numbers of 16 bits of a counter, a table gives their normal
-quantiles a and b, and (3 a + 4 b) / 5 is normal again, with 10**8 values and tails up to 6
+The values must be bitwise equal between a vectorized loop and its tail, and between CPUs and GPUs,
+which logarithms and cosines are not. So only integer arithmetic is used. splitmix64 (Steele, Lea &
+Flood 2014) turns a counter into two 16-bit numbers, and a table gives their normal quantiles a and
+b. Then (3 a + 4 b) / 5 is normal too, with 10**8 distinct values and tails up to 6 standard
 deviations.
 """
 
@@ -41,9 +41,9 @@ RESIDUAL_PROJECTIONS = (
 )
 QUANTILES = 1 << 16
 ONE = 1 << 22
-"""One deviation in the table of quantiles."""
+"""The value of one standard deviation in the table of quantiles."""
 
-# torch multiplies whole numbers with a sign; the products have the same bits.
+# torch multiplies signed integers, which gives the same bits as unsigned ones.
 _GOLDEN = 0x9E3779B97F4A7C15 - 2**64
 _ROUNDS = ((30, 0xBF58476D1CE4E5B9 - 2**64), (27, 0x94D049BB133111EB - 2**64))
 
@@ -56,12 +56,13 @@ def initialize(
     by_counters: bool = True,
     own: Mapping[str, Tensor] | None = None,
 ) -> None:
-    """Give parameters their initial values.
+    """Give the parameters of `state` their initial values.
 
-    Norm weights are 1, biases 0, all else normal with `deviation`, divided by sqrt(2 * layers) for
-    the projections back to the residual stream (Megatron's scaled initialisation). `layers` are
-    those of the whole model. Not `by_counters`: each tensor is drawn whole by torch's generator,
-    for a run that began that way. `own` are those of `own_values`.
+    Norm weights are 1 and biases are 0. All other weights are normal with standard deviation
+    `deviation`, which is divided by sqrt(2 * layers) for projections back to the residual stream
+    (Megatron's scaled initialization). `layers` counts the layers of the whole model. If
+    `by_counters` is false, torch's generator draws each tensor whole, for runs that started that
+    way. `own` is the result of `own_values`.
     """
     middles = (torch.arange(QUANTILES, dtype=torch.float64) + 0.5) / QUANTILES
     quantiles = (torch.special.ndtri(middles) * ONE).round().to(state.master.device, torch.int32)
@@ -85,21 +86,25 @@ def initialize(
 
 
 def _held(state: ShardState) -> Iterator[tuple[TensorSpec, list[StateBlock]]]:
-    """Each saved tensor of which `state` has master weights, and the blocks of these."""
-    for spec, blocks in groupby(as_saved(state.shards.blocks(state.master)), lambda it: it.spec):
+    """Yield each saved tensor of which `state` holds master weights, with the blocks it holds."""
+    for spec, blocks in groupby(
+        as_saved(state.shards.blocks(state.master)), lambda block: block.spec
+    ):
         yield spec, list(blocks)
 
 
 def _copy(whole: Tensor, blocks: Sequence[StateBlock]) -> None:
-    """Fill the blocks of a tensor from all of its values."""
+    """Fill the local blocks of a tensor from the whole tensor."""
     for spec, box, target in blocks:
         everything = Box((0,) * len(spec.shape), spec.shape)
         target.copy_(whole.view(spec.shape)[box.slices_in(everything)])
 
 
 def own_values(model: Definition, specs: Sequence[TensorSpec], seed: int) -> dict[str, Tensor]:
-    """Those of `specs` that their modules fill, whole: as in the model at degree 1, built from
-    `seed`."""
+    """Return the whole initial values of the tensors that their own modules initialize.
+
+    The values are those of the model built from `seed` at TP degree 1.
+    """
     wanted = [spec for spec in specs if spec.own_values]
     if not wanted:
         return {}
@@ -115,8 +120,10 @@ def own_values(model: Definition, specs: Sequence[TensorSpec], seed: int) -> dic
 
 
 def _counters(spec: TensorSpec, box: Box, seed: int) -> tuple[Tensor, Tensor]:
-    """The generator's states for a part of a tensor, as a table: that of an element is
-    the sum of a number for its row, ``[rows, 1]``, and one for its column, ``[columns]``."""
+    """Return the generator states for a box of a tensor, as row terms and column terms.
+
+    An element's state is the sum of its row's term, ``[rows, 1]``, and its column's, ``[columns]``.
+    """
     rows = torch.tensor([[xxh3_64_intdigest(spec.name.encode(), seed) >> 1]])
     columns = torch.tensor([0])
     for dim, (start, size) in enumerate(zip(*box, strict=True)):
@@ -129,11 +136,11 @@ def _draw(target: Tensor, rows: Tensor, columns: Tensor, quantiles: Tensor, scal
     """Fill a contiguous tensor with the normal numbers of these counters, times `scale`."""
     most = max(1, window_on(target.device) // len(columns))
     scratch = rows.new_empty(2, min(most, len(rows)) * len(columns))
-    for window, some in zip(
+    for window, window_rows in zip(
         target.view(-1).split(most * len(columns)), rows.split(most), strict=True
     ):
         bits, other = scratch[:, : len(window)]
-        torch.add(some, columns, out=bits.view(len(some), -1))
+        torch.add(window_rows, columns, out=bits.view(len(window_rows), -1))
         for shift, factor in _ROUNDS:
             bits.bitwise_xor_(_field(bits, shift, 64 - shift, other)).mul_(factor)
         drawn = quantiles.index_select(0, _field(bits, 48, 16, other)).mul_(3)
@@ -142,7 +149,7 @@ def _draw(target: Tensor, rows: Tensor, columns: Tensor, quantiles: Tensor, scal
 
 
 def _field(bits: Tensor, lowest: int, width: int, out: Tensor) -> Tensor:
-    """`width` bits of each number, from the `lowest` one on."""
+    """Extract `width` bits of each number, starting at bit `lowest`."""
     return torch.bitwise_right_shift(bits, lowest, out=out).bitwise_and_((1 << width) - 1)
 
 
@@ -152,7 +159,10 @@ def read_initial(
     states: Sequence[ShardState],
     advanced: Callable[[], None],
 ) -> int:
-    """Fill `states`, but for what the weights lack. Returns a digest of which weights these are."""
+    """Load `checkpoint.initial` into `states`, and return a digest that identifies those weights.
+
+    Tensors that the initial weights lack keep their values.
+    """
     source = open_initial(config, specs)
     for state in states:
         for spec, blocks in _held(state):

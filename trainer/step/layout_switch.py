@@ -1,11 +1,11 @@
 """The model and the state of one slot, and their switch from one layout to the next.
 
-Where a plan changes this slot's layout, what the slot lacks is received beside the present state,
-which stays valid until the runtime calls `promote`, once every worker has received its own. Then
-the next state takes its place, without a second copy of what stays. Where a plan leaves the
-replica's layout as it is, state and model stay, and the slot only sends. `trainer.step.resharding`
-exchanges the state, `trainer.step.restoring` reads it from a checkpoint, and `trainer.step.loop`
-runs the steps on it.
+If a plan changes this slot's layout, the slot receives the missing state into separate buffers. The
+current state stays valid until every worker has received its own and the runtime calls `promote`.
+The next state then replaces it, without a second copy of the elements that stay. If a plan leaves
+the replica's layout unchanged, the state and the model are kept, and the slot only sends.
+`trainer.step.resharding` exchanges the state, `trainer.step.restoring` reads it from a checkpoint,
+and `trainer.step.loop` runs the steps on it.
 """
 
 from __future__ import annotations
@@ -73,10 +73,10 @@ DTYPES = {
 
 
 class LayoutSwitch:
-    """What a slot has under the present plan, and what it has received for the next one.
+    """A slot's state under the current plan, and the state received for the next plan.
 
-    `token` is that of the job. `spikes` knows the newest steps, and `sums` the run of the step in
-    flight.
+    `token` is the job's authentication token. `spikes` observes the recent steps, and `sums`
+    records what this rank sends in the current run of a step.
     """
 
     def __init__(
@@ -121,7 +121,7 @@ class LayoutSwitch:
         self._current: TrainState | None = None
         self._next: NextState | None = None
         self.stage = stage_at(config.train, 0)
-        """The training stage of the step in flight."""
+        """The training stage of the current step."""
         self.loss_scale = initial_scale(config.train)
         self.spikes = SpikeDetector(config.spike)
         self.sums = PartialSums(self._dtype)
@@ -131,7 +131,7 @@ class LayoutSwitch:
     @property
     def current(self) -> TrainState:
         """The state that steps run on."""
-        assert self._current is not None, "no plan was adopted yet"
+        assert self._current is not None, "No plan has been adopted yet."
         return self._current
 
     @property
@@ -139,12 +139,12 @@ class LayoutSwitch:
         return self._config.train.dtype == "float16"
 
     def donate(self, plan: Plan, place: Coordinate) -> None:
-        """Send what others need of the shards held at `place`, which `plan` does not fill."""
+        """Send the state that other ranks need from this worker, which `plan` does not use."""
         self._resharding.exchange(plan, self._had, None)
         self._agree_on_loss_scale(self.loss_scale)
 
     def reshard(self, plan: Plan, place: Coordinate) -> None:
-        """Receive what this slot lacks for `plan` beside the present shards, which stay valid."""
+        """Receive the state that this slot needs for `plan`. The current state stays valid."""
         if plan.state_source is StateSource.PEERS:
             self._next = self._from_peers(plan, place)
             return
@@ -156,7 +156,7 @@ class LayoutSwitch:
             manifest = self._restoring.read(plan, place, states[:1], states[1:2])
             known = manifest is not None and manifest.loss_scale
             scale = self._agree_on_loss_scale(LossScale.of(known) if known else None)
-            # Those that have read send to the others.
+            # The ranks that have read the checkpoint send its state to the others.
             both = StageStates(place.stage, states)
             self._resharding.exchange(plan, both, both)
         self._next = NextState(plan, place, states, (), self._built(plan, place), scale)
@@ -165,7 +165,7 @@ class LayoutSwitch:
     def _had(self) -> StageStates | None:
         if (current := self._current) is None:
             return None
-        return StageStates(current.place.stage, [each.state for each in current.held])
+        return StageStates(current.place.stage, [optimizer.state for optimizer in current.held])
 
     def _initialize(self, plan: Plan, place: Coordinate, states: Sequence[ShardState]) -> None:
         seed, model = self._config.train.seed, self._definition.config
@@ -192,7 +192,7 @@ class LayoutSwitch:
         return NextState(plan, place, states, changes, self._built(plan, place), scale)
 
     def _built(self, plan: Plan, place: Coordinate) -> tuple[nn.Module, ...]:
-        """The chunks of a place, without parameters."""
+        """Build the model chunks of the rank at `place`, without allocating their parameters."""
         slot = Slot.of(plan.layout.replica(place.replica).shards, place.slot, self._groups.tensor)
         slot.blocks = expert_blocks(self._config)
         if (experts := plan.experts) is not None:
@@ -207,7 +207,8 @@ class LayoutSwitch:
         )
 
     def _agree_on_loss_scale(self, known: LossScale | None) -> LossScale:
-        """The loss scale that some ranks of the meeting group know; all of them take part."""
+        """Agree on the loss scale, which only some ranks know. The whole reshard group calls
+        this."""
         if not self._has_loss_scale:
             return self.loss_scale
         fields = torch.tensor(known or NO_SCALE, dtype=torch.float64)
@@ -217,9 +218,9 @@ class LayoutSwitch:
         return LossScale.of(agreed) if agreed[0] else initial_scale(self._config.train)
 
     def promote(self) -> None:
-        """Switch to the state received last."""
+        """Switch to the most recently received state."""
         following, self._next = self._next, None
-        assert following is not None, "a plan is promoted once its state is received"
+        assert following is not None, "A plan is promoted only after its state was received."
         plan, place = following.plan, following.place
         # A model that is kept may have outlived an abandoned plan with another TP degree.
         forget_group_sizes()
@@ -239,11 +240,11 @@ class LayoutSwitch:
     def _promoted(
         self, following: NextState, had: Sequence[Optimizer], keeps_model: bool
     ) -> tuple[Optimizer, ...]:
-        """The optimizers of the next state, in the memory of those that this worker `had`."""
-        masters = [each.master for each in following.states if each.persistent]
+        """Build the optimizers of the next state, reusing the memory of those this worker `had`."""
+        masters = [state.master for state in following.states if state.persistent]
         stay = {n for n, e in enumerate(had) if any(e.state.master is it for it in masters)}
         for number, optimizer in enumerate(had):
-            # A model that stays keeps its gradients, whatever becomes of the optimizer's shard.
+            # A model that is kept keeps its gradients, even if its optimizer shard changes.
             if not keeps_model or (number > 0 and number not in stay):
                 optimizer.close()
         for change in following.changes:
@@ -265,17 +266,17 @@ class LayoutSwitch:
             before = had[0] if keeps_model and number == 0 else None
             held.append(Optimizer(state, own, self._numerics.dtype, settings, before))
         for chunk in () if keeps_model else following.chunks:
-            # Not before: parameters without values would take their memory on the device too.
+            # Moving the chunk earlier would allocate GPU memory for its empty parameters too.
             chunk.to(self._device)
             train_biases_of_frozen_weights(chunk)
         return tuple(held)
 
     def discard(self) -> None:
-        """Drop the state received last, if any."""
+        """Drop the most recently received state, if there is any."""
         self._next = None
 
     def release(self) -> None:
-        """Drop all state: others go on without this worker."""
+        """Drop all state, because the job continues without this worker."""
         self._next = None
         if self._current is not None:
             clear_method_caches(self._current.chunks)
@@ -292,7 +293,7 @@ class LayoutSwitch:
         totals: Totals,
         chunks: tuple[nn.Module, ...],
     ) -> TrainState:
-        """The TrainState of `plan`, connected with the other ranks."""
+        """Build the TrainState of `plan`, connected with the other ranks."""
         groups, parallel = self._groups, self._config.parallel
         self._link(plan, place, chunks)
         groups.gathers = bool(plan.holders)
@@ -327,7 +328,7 @@ class LayoutSwitch:
         )
 
     def _link(self, plan: Plan, place: Coordinate, chunks: Sequence[nn.Module]) -> None:
-        """Connect the model with its team, and give it what the training stage sets."""
+        """Connect the model with its EP group, and apply the settings of the training stage."""
         slot, model = cast(Slot, chunks[0].slot), self._definition.config
         config = self._config.model_copy(update={"train": self.stage.train})
         link_to_ep_group(slot, plan, place, self._groups, config, model, self._device)
@@ -336,11 +337,17 @@ class LayoutSwitch:
 
     def _state_check(self, plan: Plan, place: Coordinate, held: Sequence[Optimizer]) -> StateCheck:
         sdc, buckets = self._config.sdc, held[0].buckets
-        kinds = [[each for each in buckets if each.is_replicated == it] for it in (False, True)]
-        states = [[Compared.of(flat, of.sharded) for of, flat in e.state.kinds] for e in held]
-        gradients = Compared(*([each.own_gradients for each in some] for some in kinds))
+        kinds = [
+            [bucket for bucket in buckets if bucket.is_replicated == is_replicated]
+            for is_replicated in (False, True)
+        ]
+        states = [
+            [Compared.of(flat, shards.sharded) for shards, flat in optimizer.state.kinds]
+            for optimizer in held
+        ]
+        gradients = Compared(*([bucket.own_gradients for bucket in kind] for kind in kinds))
         parameters = Compared(
-            *([t for each in some for t in each.tensors.values()] for some in kinds)
+            *([tensor for bucket in kind for tensor in bucket.tensors.values()] for kind in kinds)
         )
         return StateCheck(
             sdc.every_steps,
@@ -362,10 +369,10 @@ class LayoutSwitch:
     def _states_of(
         self, plan: Plan, place: Coordinate, buffers: Sequence[Tensor] | None
     ) -> list[ShardState]:
-        """The state of the replica's tensors at `place`, and those of its copies of experts."""
+        """Create the dense state of the rank at `place`, and one state for each expert copy."""
         parallel, chunks = self._config.parallel, self._chunks_of(place.stage)
         specs = stage_specs(self._model, chunks, parallel.sequence_parallel)
-        of_ep_groups = (EXPERT, EXPERT_BLOCK) if parallel.shares_experts else ()
+        expert_axes = (EXPERT, EXPERT_BLOCK) if parallel.shares_experts else ()
         state = partial(
             ShardState,
             dtype=self._dtype,
@@ -374,11 +381,11 @@ class LayoutSwitch:
             persistent=buffers,
             bucket_elements=self._bucket_elements,
         )
-        dense = [each for each in specs if each.axis not in of_ep_groups]
+        dense = [spec for spec in specs if spec.axis not in expert_axes]
         layout = plan.layout.replica(place.replica)
         states = [state(dense, layout, place.slot, part=plan.part_of(place.replica))]
         if (experts := plan.experts) is not None:
-            shared = [each for each in specs if each.axis in of_ep_groups]
+            shared = [spec for spec in specs if spec.axis in expert_axes]
             held = experts.held[place.slot_ref]
             states += [
                 state(shared, experts.layout.replica(ep_group), slot) for ep_group, slot in held
@@ -391,7 +398,7 @@ class LayoutSwitch:
 
 
 def model_numerics(config: RunConfig) -> ModelNumerics:
-    """How the job computes its model."""
+    """Return the settings that determine how the job computes its model."""
     model = config.model
     return ModelNumerics(
         dtype=DTYPES[config.train.dtype],

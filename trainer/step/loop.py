@@ -1,4 +1,4 @@
-"""The step, top to bottom. `trainer.step.worker_life` has what is around it."""
+"""The training step of everstep's loop. `trainer.step.worker_life` has the code around it."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ from everstep.trainer.step.voting import Voting, share_results
 
 
 class StepLoop:
-    """Runs the steps of the generation that is adopted."""
+    """The loop that runs the training steps of the current generation."""
 
     def __init__(
         self,
@@ -121,11 +121,11 @@ class StepLoop:
     def _attempt(self, again: bool) -> None:
         """Compute the step, and commit it or leave it to the controller.
 
-        Raises UserCodeFailed, on all ranks alike.
+        Raises UserCodeFailed on all ranks if user code failed on any rank.
         """
         worker, current = self._worker, self.training.current
         self._begin_attempt()
-        vote, ruling = self._run_share(again)
+        vote, ruling = self._run_local_batch(again)
         is_corrupt = current.check.is_violated
         if is_corrupt and not self._reports.continues_after(self._reports.of_corruption()):
             return
@@ -134,9 +134,9 @@ class StepLoop:
             worker.repeat_step()
             self._faults.run += 1
             if ruling.next is Next.RUN_ELSEWHERE:
-                ruling = self._run_share_before()
+                ruling = self._run_previous_groups_batch()
             else:
-                vote, ruling = self._run_share(again=True)
+                vote, ruling = self._run_local_batch(again=True)
         if ruling.next is Next.GIVE_UP:
             worker.give_up_step(self._reports.of_rerun(ruling.finding))
             return
@@ -156,18 +156,18 @@ class StepLoop:
         self._validation.run(suspect)
         self._worker.begin_computing(self._clock.now() - began if self._validation.tokens else 0.0)
 
-    def _run_share(self, again: bool = False) -> tuple[Vote, Ruling]:
-        """Run the step on the samples of this replica, up to the vote.
+    def _run_local_batch(self, again: bool = False) -> tuple[Vote, Ruling]:
+        """Run the step on this replica's local batch, up to and including the commit vote.
 
-        `again`: with all of them, and nothing that was kept of an interrupted attempt.
+        With `again`, all samples are computed, and no gradients of an interrupted attempt are kept.
         """
         worker, current = self._worker, self.training.current
         step = worker.machine.session.step
-        ep_group = current.plan.ep_group_shares(step, current.ep_group)
-        batch = self._compute([each.anew for each in ep_group] if again else ep_group, again)
-        # Before the gradients of other replicas come into them.
+        batches = current.plan.ep_group_shares(step, current.ep_group)
+        batch = self._compute([local.anew for local in batches] if again else batches, again)
+        # Take the local result before the gradients of other replicas are added.
         numbers = self._voting.numbers() if again else None
-        # The boundary: the one place where a healthy replica's ranks all stop (see
+        # The boundary is the one point at which all ranks of a healthy replica can stop (see
         # elastic.worker.machine).
         worker.reach_boundary(current.sync.unmixed and not self._user_code.has_failed)
         with worker.groups.launching():
@@ -178,20 +178,21 @@ class StepLoop:
             raise UserCodeFailed
         agree = not current.check.sums_differ
         outvoted = None if agree else self._reports.find_outvoted()
-        losses = tuple(each.loss for each in results)
+        losses = tuple(local_result.loss for local_result in results)
         result = StepResult(losses, vote.loss, vote.grad_norm, agree, outvoted)
         return vote, current.reruns.judge(
             result,
             None if self.training.is_overflow(vote) else result.anomaly(vote.bounds),
             in_a_row=vote.in_a_row + 1,
-            shares=results,
+            local_results=results,
             is_whole=again or not current.plan.is_continued(step),
         )
 
-    def _compute(self, ep_group: Sequence[LocalBatch], again: bool) -> ReplicaBatch:
-        """Forward and backward for this replica's share, of those of its team's context groups.
+    def _compute(self, batches: Sequence[LocalBatch], again: bool) -> ReplicaBatch:
+        """Run forward and backward on this replica's local batch.
 
-        `again`: nothing is sent to other replicas yet, so that the gradients stay this one's.
+        `batches` has one local batch for each CP group of this rank's EP group. With `again`,
+        nothing is sent to other replicas yet, so that the gradients stay local.
         """
         worker, current = self._worker, self.training.current
         totals, step = current.totals, worker.machine.session.step
@@ -200,14 +201,14 @@ class StepLoop:
             current.clear_gradients()
         else:
             self.training.begin_gradients(step)
-        ep_group = [current.samples_in(each, step) for each in ep_group]
+        batches = [current.samples_in(local, step) for local in batches]
         length = self.training.stage.train.seq_length
-        computed = sum(count(each.kept) + count(each.fresh) for each in ep_group)
+        computed = sum(count(local.kept) + count(local.fresh) for local in batches)
         self._voting.ep_group_tokens = computed * length
         samples = StepSamples(
             current.train, current.plan, self.data.train, self._faults.hook.factors
         )
-        batch = self.data.batch(current, samples, ep_group, step, samples.factors)
+        batch = self.data.batch(current, samples, batches, step, samples.factors)
         self.data.read_ahead(current, samples, step)
         held = (lambda: True) if again else worker.stop_requested
         current.sync.begin(len(batch.sizes), held)
@@ -222,25 +223,27 @@ class StepLoop:
         self.training.sum_tied_gradients()
         return batch
 
-    def _run_share_before(self) -> Ruling:
-        """Compute the share of the team before this one, with which no gradient is synced."""
+    def _run_previous_groups_batch(self) -> Ruling:
+        """Rerun the previous EP group's local batch without a gradient all-reduce, and compare."""
         worker, current = self._worker, self.training.current
         plan, ep_groups = current.plan, list(current.plan.by_ep_group)
         before = ep_groups[ep_groups.index(current.ep_group) - 1]
-        ep_group = [each.anew for each in plan.ep_group_shares(worker.machine.session.step, before)]
-        if len(ep_group) != (groups := len(plan.context_groups(current.ep_group))):
-            ep_group = dealt(LocalBatch.of_all(ep_group).fresh, groups)
-        numbers = self._compute_unsynced(ep_group)
+        batches = [
+            local.anew for local in plan.ep_group_shares(worker.machine.session.step, before)
+        ]
+        if len(batches) != (groups := len(plan.context_groups(current.ep_group))):
+            batches = dealt(LocalBatch.of_all(batches).fresh, groups)
+        numbers = self._compute_unsynced(batches)
         self._faults.strike(FaultPhase.VOTE)
         if self._user_code.compare(current).failed:
             raise UserCodeFailed
         dist.all_reduce(numbers, group=worker.groups.world)
         return current.reruns.compare(share_results(worker.groups.world.read_together(numbers)))
 
-    def _compute_unsynced(self, ep_group: Sequence[LocalBatch]) -> Tensor:
-        """Compute these shares without a gradient all-reduce; returns `Voting.numbers`."""
+    def _compute_unsynced(self, batches: Sequence[LocalBatch]) -> Tensor:
+        """Compute local batches without a gradient all-reduce, and return `Voting.numbers`."""
         worker, current = self._worker, self.training.current
-        self._compute(ep_group, again=True)
+        self._compute(batches, again=True)
         numbers = self._voting.numbers()
         worker.reach_boundary(unmixed=False)
         current.sync.forget()
@@ -248,19 +251,19 @@ class StepLoop:
         return numbers
 
     def _user_code_anomaly(self, round_: int) -> Anomaly:
-        """Find out why user code failed: all replicas repeat the first one that failed."""
+        """Diagnose a failure of user code by running the first failed batch on all replicas."""
         current, step = self.training.current, self._worker.machine.session.step
         self._note_loss_errors(thorough=True)
-        # Only their count is left of ids in validation data, or in gradients that were kept.
+        # For validation data and kept gradients, only the count of invalid token IDs is left.
         counts = (current.totals.counts, self._validation.totals.counts)
-        has_bad_ids = any(isinstance(each, Tensor) and bool(each[-1]) for each in counts)
+        has_bad_ids = any(isinstance(counted, Tensor) and bool(counted[-1]) for counted in counts)
         first = self._user_code.compare(current, has_bad_ids)
         self._worker.repeat_step()
         self._start_over()
         suspect = first.first_group(current.plan)
         self._begin_attempt(suspect)
-        share = current.plan.ep_group_shares(step, suspect.ep_group)[suspect.number]
-        self._compute_unsynced(current.for_all_groups(share))
+        local_batch = current.plan.ep_group_shares(step, suspect.ep_group)[suspect.number]
+        self._compute_unsynced(current.for_all_groups(local_batch))
         self._note_loss_errors(thorough=True)
         second = self._user_code.compare(current)
         self._start_over()
@@ -274,6 +277,6 @@ class StepLoop:
         self._user_code.record(self.training.task.failure(self.training.current.passes, thorough))
 
     def _report(self, ruling: Ruling) -> None:
-        """Report what was found out about a step that continues."""
+        """Report the diagnosis of a step that continues, if the ruling has one."""
         if ruling.finding is not None:
             self._worker.report(self._reports.of_rerun(ruling.finding))

@@ -1,13 +1,13 @@
-"""The factor by which losses are multiplied where gradients are computed in float16.
+"""Dynamic loss scaling for float16 training.
 
-Small gradients would be zero in float16, and are not if the loss is large enough; if it is too
-large, some overflow, and the step has no update. So the scale falls after overflows, and rises when
-there were none for a while. The rules and the names of the settings are those of megatron-core's
-DynamicGradScaler. Pure: each rank learns from the vote of a step how its scale goes on, and all
-come to the same.
+Small gradients underflow in float16 unless the loss is scaled up. If the scale is too large, some
+gradients overflow and the step has no update. So the scale falls after overflows, and rises after a
+run of steps without any. The rules and the setting names are those of megatron-core's
+DynamicGradScaler. This module does no I/O: every rank derives the same next scale from the commit
+vote.
 
 As in Megatron, a step that overflows advances neither the learning rate schedule nor Adam's count
-of updates. Such steps are counted here, so the counts survive whatever the scale survives.
+of updates. Such steps are counted here, so that the counts are saved and restored with the scale.
 """
 
 from __future__ import annotations
@@ -23,35 +23,42 @@ FACTOR: Final = 2.0
 
 
 class LossScale(NamedTuple):
-    """The scale of the next step. `fine` steps in a row were finite, and after `left` more that are
-    not the scale falls. So far `overflows` steps with so many `samples` were not finite."""
+    """The state of the dynamic loss scaler."""
 
     value: float
+    """The loss scale of the next step."""
     fine: int
+    """The number of consecutive finite steps."""
     left: int
+    """The number of further overflows after which the scale falls (the hysteresis)."""
     overflows: int = 0
+    """The total number of steps that overflowed."""
     samples: int = 0
+    """The total number of samples in the steps that overflowed."""
 
     @classmethod
     def of(cls, numbers: Sequence[float]) -> LossScale:
-        """The scale with these fields, or that of a `record`."""
+        """Build a loss scale from its fields, or from a saved `record`."""
         return cls(numbers[0], *map(int, numbers[1:]))
 
     @property
     def record(self) -> tuple[float, ...]:
-        """The fields for a manifest. Earlier formats have only the first three."""
+        """The fields to save in a manifest. Formats before 4 have only the first three."""
         return tuple(self) if self.overflows else self[:3]
 
     def factor(self, train: TrainConfig) -> float:
-        """By what the sum of the losses of a microbatch is multiplied. The scale is that of their
-        mean, to the next power of 2, so that gradients lose no digit by it."""
+        """Return the factor that multiplies the summed token losses of a microbatch.
+
+        The scale applies to the mean loss. The token count is rounded down to a power of 2, so that
+        scaling costs the gradients no precision.
+        """
         if train.dtype != "float16":
             return 1.0
         tokens = train.micro_batch_size * train.seq_length
         return self.value / (1 << tokens.bit_length() - 1)
 
     def after(self, is_finite: bool, train: TrainConfig, samples: int = 0) -> LossScale:
-        """The scale after a step of so many `samples` whose gradients were finite, or not."""
+        """Return the loss scale after a step of `samples` samples that was finite or overflowed."""
         if not is_finite:
             left = self.left - 1
             fallen = max(self.value / FACTOR, train.min_loss_scale)
@@ -63,10 +70,10 @@ class LossScale(NamedTuple):
 
 
 NO_SCALE: Final = (0.0, 0, -math.inf, 0, 0)
-"""Fields below those of any scale, for a rank that knows none."""
+"""Fields below those of any loss scale, which a rank without one gives to a MAX all-reduce."""
 
 
 def initial_scale(train: TrainConfig) -> LossScale:
-    """The scale of a job's first step; 1 for ever where gradients are not computed in float16."""
+    """Return the loss scale of a job's first step, which stays 1 unless the job uses float16."""
     value = train.initial_loss_scale if train.dtype == "float16" else 1.0
     return LossScale(value, 0, train.hysteresis)

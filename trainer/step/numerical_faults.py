@@ -1,8 +1,8 @@
-"""Injected faults with which a device computes wrongly, or forgets.
+"""Injected numerical faults: NaNs, loss spikes and bit flips.
 
-Those of a computation strike in the middle of the model: what this device hands on from there is
-wrong, and all that others in its replica compute with it. So reruns find a device as they would
-find a real one. A bit flips in memory between two uses of what it belongs to.
+NaNs and spikes fire in the middle of the model. Everything that this GPU passes on from there is
+wrong, and so is everything that its replica computes from that. Reruns therefore locate the GPU as
+they would locate a really faulty one. A bit flips in memory between two uses of its tensor.
 """
 
 from __future__ import annotations
@@ -19,25 +19,25 @@ from everstep.trainer.step.optim import Optimizer
 
 
 class NumericalFaults:
-    """What is wrong with this device. `take` gives the fault of some kinds that is due now."""
+    """The injected numerical faults of this GPU. `take` returns a due fault of the given kinds."""
 
     def __init__(self, take: Callable[[Collection[FaultInjection]], Fault | None]) -> None:
         self._take = take
         self._persistent: Fault | None = None
         self.loss_factor = 1.0
-        """By what the loss that this device reports of the run in flight is multiplied."""
+        """The factor that multiplies the loss that this GPU reports for the current run."""
 
     @property
     def is_persistent(self) -> bool:
-        """Whether all that this device computes is wrong."""
+        """Whether a persistent fault corrupts everything that this GPU computes."""
         return self._persistent is not None
 
     def begin(self) -> None:
-        """A run of a step begins."""
+        """Reset the loss factor at the start of a run of a step."""
         self.loss_factor = 1.0
 
     def spoil(self, hidden: Tensor) -> Tensor:
-        """The hidden states of a microbatch, as this device computes them."""
+        """Return the hidden states of a microbatch, corrupted if a fault is active."""
         fault = self._take(NUMERICAL_FAULTS)
         if fault is not None and fault.is_persistent:
             self._persistent = fault
@@ -47,14 +47,14 @@ class NumericalFaults:
         if fault.kind is FaultInjection.NAN_LOSS:
             return hidden * nan
         factor = fault.argument("factor")
-        assert factor is not None, "a spike without a factor is refused when read"
+        assert factor is not None, "A spike without a factor is rejected when it is parsed."
         self.loss_factor = factor
         if hidden.requires_grad:
             hidden.register_hook(lambda gradient: gradient * factor)
         return hidden
 
     def flip(self, optimizer: Optimizer) -> None:
-        """Change a bit of the state, or of the summed gradients, if that is due."""
+        """Flip a bit of the state or of the all-reduced gradients, if such a fault is due."""
         fault = self._take((FaultInjection.BITFLIP,))
         if fault is None:
             return
@@ -62,7 +62,7 @@ class NumericalFaults:
         kind, bit = fault.text("state") or StateKind.MASTER, fault.argument("bit")
         # The tensors with gradients are those with moments.
         shards, flat = kinds.get(kind, kinds[StateKind.FIRST_MOMENT])
-        # In the middle, where a tensor is cut over the slots. The middle itself may be padding.
+        # Choose the middle of the TP-sharded elements, or the next tensor if that is padding.
         middle = shards.sharded // 2
         found = next((p for p in shards.placements if middle < p.stop and p.elements), None)
         if found is None:
@@ -70,8 +70,8 @@ class NumericalFaults:
         flat = flat[found.offset :]
         if kind not in kinds:
             flat = optimizer.gradient(found.spec.name)[found.elements.start :]
-        # Of float64 the upper half, as its lowest bits may vanish in any sum.
+        # In float64, flip the upper word, because the lowest bits may vanish in any sum.
         word = 1 if flat.dtype is torch.float64 else 0
-        place = max(0, middle - found.offset) * (word + 1) + word
-        flat.view(torch.int32)[place] ^= 1 << int(20 if bit is None else bit)
+        index = max(0, middle - found.offset) * (word + 1) + word
+        flat.view(torch.int32)[index] ^= 1 << int(20 if bit is None else bit)
         optimizer.publish()

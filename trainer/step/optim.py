@@ -1,12 +1,12 @@
-"""Connects the state of a slot with megatron-core's DDP and with its Adam.
+"""Connects the state of a slot with megatron-core's DDP and its Adam optimizer.
 
-On a GPU that is Transformer Engine's fused Adam, or else torch's. On a CPU it is torch's unfused
-one: the fused kernel rounds the last few elements of a tensor differently there, and replicas of
-different degrees must stay bitwise equal.
+On a GPU the optimizer is Transformer Engine's fused Adam, or else torch's. On a CPU it is torch's
+unfused Adam, because the fused kernel rounds the last few elements of a tensor differently there,
+and replicas of different TP degrees must stay bitwise equal.
 
-Megatron's DistributedOptimizer class is not used around it. That allocates the master parameters by
-itself, where resharding has to supply them, and it refuses CPUs and float64. Clipping and the loss
-scale follow from the commit vote.
+Megatron's DistributedOptimizer class is not used. It allocates the master parameters itself,
+whereas resharding has to supply them, and it rejects CPUs and float64. Gradient clipping and the
+loss scale are derived from the commit vote.
 """
 
 from __future__ import annotations
@@ -33,39 +33,41 @@ from everstep.trainer.step.weights_digest import WeightsDigest
 
 @dataclass(frozen=True, slots=True)
 class AdamSettings:
-    """Coefficients of Adam; `weight_decay` applies to all parameters but those whose names match a
-    pattern of `undecayed`, in which * stands for any text. Expert biases move by `bias_rate`.
-    `groups` have the patterns of parameters with other learning rates, and `frozen` those of
-    train.freeze."""
+    """The hyperparameters of Adam. In the patterns of parameter names, * matches any text."""
 
     beta1: float
     beta2: float
     epsilon: float
     weight_decay: float
     undecayed: tuple[str, ...] = USUALLY_UNDECAYED
+    """The patterns of the parameters without weight decay."""
     bias_rate: float = 1e-3
+    """The update rate of the routers' expert biases."""
     groups: tuple[tuple[str, ...], ...] = ()
+    """The patterns of each parameter group that has its own learning rate."""
     frozen: tuple[str, ...] = ()
+    """The patterns of train.freeze."""
 
 
 def adam_settings(train: TrainConfig) -> AdamSettings:
-    """The coefficients that a configuration asks for."""
+    """Return the Adam hyperparameters of a training configuration."""
     return AdamSettings(
         train.adam_beta1,
         train.adam_beta2,
         train.adam_epsilon,
         train.weight_decay,
         train.no_weight_decay,
-        groups=tuple(each.parameters for each in train.parameter_groups),
+        groups=tuple(group.parameters for group in train.parameter_groups),
         frozen=train.freeze,
     )
 
 
 class Optimizer:
-    """Updates a `state`, and gives its parameters to the model's `tensors`, which compute in
-    `dtype`. Nothing computes with a mirror of experts, which has no tensors.
+    """The optimizer of one `state`, which copies the updated parameters to the model's `tensors`.
 
-    `before` is the optimizer that the same tensors had: its gradients are kept, and it is closed.
+    The model computes in `dtype`. A mirror of experts has no tensors, because nothing computes with
+    it. `before` is the previous optimizer of the same tensors: its gradients are kept, and it is
+    closed.
     """
 
     def __init__(
@@ -79,7 +81,7 @@ class Optimizer:
         self.state, self.digest, self._settings = state, WeightsDigest(state), settings
         self.buckets: list[DdpBucket] = []
         self._bucket_of: dict[str, DdpBucket] = {}
-        self._placements = {each.spec.name: each for each in state.shards.placements}
+        self._placements = {placement.spec.name: placement for placement in state.shards.placements}
         # The model's parameters, and the master parameters that they are copies of.
         self._published: tuple[list[Tensor], list[Tensor]] = [], []
         self._frozen: tuple[list[Tensor], list[Tensor]] = [], []
@@ -101,7 +103,7 @@ class Optimizer:
         self.publish()
 
     def gradient(self, name: str) -> Tensor:
-        """The flattened gradient of the slot's whole tensor."""
+        """Return the flattened gradient of the slot's whole local tensor `name`."""
         return self._bucket_of[name].gradient(name)
 
     def update(
@@ -111,10 +113,10 @@ class Optimizer:
         gradient_scale: float,
         between: Callable[[], None] = lambda: None,
     ) -> None:
-        """Apply the gradients, times `gradient_scale`, after so many earlier `updates`.
+        """Run one Adam step with the gradients multiplied by `gradient_scale`.
 
-        `rates` are the learning rate, and that of each group of parameters. `between` is called
-        once the update has begun.
+        `updates` is the number of earlier updates. `rates` has the default learning rate, and then
+        that of each parameter group. `between` is called once the update has begun.
         """
         for placement in self._counted:
             values = self.state.master[placement.offset : placement.stop]
@@ -131,7 +133,7 @@ class Optimizer:
         _copy(*self._published)
 
     def publish(self) -> None:
-        """Give the model the master parameters that are here."""
+        """Copy this rank's master parameters to the model."""
         _copy(*self._published)
         _copy(*self._frozen)
 
@@ -146,42 +148,56 @@ class Optimizer:
         master, placements = self.state.master, [self._placements[e.name] for e in bucket.specs]
         if bucket.part is None and bucket.parameters.dtype is master.dtype:
             # The model computes with the master parameters, and DDP's copy is not needed.
-            starts = {each.spec.parameter: each.offset for each in reversed(placements)}
+            starts = {
+                placement.spec.parameter: placement.offset for placement in reversed(placements)
+            }
             for name, tensor in bucket.tensors.items():
                 tensor.data = master[starts[name] :][: tensor.numel()].view(tensor.shape)
             free(bucket.parameters)
             return
         copies, masters = self._frozen if bucket.is_frozen else self._published
-        for each in placements:
-            if each.elements:
-                start = bucket.places[each.spec.name].start + each.elements.start
-                copies.append(bucket.parameters[start : start + len(each.elements)])
-                masters.append(master[each.offset : each.stop])
+        for placement in placements:
+            if placement.elements:
+                start = bucket.places[placement.spec.name].start + placement.elements.start
+                copies.append(bucket.parameters[start : start + len(placement.elements)])
+                masters.append(master[placement.offset : placement.stop])
 
     def _new_adam(self) -> tuple[Any, list[Tensor], Tensor]:
-        """Adam on views of the state (None: nothing is trained here), their gradients, and the
-        counts of their updates."""
+        """Create Adam on views of the state, and return it with its gradients and step counts.
+
+        The optimizer is None if this state has no trained parameters.
+        """
         state, settings = self.state, self._settings
         trained = [
-            each
-            for each in self._placements.values()
-            if each.spec.update is Update.GRADIENT and each.elements
+            placement
+            for placement in self._placements.values()
+            if placement.spec.update is Update.GRADIENT and placement.elements
         ]
         steps = torch.zeros(len(trained), device=state.master.device)
         groups: defaultdict[tuple[int, float], list[Tensor]] = defaultdict(list)
         moments, gradients = {}, []
-        of_moments = {each.spec.name: each for each in state.shards.kinds[1].placements}
-        for each, step in zip(trained, steps, strict=True):
-            main, place = state.master[each.offset : each.stop], of_moments[each.spec.name]
-            first, second = (flat[place.offset : place.stop] for flat in state.persistent[1:])
-            main.grad = self.gradient(each.spec.name)[each.elements.start : each.elements.stop]
+        of_moments = {
+            placement.spec.name: placement for placement in state.shards.kinds[1].placements
+        }
+        for placement, step in zip(trained, steps, strict=True):
+            main, moment = (
+                state.master[placement.offset : placement.stop],
+                of_moments[placement.spec.name],
+            )
+            first, second = (flat[moment.offset : moment.stop] for flat in state.persistent[1:])
+            main.grad = self.gradient(placement.spec.name)[
+                placement.elements.start : placement.elements.stop
+            ]
             gradients.append(main.grad)
             moments[main] = {"exp_avg": first, "exp_avg_sq": second, "step": step}
-            groups[_rate_and_decay(each.spec.parameter, settings)].append(main)
+            groups[_rate_and_decay(placement.spec.parameter, settings)].append(main)
         if not trained:
             return None, gradients, steps
         adam = _adam_class(state.master)(
-            [{"params": some, "rate": n, "weight_decay": wd} for (n, wd), some in groups.items()],
+            [
+                {"params": params, "rate": n, "weight_decay": wd}
+                for (n, wd), params in groups.items()
+            ],
             betas=(settings.beta1, settings.beta2),
             eps=settings.epsilon,
         )
@@ -195,24 +211,29 @@ def _copy(targets: list[Tensor], sources: list[Tensor]) -> None:
 
 
 def _follows_counts(spec: TensorSpec, settings: AdamSettings) -> bool:
-    """An expert bias is frozen with its router. Tokens are counted in backward, and whether that
-    reaches a frozen router depends on the pipeline stages."""
+    """Return whether a router buffer is updated from token counts.
+
+    An expert bias is frozen with its router. Tokens are counted in backward, and whether backward
+    reaches a frozen router depends on the pipeline stages.
+    """
     if spec.update is not Update.EXPERT_BIAS:
         return spec.counts_tokens
     names = spec.name, spec.name.replace(Update.EXPERT_BIAS, "weight")
-    return not any(is_named(each, settings.frozen) for each in names)
+    return not any(is_named(name, settings.frozen) for name in names)
 
 
 def _rate_and_decay(name: str, settings: AdamSettings) -> tuple[int, float]:
-    """The number of a parameter's group, from 1 (0: none), and its weight decay."""
-    group = next((n for n, some in enumerate(settings.groups, start=1) if is_named(name, some)), 0)
+    """Return a parameter's group number (0 for the default group) and its weight decay."""
+    group = next(
+        (n for n, patterns in enumerate(settings.groups, start=1) if is_named(name, patterns)), 0
+    )
     return group, 0.0 if is_named(name, settings.undecayed) else settings.weight_decay
 
 
 def _adam_class(master: Tensor) -> Callable[..., Any]:
     from megatron.core.optimizer import Adam
 
-    # Transformer Engine's has kernels only for float32 on a GPU.
+    # Transformer Engine's Adam has kernels only for float32 on a GPU.
     if Adam is not torch.optim.AdamW and master.is_cuda and master.dtype is torch.float32:
         return Adam  # type: ignore[no-any-return]
     return partial(torch.optim.AdamW, fused=master.is_cuda)

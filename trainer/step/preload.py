@@ -1,6 +1,6 @@
-"""Modules that the fork server imports before it forks workers, as importing them takes seconds.
+"""Modules that the fork server imports before it forks workers, because they take seconds to load.
 
-An import must not start threads or touch an accelerator.
+These imports must not start threads or initialize CUDA.
 """
 
 import numpy.random
@@ -14,6 +14,6 @@ snapshot.install()
 if may_precede_fork(import_megatron):
     import_megatron()
 else:
-    print("each worker imports megatron-core by itself, as that starts CUDA here", flush=True)
+    print("Importing megatron-core initializes CUDA here, so each worker imports it.", flush=True)
 
 __all__ = ["everstep", "numpy"]

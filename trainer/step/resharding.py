@@ -1,11 +1,11 @@
-"""Moves a worker's state from one plan to the next.
+"""Moves a worker's state from one plan's layout to the next.
 
-A worker has one state for its replica's tensors, and one more for each copy of experts that it
-holds. Three rules say which parts of them move: the plan's own moves, or, where the optimizer is
-sharded before or after, `elastic.protocol.shard_moves`; and `elastic.protocol.expert_moves`. All
-become boxes of whole tensors here, and travel in one exchange for each pipeline stage, among the
-ranks of the meeting group. State that is sent is only read, so it stays valid until the caller
-drops it.
+A worker has one state for its replica's dense tensors, and one for each copy of experts that it
+holds. The plan lists the moves of dense state, unless the optimizer is sharded before or after, in
+which case `elastic.protocol.shard_moves` derives them. `elastic.protocol.expert_moves` derives the
+moves of experts. All moves are converted to boxes of global tensors, and run in one exchange per
+pipeline stage among the ranks of the reshard group. Sending only reads the state, so it stays valid
+until the caller drops it.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from everstep.trainer.step.shard_state import ShardState
 
 
 class StageStates(NamedTuple):
-    """The `states` that a worker holds, or is to hold, in a pipeline `stage`."""
+    """The `states` that a worker holds, or will hold, in a pipeline `stage`."""
 
     stage: int
     states: Sequence[ShardState]
@@ -37,7 +37,7 @@ class StageStates(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Resharding:
-    """Exchanges the state of one worker, which has the type `dtype`, within `limits`."""
+    """The exchange of one worker's state, which has `dtype`, within the transfer `limits`."""
 
     groups: ProcessGroups
     limits: TransferLimits
@@ -47,17 +47,17 @@ class Resharding:
     def exchange(
         self, plan: Plan, had: StageStates | None, wanted: StageStates | None
     ) -> list[LayoutChange]:
-        """Send what others need of what this worker `had`, and receive what `wanted` lacks.
+        """Send what other ranks need from `had`, and receive what `wanted` lacks.
 
-        A wanted state that has no buffers gets new ones, or the old ones if nothing changes. If it
-        keeps only some of the old elements, it gets them from one of the changes that are returned.
+        A wanted state without buffers gets new ones, or the old ones if nothing changes. If it
+        keeps only some of its old elements, it gets its buffers from one of the returned changes.
 
-        Raises RuntimeError when a peer is lost; what was to be received is then undefined.
+        Raises RuntimeError if a peer is lost, and the received state is then undefined.
         """
-        meeting, changes = self.groups.meeting, list[LayoutChange]()
-        me = meeting.rank()
+        reshard_group, changes = self.groups.meeting, list[LayoutChange]()
+        me = reshard_group.rank()
         # All workers take the stages in one order, so that they cannot deadlock.
-        for stage in sorted({each.stage for each in (had, wanted) if each}):
+        for stage in sorted({side.stage for side in (had, wanted) if side}):
             old, new = (e.states if e and e.stage == stage else () for e in (had, wanted))
             moves, targets = list(_moves(plan, stage, me, old or new)), {}
             for number, state in enumerate(new):
@@ -68,16 +68,21 @@ class Resharding:
                     targets[number] = change.gained if change else state.blocks
             sent = {number for (rank, number), _, _ in moves if rank == me}
             sources = {number: old[number].blocks for number in sent}
-            reshard(moves, sources, targets, meeting, self.device, self.limits)
+            reshard(moves, sources, targets, reshard_group, self.device, self.limits)
         return changes
 
     def _prepare(
         self, state: ShardState, before: Sequence[ShardState], gained: Sequence[Boxes]
     ) -> LayoutChange | None:
-        """Give `state` buffers, or return its change from the one state `before` it."""
+        """Give `state` its buffers, or return the change that derives them from `before`.
+
+        `before` has the previous state, or is empty.
+        """
         if state.persistent:
             return None
-        size = sum(box.size for boxes in gained for each in boxes.values() for box in each)
+        size = sum(
+            box.size for boxes in gained for of_tensor in boxes.values() for box in of_tensor
+        )
         if before and not gained and state.shards.is_like(before[0].shards):
             state.persistent += before[0].persistent
         elif size == state.shards.elements:
@@ -88,7 +93,7 @@ class Resharding:
 
 
 def _moves(plan: Plan, stage: int, me: int, states: Sequence[ShardState]) -> Iterator[BoxMove]:
-    """The moves of a stage from and to the rank `me`, which has, or will have, `states` there."""
+    """Yield a stage's moves from and to the rank `me`, which has or will have `states` there."""
     dense = states[0]
     if planned := plan.moves_of(stage).moves:
         ranks = plan.meeting_ranks(stage)
@@ -97,7 +102,7 @@ def _moves(plan: Plan, stage: int, me: int, states: Sequence[ShardState]) -> Ite
                 boxes = atom_boxes(dense.specs, {move.axis: [move.atoms] if move.atoms else []})
                 yield BoxMove((ranks[move.source], 0), (ranks[move.target], 0), boxes)
     buckets = plan_buckets(dense.specs, plan.layout.tp_base, dense.bucket_elements)
-    boxes_of = cache(lambda each: part_boxes(buckets, each.shards, each.slot, each.part))
+    boxes_of = cache(lambda holder: part_boxes(buckets, holder.shards, holder.slot, holder.part))
     for old, new, atoms in shard_moves(plan, stage, me):
         boxes = common_boxes(atom_boxes(dense.specs, atoms), boxes_of(old))
         yield BoxMove((old.rank, 0), (new.rank, 0), common_boxes(boxes, boxes_of(new)))

@@ -1,21 +1,21 @@
 """Reads a slot's state from a checkpoint, while all other ranks wait.
 
-Workers to which the plan moves nothing read all that they hold, straight into its place; with the
-distributed optimizer, all workers do. Each reads in a thread, as storage may answer late or never,
-and meanwhile meets all ranks again and again in a small all-reduce. So no wait lasts as long as the
-reading does, and a worker whose storage is slow is not taken for one that hangs. Once all have
-read, the others get their state by the plan's moves, as newcomers do (`trainer.step.resharding`).
+Workers to which the plan moves nothing read their whole state directly into its buffers. With the
+distributed optimizer, all workers do. Each worker reads in a thread, because storage may answer
+late or never, and meanwhile repeats a small all-reduce with all ranks. So no single wait lasts as
+long as the read, and slow storage is not mistaken for a hang. Once all readers are done, the other
+workers get their state through the plan's moves, as joining workers do (`trainer.step.resharding`).
 
-With its last round a reader also gives the digest of what it read. The sum must be the digest of
-the weights that were saved: checksums show that each region is what was written, and this shows
-that each is in its place.
+In its last all-reduce, a reader also contributes the digest of what it read. The sum must equal the
+digest of the saved weights. Checksums show that each chunk is intact, and the digest shows that
+each chunk was loaded into the right position.
 
-A checkpoint that cannot be used is refused by the rank that finds out. The others wait for it until
-the controller announces the next generation, so they need not know.
+A rank that finds the checkpoint unusable rejects it. The other ranks need not be told, because they
+wait for that rank until the controller announces the next generation.
 
-An agent that serves a part of a checkpoint may end, while its disk is intact. That is a lost peer.
-The next life of the agent has another address, which the next plan names. If that plan names the
-same ones again, they are out of reach, and the checkpoint is refused.
+An agent that serves a node-local checkpoint may end while its disk is intact, which counts as a
+lost peer. The restarted agent has a new address, which the next plan names. If that plan names the
+same addresses again, the agents are unreachable and the checkpoint is rejected.
 """
 
 from __future__ import annotations
@@ -47,30 +47,29 @@ from everstep.trainer.step.shard_state import ShardState
 from everstep.trainer.step.weights_digest import WeightsDigest
 
 ROUND_SECONDS = 1.0
-"""How long ranks wait at most, in one round, for those that still read."""
+"""The longest time that ranks wait for the readers between two all-reduces."""
 NAMED = 10
-"""Parameters that are named where those of the model are not those of the checkpoint."""
+"""The most parameters that an error lists if the checkpoint does not match the model."""
 
 _Read = Callable[[Callable[[], None]], int]
-"""Reads, calls its argument as it advances, and returns a digest."""
+"""A function that reads weights, calls its argument on progress, and returns a digest."""
 
 
 @dataclass(frozen=True, slots=True)
 class Restoring:
-    """Reads the checkpoints of a job, which has the parameters `tensors`, at `location`.
-
-    A checkpoint whose storage gives nothing for `silence_seconds` is refused. `token` is that of
-    the job, for files that agents serve. `lost` has the sources of earlier plans of which an agent
-    was lost.
-    """
+    """The reader of a job's checkpoints at `location`."""
 
     groups: ProcessGroups
     location: str
     tensors: Sequence[TensorRecord]
+    """The parameters of the job's model."""
     silence_seconds: float
+    """The time without any data from storage after which a checkpoint is rejected."""
     device: torch.device
     token: str
+    """The job's authentication token, for files that agents serve."""
     lost: set[tuple[CheckpointSource, ...]] = field(default_factory=set)
+    """The checkpoint sources of earlier plans in which an agent was lost."""
 
     def read(
         self,
@@ -79,12 +78,13 @@ class Restoring:
         states: Sequence[ShardState],
         experts: Sequence[ShardState] = (),
     ) -> Manifest | None:
-        """Fill `states`, those of `place`, if this worker is to read; return when all have read.
+        """Fill `states` from the plan's checkpoint if this worker is a reader, and wait for all.
 
-        The first team reads its `experts`. Returns the manifest, if this worker has read it.
+        The first EP group also reads its `experts`. Returns the manifest if this worker has read
+        it.
 
-        Every rank of the meeting group calls this. Raises CheckpointUnusable, and RuntimeError when
-        a peer, or an agent that serves files, is lost; `states` are then undefined.
+        Every rank of the reshard group must call this. Raises CheckpointUnusable, or RuntimeError
+        if a peer or a serving agent is lost. The contents of `states` are then undefined.
         """
         reading = None
         states = states if plan.reads(place) else ()
@@ -93,7 +93,7 @@ class Restoring:
             reading = _Reading(self, plan, place, states, experts)
             reading.start()
         try:
-            digest = self._meet(reading)
+            digest = self._await_readers(reading)
         finally:
             if reading is not None:
                 reading.abandoned = True
@@ -101,29 +101,31 @@ class Restoring:
         saved = manifest.weights_digest if manifest is not None else None
         if saved is not None and saved != digest:
             raise CheckpointUnusable(
-                f"the weights that were read have the digest {digest}, and those that were saved "
-                f"had {saved}"
+                f"the loaded weights have the digest {digest}, but the saved weights had {saved}"
             )
         return manifest
 
     def read_initial(self, plan: Plan, place: Coordinate, read: _Read) -> None:
-        """Have every rank `read` the initial weights; return when all have. Raises ValueError, as
-        there is nothing older to go back to."""
+        """Make every rank `read` the initial weights, and wait until all are done.
+
+        Raises ValueError on failure, because there is no older checkpoint to fall back to.
+        """
         reading = _InitialReading(self, plan, place, read)
         reading.start()
         try:
-            total = self._meet(reading)
+            total = self._await_readers(reading)
         except CheckpointUnusable as error:
             raise ValueError(str(error)) from None
         finally:
             reading.abandoned = True
         if int(total, 16) != reading.digest * self.groups.meeting.size():
             raise ValueError(
-                "checkpoint.initial differs between nodes; name one checkpoint's folder"
+                "checkpoint.initial: The nodes found different weights. Set it to the directory of "
+                "one checkpoint."
             )
 
-    def _meet(self, reading: _Reading | None) -> str:
-        """Wait until nobody reads any more; returns the digest of all that was read."""
+    def _await_readers(self, reading: _Reading | None) -> str:
+        """Wait until all ranks have finished reading, and return the sum of their digests."""
         while True:
             unfinished = reading is not None and not self._wait(reading)
             digest = reading.digest if reading is not None else 0
@@ -134,9 +136,11 @@ class Restoring:
                 return f"{total % 2**64:016x}"
 
     def _wait(self, reading: _Reading) -> bool:
-        """Whether the reading ends within this round. Raises CheckpointUnusable if it failed, and
-        DistNetworkError if an agent was lost."""
-        # As for other ranks: it is not this one that is slow.
+        """Wait for one round, and return whether this rank has finished reading.
+
+        Raises CheckpointUnusable if the read failed, and DistNetworkError if an agent was lost.
+        """
+        # Count this as waiting, as for a peer, so that this rank is not blamed for slow storage.
         self.groups.observer.wait(time.monotonic())
         try:
             done = reading.done.wait(ROUND_SECONDS)
@@ -148,22 +152,22 @@ class Restoring:
             raise CheckpointUnusable(reading.problem)
         if not done and time.monotonic() - reading.advanced_at > self.silence_seconds:
             raise CheckpointUnusable(
-                f"{reading.source} gave nothing for {duration(self.silence_seconds)} "
+                f"no data arrived from {reading.source} for {duration(self.silence_seconds)} "
                 "(health.progress_initial_seconds)"
             )
         return done
 
 
 class _Abandoned(Exception):
-    """Nobody waits for this reading any more."""
+    """The training thread has stopped waiting for this read."""
 
 
 class _Reading(threading.Thread):
-    """Reads all that `states` and `experts` hold; `done` is set at the end, also where it has a
-    `problem` or a `lost_agent`.
+    """The thread that reads `states` and `experts` from a checkpoint.
 
-    `digest` is what they add to that of the model, as a signed number, if the manifest has one.
-    `source` says where the checkpoint is.
+    `done` is set at the end, even after a `problem` or a `lost_agent`. `digest` is their signed
+    contribution to the model's digest, if the manifest has a digest. `source` names the storage in
+    messages.
     """
 
     def __init__(
@@ -189,7 +193,7 @@ class _Reading(threading.Thread):
         self._states, self._experts = states, experts
 
     def run(self) -> None:
-        """Read, and keep what went wrong: the libraries behind a URL raise errors of their own."""
+        """Read the state, and record any exception, as storage backends raise their own types."""
         try:
             self._read()
         except _Abandoned:
@@ -212,11 +216,11 @@ class _Reading(threading.Thread):
         if unlike := differences(manifest.tensors, job.tensors):
             more = f"; and {len(unlike) - NAMED} more" if len(unlike) > NAMED else ""
             raise DamagedCheckpoint(
-                f"{folder} is of another model: {'; '.join(unlike[:NAMED])}{more}"
+                f"{folder} belongs to a different model: {'; '.join(unlike[:NAMED])}{more}"
             )
         if manifest.position not in (None, self._plan.first_sample):
             raise DamagedCheckpoint(
-                f"{folder} goes on with sample {manifest.position}, and the plan with "
+                f"{folder} resumes at sample {manifest.position}, but the plan resumes at sample "
                 f"{self._plan.first_sample}"
             )
         self._advance()
@@ -232,19 +236,23 @@ class _Reading(threading.Thread):
         self.manifest = manifest
 
     def _counted_digest(self) -> int:
-        """The digest of what no other rank counts: the optimizer shard that this replica owns, or
-        all of the first replica's tensors, and replicated tensors in the first slot of all."""
+        """Return the digest of the elements that this rank counts, so that each counts once.
+
+        The owner of an optimizer shard counts that shard. Without the distributed optimizer, the
+        first replica counts all sharded tensors. The first slot of the first replica counts the
+        replicated tensors.
+        """
         plan, place = self._plan, self._place
         first = plan.layout.replicas[0]
-        owners = [each[0] for each in plan.holders] or [first.replica]
-        total, replicated = sum(WeightsDigest(each).parts()[0] for each in self._experts), 0
+        owners = [holders[0] for holders in plan.holders] or [first.replica]
+        total, replicated = sum(WeightsDigest(state).parts()[0] for state in self._experts), 0
         for state in self._states:
             own, replicated = WeightsDigest(state).parts()
             total += own if place.replica in owners else 0
         return total + (replicated if place.slot_ref == (first.replica, first.active[0]) else 0)
 
     def _open(self) -> Checkpoint:
-        """The checkpoint of the plan, wherever it is."""
+        """Open the plan's checkpoint, on the nodes' disks or at the shared location."""
         job, plan = self._job, self._plan
         assert plan.checkpoint is not None
         if plan.sources:
@@ -259,7 +267,7 @@ class _Reading(threading.Thread):
 
 
 class _InitialReading(_Reading):
-    """Reads what checkpoint.initial names."""
+    """The thread that reads the weights that checkpoint.initial names."""
 
     def __init__(self, job: Restoring, plan: Plan, place: Coordinate, read: _Read) -> None:
         super().__init__(job, plan, place, ())

@@ -1,4 +1,4 @@
-"""What the fork server imports beside `trainer.step.preload` for the workers of a script."""
+"""Modules that the fork server imports for a script, in addition to `trainer.step.preload`."""
 
 import sys
 from contextlib import suppress
@@ -8,7 +8,7 @@ from everstep.trainer.model.megatron_import import may_precede_fork
 
 
 def import_training() -> None:
-    """Import Megatron-LM's own package, if it is there."""
+    """Import Megatron-LM's `megatron.training` package, if it is installed."""
     with suppress(ImportError):
         import_module("megatron.training")
 

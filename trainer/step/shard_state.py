@@ -1,8 +1,8 @@
 """The state of one slot that must survive a failure: master parameters and Adam's two moments.
 
-There is no other state: learning rate, data and initial values are functions of (seed, step). State
-is kept in the precision of the optimizer, float32 or float64, in flat tensors that resharding can
-fill and replace. `trainer.step.optim` connects it with the model.
+There is no other state, because the learning rate, the data and the initial values are functions of
+the seed and the step. The state has the optimizer's precision, float32 or float64, and lives in
+flat tensors that resharding can fill and replace. `trainer.step.optim` connects it with the model.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ from everstep.ntp.reshard.layout_change import FlatState
 
 
 def state_dtype(model_dtype: torch.dtype) -> torch.dtype:
-    """The precision of the optimizer for a model that computes in `model_dtype`."""
+    """Return the optimizer's dtype for a model that computes in `model_dtype`."""
     return torch.float64 if model_dtype is torch.float64 else torch.float32
 
 
 class ShardState:
-    """Flat tensors of one slot in one layout; zeros, unless they are given as `persistent`.
+    """The flat state tensors of one slot in one layout, which are zero unless they are given.
 
-    `persistent` are the master parameters and the two moments, or none until resharding adds them.
-    `shards.kinds` has the map of each.
+    `persistent` has the master parameters and the two moments, or is empty until resharding adds
+    them. `shards.kinds` has the map of each tensor.
 
-    `copies` names the tensors that another stage holds too, and counts in norms and digests.
-    With a `part`, this is one shard of the distributed optimizer.
+    `copies` names the tensors that another pipeline stage also holds, and counts in norms and
+    digests. With a `part`, this state is one shard of the distributed optimizer.
     """
 
     def __init__(
@@ -50,7 +50,7 @@ class ShardState:
         self.part, self.bucket_elements = part, bucket_elements
         self.shards = LocalShards(specs, layout.shards, slot, part, bucket_elements)
         if persistent is None:
-            sizes = (each.total for each in self.shards.kinds)
+            sizes = (kind.total for kind in self.shards.kinds)
             persistent = [torch.zeros(n, dtype=state_dtype(dtype), device=device) for n in sizes]
         self.persistent = list(persistent)
 
@@ -71,11 +71,11 @@ class ShardState:
 
     @property
     def flat(self) -> FlatState:
-        """`persistent` with the map of what it holds."""
+        """The map of the slot's elements, and the `persistent` tensors."""
         return self.shards, self.persistent
 
     def local_part(self, spec: TensorSpec, whole: torch.Tensor) -> torch.Tensor:
-        """The part of a global tensor, as it is saved, that is here, in local order."""
+        """Return this slot's part of a saved global tensor, in local order."""
         if spec.axis is None:
             return whole
         dim = spec.atom_dim

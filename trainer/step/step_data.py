@@ -23,13 +23,16 @@ from everstep.trainer.step.train_state import TrainState
 from everstep.trainer.step.user_code import UserCode
 
 READ_AHEAD_STEPS = 2
-VALIDATION_REMEDY = "Fix it, or resume without validation, with --set train.valid_every=null"
+VALIDATION_REMEDY = "Fix the error, or resume without validation: --set train.valid_every=null"
 
 
 @dataclass(frozen=True, slots=True)
 class GuardedSamples:
-    """`Samples` that never raise. If reading fails, `failed` is called, and every sample is the
-    `placeholder`, with which the rank can keep in step with its peers until the commit vote."""
+    """`Samples` whose reads never raise.
+
+    If a read fails, `failed` is called and every sample is the `placeholder`, so that the rank can
+    keep up with its peers until the commit vote.
+    """
 
     ahead: ReadAhead
     placeholder: Callable[[], Any]
@@ -38,11 +41,11 @@ class GuardedSamples:
 
     @property
     def fingerprint(self) -> str:
-        """That of the data."""
+        """The fingerprint of the underlying data."""
         return self.ahead.fingerprint
 
     def read(self, step: int, indices: Sequence[int]) -> Mapping[int, Any]:
-        """See `Samples.read`."""
+        """Read samples as `Samples.read` does, or return placeholders after an error."""
         try:
             return self.ahead.read(step, indices)
         except USER_ERRORS as error:
@@ -51,8 +54,11 @@ class GuardedSamples:
 
 
 class OpenedLater:
-    """`Samples` that the data thread opens when it first reads them. So the deadline, the retries
-    and the errors of opening are those of reading, and no worker dies of a short outage."""
+    """`Samples` that the data thread opens on the first read.
+
+    Opening thus has the deadline, retries and error handling of a read, so that a short storage
+    outage kills no worker.
+    """
 
     fingerprint = ""
 
@@ -60,17 +66,18 @@ class OpenedLater:
         self._open = cache(open_)
 
     def read(self, step: int, indices: Sequence[int]) -> Mapping[int, Any]:
-        """See `Samples.read`."""
+        """Open the samples if necessary, and read them as `Samples.read` does."""
         samples = self._open()
-        assert samples is not None, "only data that the job has are opened again"
+        assert samples is not None, "Only data that the job already has is reopened."
         return samples.read(step, indices)
 
 
 class StepData:
-    """Opens the data of a `task`, and makes this rank's microbatches. Raises what opening does.
+    """The data of a `task`, and the source of this rank's microbatches.
 
-    `user_code` is told of each batch and of each error in reading. `copies` are digests of the
-    files, and `sources` the fingerprints that the launcher found for the data of all stages.
+    The constructor opens the data, and passes on any error. `user_code` is told of each batch and
+    each read error. `copies` has the digests of the data files, and `sources` the fingerprints that
+    the launcher found for the data of all training stages.
     """
 
     def __init__(
@@ -98,10 +105,10 @@ class StepData:
         self.valid = self._guarded(valid, valid, is_validation=True) if valid else None
 
     def enter(self, current: TrainState, stage: TrainingStage) -> None:
-        """Make batches of this stage from now on."""
+        """Switch to the data and the sequence length of a training stage."""
         self._stage, length = stage, stage.train.seq_length
         before, self._opened = self._opened, current.data_train
-        # An update changes the stages, and a rollback that leaves batches out moves the later ones.
+        # An update changes the stages, and a rollback that skips batches shifts the later stages.
         if before is not self._opened and data_order(before) != data_order(self._opened):
             self.train.ahead.forget(finished_too=True)
             sources = {**self._sources, **sources_of(current.plan.trial or current.plan.update)}
@@ -115,7 +122,7 @@ class StepData:
     def _guarded(
         self, samples: Samples, first: Samples, is_validation: bool = False
     ) -> GuardedSamples:
-        """`first` are the same data as they were opened at the start."""
+        """Wrap `samples` against read errors. `first` is that data as opened at the start."""
         return GuardedSamples(
             ReadAhead(samples, self._thread, self._retry_seconds),
             lambda: self._task.placeholder(first, self._stage.train.seq_length),
@@ -131,12 +138,17 @@ class StepData:
         step: int = 0,
         bad_samples: Callable[[int, Collection[int]], Mapping[int, float]] = lambda *_: {},
     ) -> ReplicaBatch:
-        """This replica's microbatches, given the shares of its `ep_group`'s context groups."""
-        share, stages, chunks = ep_group[current.group], current.plan.stages, len(current.chunks)
+        """Return this replica's microbatches, given the local batches of its EP group's CP
+        groups."""
+        local_batch, stages, chunks = (
+            ep_group[current.group],
+            current.plan.stages,
+            len(current.chunks),
+        )
         batch = self._task.batch(
             self._stage.train,
             samples,
-            share,
+            local_batch,
             step,
             stages,
             chunks,
@@ -148,14 +160,14 @@ class StepData:
         return batch
 
     def read_ahead(self, current: TrainState, samples: StepSamples, step: int) -> None:
-        """Have the samples of the steps after `step` read, as this plan shares them."""
+        """Prefetch this replica's samples for the steps after `step`, under the current plan."""
         requests = []
         for later in range(step + 1, min(step + 1 + self._steps_ahead, current.train.steps)):
-            share = current.samples_in(current.share(later), later)
-            requests += samples.requests(later, indices_of(share))
+            local_batch = current.samples_in(current.share(later), later)
+            requests += samples.requests(later, indices_of(local_batch))
         self.train.ahead.expect(requests)
 
     def forget(self, *, finished_too: bool) -> None:
-        """See `ReadAhead.forget`."""
-        for each in filter(None, (self.train, self.valid)):
-            each.ahead.forget(finished_too=finished_too)
+        """Drop the prefetched training and validation samples, as `ReadAhead.forget` does."""
+        for samples in filter(None, (self.train, self.valid)):
+            samples.ahead.forget(finished_too=finished_too)

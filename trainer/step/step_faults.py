@@ -1,4 +1,4 @@
-"""Where injected faults strike in a step, and in the adoption of a plan."""
+"""The points at which injected faults fire in a step and in a recovery."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from everstep.trainer.step.train_state import TrainState
 
 
 class StepFaults:
-    """The faults of `hook`, for a worker whose state `current` returns.
+    """The injected faults of `hook`, for a worker whose training state `current` returns.
 
-    `run` counts the runs of the step in flight; there are several if its numbers are wrong.
+    `run` counts the runs of the current step. There are several if the step is rerun.
     """
 
     def __init__(
@@ -32,7 +32,7 @@ class StepFaults:
         self._worker, self._clock, self._current = worker, clock, current
 
     def begin_step(self) -> None:
-        """A step begins with its first run."""
+        """Arm the faults for the first run of a step, and fire those of the gather phase."""
         self._arm()
         self.run = 1
         self.strike(FaultPhase.GATHER)
@@ -41,18 +41,18 @@ class StepFaults:
         )
 
     def after_gradient_sync(self) -> None:
-        """Flip a bit of the state or of the gradients, if that is due."""
+        """Flip a bit of the state or of the gradients, if such a fault is due."""
         if not self.hook.is_empty:
             self.numerical_faults.flip(self._current().held[0])
 
     def strike(self, phase: FaultPhase) -> None:
-        """Carry out the injected fault that is due in this phase, if any."""
+        """Fire the injected fault that is due in this phase, if there is one."""
         if self.hook.is_empty:
             return
         worker = self._worker.machine
         if phase in RECOVERY_PHASES:
             plan = worker.plan
-            assert plan is not None, "there is a plan to recover with"
+            assert plan is not None, "A recovery always has a plan."
             step = plan.resume_step
         else:
             plan, step = self._current().plan, worker.session.step
@@ -73,19 +73,19 @@ class StepFaults:
         return self.hook.take(kinds, machine.coordinate, step, self._clock.now())
 
     def _had_predecessor(self, plan: Plan, step: int) -> bool:
-        """Whether another worker had this place before in `step`: it had the faults due there."""
+        """Return whether another worker held this position in `step`, and so got its faults."""
         redone = plan.redone and step == plan.resume_step
         return redone and plan.came_anew(self._worker.machine.member)
 
     def _arm(self) -> None:
-        """Make faults of the forward and backward phases strike in the middle of the model."""
+        """Install hooks that fire forward and backward faults in the middle of the model."""
         model = self._current().chunks[0]
-        is_sound = self.hook.is_empty and not self.numerical_faults.is_persistent
+        has_no_faults = self.hook.is_empty and not self.numerical_faults.is_persistent
         slot = cast(Slot, model.slot)
         for link, phase in ((slot.dispatch, FaultPhase.DISPATCH), (slot.context, FaultPhase.KEYS)):
-            if link is not None and not is_sound:
+            if link is not None and not has_no_faults:
                 link.partners.midway = partial(self.strike, phase)
-        if is_sound or getattr(model, "faults_armed", False):
+        if has_no_faults or getattr(model, "faults_armed", False):
             return
         layers = model.decoder.layers  # type: ignore[union-attr]
         middle: nn.Module = layers[len(layers) // 2]  # type: ignore[index, arg-type, assignment]

@@ -1,4 +1,4 @@
-"""What one slot trains with under a plan, and what it has received for the next one."""
+"""The training state of one slot under the current plan, and the state received for the next."""
 
 from __future__ import annotations
 
@@ -30,8 +30,11 @@ from everstep.trainer.step.shard_state import ShardState
 
 @dataclass(slots=True)
 class Totals:
-    """What goes with the gradients of the step in flight, and is kept or dropped with them: the
-    sum of the token losses, where they are computed, and what a script counted."""
+    """The sums that accompany the current step's gradients, and are kept or dropped with them.
+
+    `loss_sum` is the sum of the token losses, on the ranks that compute them. `counts` has the
+    script's counters.
+    """
 
     loss_sum: Tensor | float = 0.0
     counts: Tensor | float = 0.0
@@ -39,16 +42,18 @@ class Totals:
 
 @dataclass(frozen=True)
 class TrainState:
-    """All that one slot trains with under one plan: model, shards, gradient sync, optimizer, and
-    what is done about wrong numbers."""
+    """Everything that one slot trains with under one plan.
+
+    This is the model, the optimizers, the gradient sync, and the checks for numerical faults.
+    """
 
     plan: Plan
     place: Coordinate
     train: TrainConfig
-    """The settings and the stages that the job trains with under this plan."""
+    """The training settings and stages under this plan."""
     held: tuple[Optimizer, ...]
-    """That of the replica's tensors; then, where a team owns the experts, that of this rank's, and
-    those of the experts that it mirrors."""
+    """The optimizer of the dense tensors. With expert parallelism, it is followed by the optimizer
+    of this rank's experts, and then by those of the experts that this rank mirrors."""
     totals: Totals
     chunks: tuple[nn.Module, ...]
     passes: ForwardBackward
@@ -58,64 +63,70 @@ class TrainState:
 
     @property
     def state(self) -> ShardState:
-        """The state of the replica's tensors."""
+        """The state of the replica's dense tensors."""
         return self.held[0].state
 
     @cached_property
     def ep_group(self) -> int:
-        """The number of this rank's team."""
+        """The number of this rank's expert-parallel group."""
         return self.plan.ep_group_of(self.place.replica)
 
     @cached_property
     def group(self) -> int:
-        """The place of this replica's context group among those of its team."""
+        """The index of this replica's context-parallel group within its expert-parallel group."""
         groups = enumerate(self.plan.context_groups(self.ep_group))
-        return next(n for n, some in groups if any(e.replica == self.place.replica for e in some))
+        return next(
+            n for n, layouts in groups if any(e.replica == self.place.replica for e in layouts)
+        )
 
     @cached_property
     def leads(self) -> bool:
-        """Whether this is the first slot of those in its stage that compute the same samples."""
+        """Whether this is the first of the slots in its stage that compute the same samples."""
         first = self.plan.context_groups(self.ep_group)[self.group][0]
         return self.place.slot_ref == (first.replica, first.active[0])
 
     @property
     def gives_loss(self) -> bool:
-        """Whether this rank reports the loss of these samples."""
+        """Whether this rank reports the loss of its local batch."""
         return self.leads and self.place.stage == self.plan.stages - 1
 
     def share(self, step: int) -> LocalBatch:
-        """The samples that this replica computes in `step`."""
+        """Return this replica's local batch in `step`."""
         return self.plan.ep_group_shares(step, self.ep_group)[self.group]
 
     @cached_property
     def data_train(self) -> TrainConfig:
-        """`train`, with stages that begin at data steps."""
+        """The training settings, with the start of each stage converted to a data step."""
         return in_data_steps(self.train, self.plan.left_out)
 
     def samples_in(self, share: LocalBatch, step: int) -> LocalBatch:
-        """The samples of `step` that lie in a share of the places that the plan deals."""
-        # With a tolerance the plan deals fewer places than a full batch has.
-        places = 0 if self.train.batch_tolerance else self._places
-        return thinned(share, self.data_train, data_step(step, self.plan.left_out), places)
+        """Map a local batch from the plan's batch positions to the samples of `step`."""
+        # With train.batch_tolerance, the plan has fewer positions than a full batch has samples.
+        positions = 0 if self.train.batch_tolerance else self._batch_positions
+        return thinned(share, self.data_train, data_step(step, self.plan.left_out), positions)
 
     @cached_property
-    def _places(self) -> int:
+    def _batch_positions(self) -> int:
         return sum(self.plan.batch_split)
 
     def for_all_groups(self, share: LocalBatch) -> list[LocalBatch]:
-        """The same share for each context group of this rank's team."""
+        """Repeat one local batch for every CP group of this rank's EP group."""
         return [share.anew] * len(self.plan.context_groups(self.ep_group))
 
     def clear_gradients(self) -> None:
         """Set the gradients and the loss sum to zero."""
-        torch._foreach_zero_([b.gradients for each in self.held[:2] for b in each.buckets])
+        torch._foreach_zero_(
+            [b.gradients for optimizer in self.held[:2] for b in optimizer.buckets]
+        )
         self.totals.loss_sum = self.totals.counts = 0.0
 
     @cached_property
     def counted_gradients(self) -> list[Tensor]:
-        """What this rank adds to the norm of the summed gradient, so that each element counts
-        once: the owner of a shard counts that, the first slot of all the replicated tensors, and
-        the first team its experts."""
+        """The gradients that this rank adds to the global norm, so that each element counts once.
+
+        The owner of an optimizer shard counts that shard, the first slot of the first replica
+        counts the replicated tensors, and the first EP group counts the experts.
+        """
         plan, place, part = self.plan, self.place, self.state.part
         first = plan.layout.replicas[0]
         is_owner = place.replica == first.replica
@@ -123,34 +134,36 @@ class TrainState:
             is_owner = part.number < part.count and plan.holders[part.number][0] == place.replica
         is_first = place.slot_ref == (first.replica, first.active[0])
         found = [
-            each.own_gradients
-            for each in self._trained(self.held[0])
-            if (is_first if each.is_replicated else is_owner)
+            bucket.own_gradients
+            for bucket in self._trained(self.held[0])
+            if (is_first if bucket.is_replicated else is_owner)
         ]
         if plan.experts is not None and plan.experts.is_first(place.slot_ref):
-            found += [each.gradients for each in self._trained(self.held[1])]
+            found += [bucket.gradients for bucket in self._trained(self.held[1])]
         return found
 
     @cached_property
     def local_gradients(self) -> list[Tensor]:
-        """The gradients of which no other rank of the team has a copy."""
-        buckets = (bucket for each in self.held[:2] for bucket in self._trained(each))
-        return [each.gradients for each in buckets if not each.is_replicated]
+        """The gradients of which no other rank of the EP group has a copy."""
+        buckets = (bucket for optimizer in self.held[:2] for bucket in self._trained(optimizer))
+        return [bucket.gradients for bucket in buckets if not bucket.is_replicated]
 
     def _trained(self, optimizer: Optimizer) -> list[DdpBucket]:
-        """Its buckets with gradients, but for a tied weight that another stage counts."""
+        """Return an optimizer's trained buckets, except a tied weight that another stage counts."""
         return [
-            each
-            for each in optimizer.buckets
-            if each.update is Update.GRADIENT and each.specs[0].name not in self.state.copies
+            bucket
+            for bucket in optimizer.buckets
+            if bucket.update is Update.GRADIENT and bucket.specs[0].name not in self.state.copies
         ]
 
 
 @dataclass(frozen=True, slots=True)
 class NextState:
-    """What becomes the TrainState of a plan. `states` are in the order of `TrainState.held`; some
-    get their buffers from `changes`. `chunks` have no parameters yet, unless they are those of the
-    present state."""
+    """The received state that becomes the TrainState of `plan`.
+
+    `states` are in the order of `TrainState.held`, and some get their buffers from `changes`.
+    `chunks` have no parameters yet, unless they are the chunks of the current state.
+    """
 
     plan: Plan
     place: Coordinate

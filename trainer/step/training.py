@@ -1,7 +1,7 @@
-"""What one worker trains: a GPT on megatron-core, with the state of the slot that it fills.
+"""The model that one worker trains: a megatron-core GPT with the state of the worker's slot.
 
-Here a step's gradients are begun and applied, and its state is saved. `trainer.step.layout_switch`
-takes the state from plan to plan, and `trainer.step.loop` runs the steps on it.
+This module resets and applies a step's gradients, and saves the state. `trainer.step.layout_switch`
+carries the state from plan to plan, and `trainer.step.loop` runs the steps on it.
 """
 
 from __future__ import annotations
@@ -32,15 +32,15 @@ from everstep.trainer.step.layout_switch import LayoutSwitch
 from everstep.trainer.step.vote import Vote
 
 MOST_UNFINALIZED = 16
-"""Saves whose manifests may still be written; there are hardly ever more than two."""
+"""The most saves that may be waiting for their manifests. There are rarely more than two."""
 
 
 class Training(LayoutSwitch):
-    """Implements `elastic.worker.trainable.Trainable` for a GPT on megatron-core.
+    """The implementation of `elastic.worker.trainable.Trainable` for a megatron-core GPT.
 
-    Without a `saver`, no checkpoint is ever asked for. `token` is that of the job, and
-    `data_seconds` says how long the step waited for data. `on_step` is called with each step that
-    is applied, and returns what the script's callback printed.
+    `saver` is None if checkpoints are off. `token` is the job's authentication token, and
+    `data_seconds` returns how long the step waited for data. `on_step` is called for each applied
+    step, and returns what the script's callback printed.
     """
 
     def __init__(
@@ -53,7 +53,7 @@ class Training(LayoutSwitch):
         token: str = "",
         data_seconds: Callable[[], float] = lambda: 0.0,
         task: Task | None = None,
-        on_step: Callable[[int, StepMetrics], str] = lambda _step, _figures: "",
+        on_step: Callable[[int, StepMetrics], str] = lambda _step, _metrics: "",
     ) -> None:
         super().__init__(config, groups, device, token, task or Task(config))
         self._data_seconds = data_seconds
@@ -64,22 +64,24 @@ class Training(LayoutSwitch):
         self._flops_per_token = cache(self._model.flops_per_token)
         # The learning rates of the step that was applied last.
         self._rates: list[float] = []
-        # Those of saved steps, for their manifests.
+        # The loss scales of saved steps, for their manifests.
         self._saved_scales: dict[int, tuple[float, ...]] = {}
 
     @property
     def loss_factor(self) -> float:
-        """By what the losses of the step in flight are multiplied for its gradients."""
+        """The factor that multiplies the current step's losses before backward."""
         return self.loss_scale.factor(self.stage.train)
 
     def is_overflow(self, vote: Vote) -> bool:
-        """Whether a step is not finite because the loss scale was too large, which then falls."""
+        """Return whether a step is not finite because of a loss scale that can still be lowered."""
         falls = self.loss_scale.value > self._config.train.min_loss_scale
         return self._has_loss_scale and falls and not vote.is_finite
 
     def enter_stage(self, step: int) -> bool:
-        """Prepare for the training stage of `step`. Returns whether its steps differ from those
-        before in more than their learning rate, so that their times and losses say nothing."""
+        """Switch to the training stage of `step`, and return whether the computation changes.
+
+        If more than the learning rate changes, earlier step times and losses are not comparable.
+        """
         current, before = self.current, self.stage
         self.stage = now = stage_at(current.train, step)
         if now.computes_like(before):
@@ -89,8 +91,7 @@ class Training(LayoutSwitch):
         return True
 
     def apply(self, step: int, vote: tuple[float, ...]) -> None:
-        """Clip and apply the summed gradients of `step`; nothing where they are not finite, or the
-        vote says so."""
+        """Clip and apply the all-reduced gradients, unless they are not finite or are skipped."""
         fields = Vote.of(vote)
         train, plan = self.current.train, self.current.plan
         self._rates = rates_of(train, step, lag_of(train, plan, step) + self.loss_scale.samples)
@@ -104,7 +105,8 @@ class Training(LayoutSwitch):
         self._prepare_to_save()
 
     def _learn(self, step: int, fields: Vote) -> None:
-        """Remember the figures of a step, behind the warm-up, whose curves are different."""
+        """Pass a step to the spike detector, except during warm-up, when losses behave
+        otherwise."""
         origin, rates = schedule_at(self.current.train, step)
         updates = step - (origin or self.loss_scale.overflows)
         if not fields.is_finite or updates < rates.warmup_steps:
@@ -120,17 +122,19 @@ class Training(LayoutSwitch):
         clip = min(1.0, train.clip_grad / (fields.grad_norm + 1e-6)) if train.clip_grad else 1.0
         rates, updates = self._rates, step - self.loss_scale.overflows
         scale = clip / (fields.tokens or 1) / self.loss_factor
-        for number, each in enumerate(self.current.held):
-            each.update(updates, rates, scale, (lambda: None) if number else self._in_optimizer)
+        for number, optimizer in enumerate(self.current.held):
+            optimizer.update(
+                updates, rates, scale, (lambda: None) if number else self._in_optimizer
+            )
 
     def describe(self, step: int, vote: tuple[float, ...]) -> StepOutcome:
-        """Describe `step`, which was just applied."""
+        """Return the metrics and digests of `step`, which was just applied."""
         fields = Vote.of(vote)
         every = self._config.train.weights_digest_every
         digests: list[tuple[int, int]] = []
         last = step == self._config.train.steps - 1
         if every and (last or (step + 1) % every == 0):
-            digests = [each.digest.parts() for each in self.current.held]
+            digests = [optimizer.digest.parts() for optimizer in self.current.held]
         own, replicated = digests[0] if digests else (None, None)
         train, plan, sums = self.current.data_train, self.current.plan, vote[len(fields) :]
         names = [*self.task.metrics, *(f"valid {name}" for name in self.task.metrics)]
@@ -140,7 +144,7 @@ class Training(LayoutSwitch):
             samples = plan.size_of(step)
         length = (stage := stage_at(self.current.train, step)).train.seq_length
         positions = (samples or train.global_batch_size) * length
-        figures = StepMetrics(
+        metrics = StepMetrics(
             loss=fields.loss,
             grad_norm=fields.grad_norm,
             tokens=int(fields.tokens),
@@ -160,31 +164,31 @@ class Training(LayoutSwitch):
                 if count
             ),
         )
-        printed = self._on_step(step, figures)
+        printed = self._on_step(step, metrics)
         return StepOutcome(
-            figures,
+            metrics,
             own,
             replicated,
             self.current.reruns.difference,
             self._data_seconds(),
-            tuple(each for each, _ in digests[1:]),
+            tuple(digest for digest, _ in digests[1:]),
             printed,
             peak_memory(self._device),
         )
 
     def promote(self) -> None:
-        """Switch to the state received last; a save of the present one is given up."""
+        """Switch to the most recently received state, and abandon any save of the current state."""
         self.drop_save()
         super().promote()
 
     @property
     def is_writing(self) -> bool:
-        """Whether the share of an earlier checkpoint is still written."""
+        """Whether this slot's shard of an earlier checkpoint is still being written."""
         return self._saver is not None and self._saver.is_busy
 
     def save(self, checkpoint: CheckpointId, tiers: frozenset[Tier]) -> None:
-        """Write this slot's share of `checkpoint`, of the present state, for these tiers."""
-        assert self._saver is not None, "checkpoints are off"
+        """Start to write the current state to `tiers`, as this slot's shard of `checkpoint`."""
+        assert self._saver is not None, "Checkpoints are off."
         self._prepare_to_save()
         if self._has_loss_scale:
             self._saved_scales[checkpoint.step] = self.loss_scale.record
@@ -203,42 +207,42 @@ class Training(LayoutSwitch):
             self._saver.prepare(plan.layout, place, states)
 
     def drop_save(self) -> None:
-        """Give up what `save` has begun, if anything."""
+        """Abandon the save in progress, if there is one."""
         if self._saver is not None:
             self._saver.drop()
 
     def finalize(self, plan: Plan, finalize: Finalize) -> None:
-        """Make the checkpoint complete that was saved under `plan`; called in any thread."""
-        assert self._saver is not None, "checkpoints are off"
+        """Finalize a checkpoint that was saved under `plan`. Any thread may call this."""
+        assert self._saver is not None, "Checkpoints are off."
         scale = self._saved_scales.get(finalize.checkpoint.step)
         self._saver.finalize(plan.layout, finalize, scale, plan.trial or plan.update)
 
     def abandon(self) -> None:
-        """Drop the gradient sync of a step that was given up."""
+        """Drop the gradient sync of an abandoned step."""
         if self._current is not None:
             self._current.sync.abandon()
 
     def begin_gradients(self, step: int) -> None:
-        """Begin `step`, with the gradients that the plan keeps of it, or with none."""
+        """Start `step` with the gradients that the plan keeps for it, or else with zeros."""
         plan, place = self.current.plan, self.current.place
         if step != plan.resume_step or not plan.kept_from(place.replica):
             self.current.clear_gradients()
         elif place.stage > 0 and (tied := self._tied_gradient()) is not None:
-            # The first stage keeps the sum of both; adding it once more would count it twice.
+            # The first stage keeps the sum of both stages, which must not be added a second time.
             tied.zero_()
 
     def sum_tied_gradients(self) -> None:
-        """Give both stages that hold a tied weight the sum of its gradients in them.
+        """Sum the gradients of a tied weight between the two pipeline stages that hold it.
 
-        This comes before the boundary, as it is between stages of one replica: after it, a stage
-        could wait for one that stopped because another replica was lost.
+        This exchange is within one replica, so it comes before the boundary. After the boundary, a
+        stage could wait for a stage that has stopped because another replica was lost.
         """
         tied = self._tied_gradient()
         if tied is not None:
             self.current.passes.sum_tied(tied)
 
     def _tied_gradient(self) -> Tensor | None:
-        """The gradient of a weight that another stage holds too; None without such a weight."""
+        """Return the gradient of a weight that another stage also holds, or None without one."""
         if self._is_tied_across_stages and any(
             e.name == EMBEDDING for e in self.current.state.specs
         ):

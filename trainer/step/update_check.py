@@ -1,6 +1,6 @@
-"""A worker has an update checked while it trains.
+"""Validates a requested update while the worker continues to train.
 
-The check has a process of its own, so that neither a crash nor a hang in it reaches the worker.
+The check runs in a subprocess, so that a crash or a hang in it does not affect the worker.
 """
 
 from __future__ import annotations
@@ -26,19 +26,19 @@ CHECK: Final = "everstep.trainer.inspection.stage_update"
 def begin_check(
     payload: Payload, member: Member, send: Callable[[UpdateChecked], None], order: CheckUpdate
 ) -> None:
-    """If the order is for `member`, have its result sent later. Returns at once."""
+    """Start the check in the background if the order is for `member`, and `send` its result."""
     if order.member == member:
         Thread(target=lambda: send(checked(payload, order)), name="update", daemon=True).start()
 
 
 def checked(payload: Payload, order: CheckUpdate) -> UpdateChecked:
-    """The result of the check, whatever becomes of its process."""
+    """Run the check in a subprocess and return its result, even if the subprocess fails."""
     command = (
         f"import sys; sys.path[:] = {sys.path!r}; "
         f"from everstep.elastic.linux.system_calls import end_with; end_with({os.getpid()}); "
         f"from {CHECK} import main; main()"
     )
-    alone = {"CUDA_VISIBLE_DEVICES": "", "OMP_NUM_THREADS": "1"}
+    cpu_only = {"CUDA_VISIBLE_DEVICES": "", "OMP_NUM_THREADS": "1"}
     health = payload.config.health
     seconds = health.spawn_timeout_seconds + health.data_timeout_seconds
     try:
@@ -46,18 +46,18 @@ def checked(payload: Payload, order: CheckUpdate) -> UpdateChecked:
             [sys.executable, "-c", command],
             input=msgspec.json.encode((payload.model_dump_json(), order)),
             capture_output=True,
-            env=os.environ | alone | snapshot.environment(),
+            env=os.environ | cpu_only | snapshot.environment(),
             timeout=seconds,
         )
         if not ended.returncode:
             return msgspec.json.decode(ended.stdout.splitlines()[-1], type=UpdateChecked)
-        said = ended.stderr.decode(errors="replace")[-2000:]
-        problem = f"its check ended with code {ended.returncode}:\n{said}"
+        stderr = ended.stderr.decode(errors="replace")[-2000:]
+        problem = f"the check of the update exited with code {ended.returncode}:\n{stderr}"
     except subprocess.TimeoutExpired:
         problem = (
-            f"its data were not opened within {duration(seconds)}; look at the file system that "
-            f"{order.member.device} reads them from"
+            f"the update's data could not be opened within {duration(seconds)}. Check the file "
+            f"system from which {order.member.device} reads the data."
         )
     except (OSError, msgspec.DecodeError) as error:
-        problem = f"its check could not run on {order.member.device}: {error}"
+        problem = f"the check of the update could not run on {order.member.device}: {error}"
     return UpdateChecked(order.request.id, problem=problem)

@@ -1,7 +1,7 @@
-"""What went wrong in the user's code on this rank, and how the ranks tell each other.
+"""Records the failures of user code on this rank, and exchanges them between ranks.
 
-`trainer.rerun.user_errors` decides what follows from it. The commit vote only says whether anything
-failed; the collectives in this file take place once something has.
+`trainer.rerun.user_errors` diagnoses them. The commit vote only shows whether anything failed, and
+the collectives in this module run only after a failure.
 """
 
 from __future__ import annotations
@@ -23,15 +23,18 @@ from everstep.trainer.script.tracebacks import UserError, users_traceback
 from everstep.trainer.step.train_state import TrainState
 
 MOST_CHARACTERS = 4000
-"""Of the description of an error; the worker's log has the whole traceback."""
+"""The longest reported description of an error. The worker's log has the whole traceback."""
 
 
 class UserCodeFailed(Exception):
-    """All ranks have learned that user code failed on some of them in the step in flight."""
+    """All ranks have learned that user code failed on at least one rank in the current step."""
 
 
 class UserCode:
-    """The errors and the batches of the present run of a step. `left_out` is `data.leave_out`."""
+    """The user code errors and batch digests of the current run of a step.
+
+    `left_out` is the value of `data.leave_out`.
+    """
 
     def __init__(
         self, groups: ProcessGroups, device: torch.device, left_out: Collection[int]
@@ -40,70 +43,75 @@ class UserCode:
         self.begin()
 
     def begin(self) -> None:
-        """Another attempt of a step begins."""
+        """Reset the error and the batch digest for a new attempt of a step."""
         self._problem: tuple[str, str] | None = None
         self._is_unreadable = False
         self._digest = 0
 
     @property
     def has_failed(self) -> bool:
-        """Whether user code raised, so that this rank's gradients are those of placeholders."""
+        """Whether user code raised, so that this rank's gradients come from placeholders."""
         return self._problem is not None
 
     def record(self, failure: UserError | None, remedy: str = "") -> None:
-        """Note a failure, unless there is none or an earlier one. The default `remedy` says how to
-        skip its samples."""
+        """Record `failure` if it is the attempt's first. The default remedy is to skip its
+        batch."""
         if failure is None or self._problem is not None:
             return
         steps = ",".join(map(str, sorted({*self._left_out, *failure.data_steps})))
         skip = (
-            f"Fix it, or skip this batch: resume with --set 'data.leave_out=[{steps}]' (before the "
-            "name of a script)"
+            f"Fix the error, or skip this batch by resuming with --set 'data.leave_out=[{steps}]'. "
+            "If you run a script, put that option before the script's name."
         )
         if failure.is_reading and isinstance(failure.error, OSError):
             skip = f"If the storage is down, resume when it is back. {skip}"
         self._problem, self._is_unreadable = (describe(failure), remedy or skip), failure.is_reading
 
     def add_batch(self, batch: ReplicaBatch) -> None:
-        """This rank computes with these samples."""
+        """Add a batch that this rank computes to the digest of the attempt."""
         # 32 bits, so that the sums of the vote are exact in float64.
         self._digest = (self._digest + sum(batch.digests)) % 2**32
 
     def balance(self, current: TrainState) -> float:
-        """This rank's part of a sum over all ranks that is 0 if every replica agrees on its batch:
-        the first rank adds its digest once for each of its peers, and these subtract theirs."""
+        """Return this rank's term of a sum that is 0 if all ranks sharing a batch read the same.
+
+        The first rank of each group adds its digest once for each peer, and each peer subtracts its
+        own.
+        """
         if not current.leads or current.place.stage:
             return -self._digest
         group = current.plan.context_groups(current.ep_group)[current.group]
-        ranks = sum(len(current.plan.rows[each.replica]) for each in group)
+        ranks = sum(len(current.plan.rows[layout.replica]) for layout in group)
         return (ranks - 1) * self._digest
 
     def compare(self, current: TrainState, has_bad_ids: bool = False) -> Attempt:
-        """What failed on any rank in this attempt. All ranks call it."""
+        """Gather the failures of all ranks in this attempt. All ranks must call this together."""
         plan = current.plan
-        places = [place for place, _ in plan.placement]
+        coordinates = [coordinate for coordinate, _ in plan.placement]
         own = [self.has_failed or has_bad_ids, self._is_unreadable, self._digest]
-        table = torch.zeros(len(own), len(places), dtype=torch.float64)
-        table[:, places.index(current.place)] = torch.tensor(own, dtype=torch.float64)
+        table = torch.zeros(len(own), len(coordinates), dtype=torch.float64)
+        table[:, coordinates.index(current.place)] = torch.tensor(own, dtype=torch.float64)
         failures, read_errors, digests = self._sum(table).tolist()
-        if raised := list(compress(places, failures)):
+        if raised := list(compress(coordinates, failures)):
             what, remedy = self._broadcast(self._problem if current.place == raised[0] else None)
-            unreadable = frozenset(compress(places, read_errors))
+            unreadable = frozenset(compress(coordinates, read_errors))
             return Attempt(frozenset(raised), unreadable, what=what, remedy=remedy)
-        digest_of = dict(zip(places, digests, strict=True))
-        groups = (each.places for each in batch_groups(plan))
-        differing = next((each for each in groups if len({digest_of[p] for p in each}) > 1), ())
-        devices = few([str(each.device) for place, each in plan.placement if place in differing])
+        digest_of = dict(zip(coordinates, digests, strict=True))
+        groups = (group.places for group in batch_groups(plan))
+        differing = next((group for group in groups if len({digest_of[p] for p in group}) > 1), ())
+        devices = few(
+            [str(member.device) for coordinate, member in plan.placement if coordinate in differing]
+        )
         return Attempt(
             differing=frozenset(differing),
             what=f"{', '.join(devices)} must train on the same samples, but read different ones",
-            remedy="Make each sample a function of its index: use the global generators of random, "
+            remedy="Make each sample a function of its index. Use the global generators of random, "
             "NumPy or torch, which everstep seeds for each sample, and give all nodes the same "
-            "files",
+            "files.",
         )
 
     def _broadcast(self, problem: tuple[str, str] | None) -> tuple[str, str]:
-        """The problem of the one rank that gives one."""
+        """Broadcast the description and remedy from the one rank that passes a `problem`."""
         encoded = list(msgspec.json.encode(problem)) if problem else []
         length = int(self._sum(torch.tensor([float(len(encoded))])))
         if not length:
@@ -118,7 +126,7 @@ class UserCode:
 
 
 def describe(failure: UserError) -> str:
-    """A failure with the user's part of its traceback. The whole traceback goes to the log."""
+    """Describe a failure with the user's part of its traceback, and log the whole traceback."""
     if failure.error is None:
         return failure.what
     traceback.print_exception(failure.error)

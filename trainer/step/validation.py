@@ -1,4 +1,4 @@
-"""Validation: it begins a step, and its loss travels in the commit vote."""
+"""Validation, which runs at the start of a step and reports its loss in the commit vote."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from everstep.trainer.step.user_code import UserCode
 
 @dataclass(slots=True)
 class Validation:
-    """`totals` and `tokens` are what this rank evaluated in the attempt in flight."""
+    """The validation of one rank. `totals` and `tokens` cover the current attempt of a step."""
 
     train: TrainConfig
     worker: Worker
@@ -30,11 +30,11 @@ class Validation:
     tokens: float = 0.0
 
     def run(self, suspect: BatchGroup | None = None) -> None:
-        """Evaluate this replica's slices, if validation is due.
+        """Evaluate this replica's slices of the validation samples, if validation is due.
 
-        It may take many times as long as a step, so it ends between two slices if others are to
-        stop. With a `suspect`, every replica takes that one's samples, and searches them for ids
-        outside the vocabulary.
+        Validation may take many times as long as a step, so it can be interrupted between two
+        slices. With a `suspect`, every replica evaluates that group's samples, and checks them for
+        token IDs outside the vocabulary.
         """
         worker, valid, current = self.worker, self.data.valid, self.training.current
         self.totals, self.tokens = Totals(), 0.0
@@ -45,9 +45,11 @@ class Validation:
             self.train, current.plan, worker.machine.session.step, ep_group
         ):
             worker.begin_validation()
-            shares = dealt([part], len(current.plan.context_groups(ep_group)))
-            shares = current.for_all_groups(shares[suspect.number]) if suspect else shares
-            batch = self.data.batch(current, valid, shares)
+            local_batches = dealt([part], len(current.plan.context_groups(ep_group)))
+            local_batches = (
+                current.for_all_groups(local_batches[suspect.number]) if suspect else local_batches
+            )
+            batch = self.data.batch(current, valid, local_batches)
             valid.ahead.expect(())
             with worker.groups.launching():
                 self.totals.loss_sum += current.passes.evaluate(
@@ -60,20 +62,21 @@ class Validation:
 
 
 def validation_slices(train: TrainConfig, plan: Plan, step: int, ep_group: int) -> list[Range]:
-    """The slices of the validation samples that `ep_group` evaluates; none unless validation is
-    due.
+    """Return the slices of the validation samples that `ep_group` evaluates in `step`, if any.
 
-    A slice has at least one microbatch for each pipeline stage, which keeps all stages busy. The
-    slices are dealt to the teams by their shares of the batch.
+    A slice has at least one microbatch for each pipeline stage, which keeps all stages busy. The EP
+    groups get slices in proportion to their local batch sizes.
     """
     if train.valid_every is None or (step % train.valid_every and step != train.steps - 1):
         return []
-    side_by_side = plan.ep_groups.size // plan.ep_groups.context if plan.ep_groups else 1
-    size = train.micro_batch_size * side_by_side * plan.stages
+    cp_groups = plan.ep_groups.size // plan.ep_groups.context if plan.ep_groups else 1
+    size = train.micro_batch_size * cp_groups * plan.stages
     slices = EvenParts(train.valid_samples, max(1, train.valid_samples // size))
-    shares = list(zip(map(plan.ep_group_of, plan.rows), plan.batch_split, strict=True))
+    batch_sizes = list(zip(map(plan.ep_group_of, plan.rows), plan.batch_split, strict=True))
     start, stop = (
-        slices.parts * sum(share for each, share in shares if each < end) // sum(plan.batch_split)
+        slices.parts
+        * sum(samples for group, samples in batch_sizes if group < end)
+        // sum(plan.batch_split)
         for end in (ep_group, ep_group + 1)
     )
     return [Range(slices.bound(n), slices.bound(n + 1)) for n in range(start, stop)]

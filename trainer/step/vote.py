@@ -1,6 +1,6 @@
-"""The commit vote: what all ranks sum behind a step, and what follows from the sums.
+"""The fields of the commit vote, the all-reduce that ends a step, and values derived from them.
 
-Workers of two versions vote together in a rolling upgrade, so the fields keep their places.
+Workers of two versions vote together in a rolling upgrade, so the order of the fields is fixed.
 """
 
 from __future__ import annotations
@@ -14,82 +14,79 @@ from everstep.trainer.rerun.spike import Bounds
 
 
 class Vote(NamedTuple):
-    """Fields of the commit vote; each is the sum over all ranks.
-
-    Gradients are sums over tokens, so `square_norm` is that of the summed gradient. The digest's
-    halves are exact as long as a batch has at most 2**21 samples. Four fields count ranks: those
-    that were asked to stop after this step, those that were asked for a checkpoint of either tier,
-    and those that still write their share of one.
-
-    `informed` ranks know enough steps to say what is believed of this one; the three fields before
-    it are sums over these. `skipped` is set behind the vote: the step has no update, whatever its
-    numbers are.
-
-    `user_errors` counts exceptions of the data set or the loss function, and token ids outside the
-    vocabulary. `batch_balance` is 0 unless ranks that must share a batch have different ones
-    (`trainer.step.user_code`). `callback_errors`: the callback raised after so many steps
-    right before this one.
-    """
+    """The fields of the commit vote. Each field is a sum over all ranks."""
 
     square_norm: float
+    """The squared norm of the gradient of the summed token losses."""
     loss_sum: float
     tokens: float
     digest_upper: float
+    """The upper half of the sample digest. Both halves are exact for up to 2**21 samples."""
     digest_lower: float
     pause: float
+    """The number of ranks that were asked to stop after this step."""
     save: float
+    """The number of ranks that were asked for a checkpoint at the shared location."""
     save_locally: float
+    """The number of ranks that were asked for a node-local checkpoint."""
     writing: float
+    """The number of ranks that are still writing a checkpoint shard."""
     loss_bounds: float = 0.0
     norm_bounds: float = 0.0
     spikes: float = 0.0
     informed: float = 0.0
+    """The number of ranks that know enough steps to detect spikes. `loss_bounds`, `norm_bounds` and
+    `spikes` are sums over these ranks."""
     valid_loss_sum: float = 0.0
     valid_tokens: float = 0.0
     skipped: float = 0.0
+    """A flag that is set after the vote if the step gets no update, whatever its result."""
     user_errors: float = 0.0
+    """The number of exceptions in the data set or the loss function, and of invalid token IDs."""
     batch_balance: float = 0.0
+    """Zero unless ranks that must share a batch read different ones (`trainer.step.user_code`)."""
     callback_errors: float = 0.0
+    """The number of consecutive steps right before this one after which the callback raised."""
 
     @classmethod
     def of(cls, numbers: Sequence[float]) -> Vote:
-        """The fields of a vote; the sums of a script's metrics may follow them."""
+        """Build a vote from its numbers, ignoring the sums of a script's metrics that follow."""
         return cls(*numbers[: len(cls._fields)])
 
     @property
     def bounds(self) -> Bounds | None:
-        """What is believed of the step; None where no rank knows."""
+        """The spike bounds of the step, or None if no rank knows enough steps."""
         if not self.informed:
             return None
         return Bounds(self.loss_bounds / self.informed, self.norm_bounds / self.informed)
 
     @property
     def in_a_row(self) -> int:
-        """How many steps right before this one were spikes, as far as a rank knows."""
+        """The number of consecutive spikes right before this step, as far as any rank knows."""
         return round(self.spikes / self.informed) if self.informed else 0
 
     @property
     def loss(self) -> float:
-        """The mean loss."""
+        """The mean loss per token."""
         return self.loss_sum / (self.tokens or 1)
 
     @property
     def valid_loss(self) -> float | None:
-        """The mean loss on validation data; None where the step does not measure it."""
+        """The mean validation loss, or None if the step ran no validation."""
         return self.valid_loss_sum / self.valid_tokens if self.valid_tokens else None
 
     @property
     def saves(self) -> frozenset[Tier]:
-        """The tiers for which a checkpoint was asked for."""
+        """The tiers for which a checkpoint was requested."""
         asked = {Tier.SHARED: self.save, Tier.LOCAL: self.save_locally}
         return frozenset(tier for tier, ranks in asked.items() if ranks)
 
     @property
     def grad_norm(self) -> float:
-        """Norm of the gradient of the mean loss."""
+        """The norm of the gradient of the mean loss."""
         return math.sqrt(self.square_norm) / (self.tokens or 1) if self.is_finite else math.nan
 
     @property
     def is_finite(self) -> bool:
-        """Whether loss and gradients are numbers."""
+        """Whether the loss and the gradients are finite."""
         return math.isfinite(self.square_norm) and math.isfinite(self.loss_sum)

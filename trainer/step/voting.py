@@ -1,9 +1,9 @@
-"""Holds the commit vote: what a rank puts into its all-reduce, and how it reads the sums.
+"""Runs the commit vote: builds a rank's input to the all-reduce, and reads the sums.
 
-No rank may hold the vote before every rank is prepared (`elastic.protocol.session`). Over gloo a
-rank therefore prepares before the all-reduce. Over NCCL it queues the all-reduce after the gradient
-sync, so that one wait serves for both, and prepares before the receipt, without which no rank
-believes the sums. Until then it keeps its replica's groups if it is interrupted.
+No rank may complete the vote before every rank is prepared (`elastic.protocol.session`). Over gloo,
+a rank therefore prepares before the all-reduce. Over NCCL, it queues the all-reduce after the
+gradient sync, so that one wait serves both. It then prepares before the ack, without which no rank
+trusts the sums. Until then, an interrupted rank keeps its replica's process groups.
 """
 
 from __future__ import annotations
@@ -31,9 +31,7 @@ from everstep.trainer.step.vote import Vote
 
 @dataclass(slots=True)
 class Voting:
-    """`prepared` is called once this rank holds its reduced gradients. `metric_sums` came with the
-    newest vote. `ep_group_tokens` are the positions of the newest run, learned or not: they only
-    scale results that are compared with those of the same samples."""
+    """One rank's side of the commit vote."""
 
     worker: Worker
     training: Training
@@ -42,13 +40,20 @@ class Voting:
     callbacks: Callbacks
     device: torch.device
     prepared: Callable[[], None]
+    """A function that is called once this rank holds its all-reduced gradients."""
     ep_group_tokens: int = 0
+    """The token positions of the EP group's last run, including masked ones. This number only
+    scales results that are compared with other results for the same samples."""
     metric_sums: Sequence[float] = ()
+    """The sums of the script's metrics from the last vote."""
 
     def hold(
         self, batch: ReplicaBatch, numbers: Tensor | None
     ) -> tuple[Vote, tuple[LocalBatchResult, ...]]:
-        """The vote, and what each team computed: the sums of `numbers`, or else of losses alone."""
+        """Run the commit vote, and return it with the result of each EP group.
+
+        The results are the sums of `numbers`. Without `numbers`, they have only the losses.
+        """
         worker, check, counted = (
             self.worker,
             self.training.current.check,
@@ -58,7 +63,8 @@ class Voting:
         if not (is_queued := worker.run_ahead(worker.groups.stage)):
             self._prepare()
         elif check.has_digests(step):
-            # The host reads them, and a wait for a hung peer must not count as its own time.
+            # The host reads the digests, and waiting for a hung peer must not count as its own
+            # time.
             world.settle(self.device)
         own = [*self._fields(batch), *check.claim(step)]
         with worker.groups.launching():
@@ -79,19 +85,22 @@ class Voting:
         return vote, share_results(results.view(-1, 2))
 
     def numbers(self, with_norm: bool = True) -> Tensor:
-        """What this rank adds to the results of the teams, ``[teams, 2]``: the mean loss of the
-        last run, and the squared norm of that loss's gradient in the tensors that are cut."""
+        """Return this rank's contribution to the results of the EP groups, ``[ep_groups, 2]``.
+
+        A result is the mean loss of the last run, and the squared norm of that loss's gradient in
+        the TP-sharded tensors.
+        """
         current = self.training.current
         plan, totals = current.plan, current.totals
         numbers = torch.zeros(len(plan.by_ep_group), 2, dtype=torch.float64, device=self.device)
         row = numbers[list(plan.by_ep_group).index(current.ep_group)]
-        # A team may have nothing to compute in a step that goes on without lost workers.
+        # An EP group may have no samples in a step that continues without lost workers.
         tokens = max(1, self.ep_group_tokens)
         if current.gives_loss:
             counts = None if plan.ep_groups else totals.counts
             own = counts[0].clamp(min=1) if isinstance(counts, Tensor) else tokens
             row[0] = totals.loss_sum / own
-        # The norms of a team's replicas depend on who has which tokens.
+        # The norms of an EP group's replicas depend on which replica has which tokens.
         if (
             with_norm
             and current.local_gradients
@@ -106,7 +115,7 @@ class Voting:
         self.prepared()
 
     def _fields(self, batch: ReplicaBatch) -> Vote:
-        """What the host knows. One rank of each context group gives its tokens and digest."""
+        """Return the vote fields known on the host. One rank per CP group reports the batch."""
         current, spikes = self.training.current, self.training.spikes
         machine, bounds = self.worker.machine, spikes.bounds
         has_batch = current.leads and current.place.stage == 0
@@ -132,7 +141,7 @@ class Voting:
         )
 
     def _packed(self, own: list[float], numbers: Tensor | None) -> Tensor:
-        """Upload the host's numbers, and add the device's there, so that the host does not wait."""
+        """Upload the host's fields and add the GPU's values there, so that the host never waits."""
         current, counted = self.training.current, self.training.task.counted
         host = torch.tensor(own + [0.0] * 2 * counted, dtype=torch.float64)
         host = host.pin_memory() if self.device.type == "cuda" else host
@@ -142,15 +151,15 @@ class Voting:
             given[Vote._fields.index("square_norm")] = square
         totals = {"loss_sum": current.totals, "valid_loss_sum": self.validation.totals}
         counts = given[len(own) :].view(2, counted)
-        for row, (name, each) in enumerate(totals.items() if current.gives_loss else ()):
-            if isinstance(each.loss_sum, Tensor):
-                given[Vote._fields.index(name)] = each.loss_sum
-            if isinstance(each.counts, Tensor):
-                counts[row] = each.counts
+        for row, (name, total) in enumerate(totals.items() if current.gives_loss else ()):
+            if isinstance(total.loss_sum, Tensor):
+                given[Vote._fields.index(name)] = total.loss_sum
+            if isinstance(total.counts, Tensor):
+                counts[row] = total.counts
         numbers = self.numbers(with_norm=False) if numbers is None else numbers
         return torch.cat((given, numbers.flatten()))
 
 
 def share_results(numbers: Tensor) -> tuple[LocalBatchResult, ...]:
-    """What each replica computed, by the sums of `Voting.numbers` over all ranks."""
+    """Convert `Voting.numbers`, summed over all ranks, to one result for each EP group."""
     return tuple(LocalBatchResult(loss, math.sqrt(square)) for loss, square in numbers.tolist())

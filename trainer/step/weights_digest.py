@@ -1,8 +1,8 @@
-"""A digest of logical weights that slots compute in parts.
+"""A digest of the model's weights that is independent of the layout.
 
-The parts of a replica's slots, or of all optimizer shards, add up to the same digest at any layout
-(`trainer.checkpoint.chunk_digest`). Two copies of the weights are bitwise equal exactly if their
-digests are, up to a chance that is given there.
+The digests of a replica's slots, or of all optimizer shards, have the same sum at any layout. Two
+copies of the weights are bitwise equal exactly if their digests are equal, up to the small
+probability that `trainer.checkpoint.chunk_digest` gives.
 """
 
 from __future__ import annotations
@@ -15,19 +15,19 @@ from everstep.trainer.step.shard_state import ShardState
 
 
 class WeightsDigest:
-    """Digests the master parameters of one ShardState.
+    """The digest of the master parameters of one ShardState.
 
-    With pipeline stages each one gives its own part. The copy of a tied weight in the last stage is
-    left out, as the first stage counts it.
+    Each pipeline stage contributes its own part. The last stage skips its copy of a tied weight,
+    because the first stage counts that weight.
     """
 
     def __init__(self, state: ShardState) -> None:
         self._state = state
-        # Made when first needed: making them would delay a recovery.
+        # The keys are computed on first use, because computing them here would delay a recovery.
         self._keys: list[tuple[BufferPlacement, list[Table]]] = []
 
     def parts(self) -> tuple[int, int]:
-        """The digests of the state's tensor-parallel and of its replicated tensors; unsigned."""
+        """Return the unsigned digests of the TP-sharded tensors and of the replicated tensors."""
         if not self._keys:
             self._keys = _keys(self._state)
         master = self._state.master
@@ -41,7 +41,7 @@ class WeightsDigest:
 
 
 def _keys(state: ShardState) -> list[tuple[BufferPlacement, list[Table]]]:
-    """The keys of all tensors that this slot has some of and counts."""
+    """Compute the hash keys of all tensors that this slot holds a part of and counts."""
     keys = []
     for placement in state.shards.placements:
         spec, values = placement.spec, state.master[placement.offset : placement.stop]

@@ -1,4 +1,4 @@
-"""Entry of a worker process. Importing this file loads no torch."""
+"""The entry point of a worker process. Importing this module loads no torch."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ from everstep.trainer.process.errors import recording_errors
 
 
 def worker_main(connection: Connection, spec: WorkerSpec) -> None:
-    """Run a worker. Raises what the training raises; the process then exits with code 1."""
+    """Run a worker. Any exception is recorded and raised again, so the process exits with code
+    1."""
     from everstep.trainer.step.worker_life import run_worker
 
     with recording_errors(spec):

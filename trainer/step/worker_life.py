@@ -1,7 +1,8 @@
-"""The life of a worker process around its steps (`trainer.step.loop`).
+"""The life cycle of a worker process around its training steps (`trainer.step.loop`).
 
-A worker waits for a plan, adopts it, and runs steps until the job is done, a pause is agreed in a
-vote, or something breaks; then it waits for the next plan. It never restarts anything itself.
+A worker waits for a plan, adopts it, and runs steps until the job is done, a commit vote agrees on
+a pause, or something fails. Then it waits for the next plan. A worker never restarts anything
+itself.
 """
 
 from __future__ import annotations
@@ -39,14 +40,14 @@ from everstep.trainer.step.update_check import begin_check
 
 
 class DataChanged(RuntimeError):
-    """A worker found other data than the launcher did."""
+    """A worker found different data than the launcher did."""
 
 
 def run_worker(connection: Connection, spec: WorkerSpec) -> None:
-    """Main function of a worker process; returns when the controller ends the job."""
+    """Run the main loop of a worker process, until the controller ends the job."""
     payload = Payload.model_validate_json(spec.payload)
     config = payload.config
-    # Forked here, as this process has no threads yet.
+    # The writer is forked first, while this process has no threads.
     writer = None
     if config.checkpoint.is_on:
         writer = Writer(new_memory(), spec.health.spawn_timeout_seconds)
@@ -60,7 +61,7 @@ def run_worker(connection: Connection, spec: WorkerSpec) -> None:
     operation_seconds = spec.health.collective_timeout_seconds
     most_seconds_to_stop = spec.health.quiesce_timeout_seconds / 1.5
     if backend == "nccl":
-        # It may connect for so long, in which nothing can stop it.
+        # NCCL may take this long to connect, and cannot be interrupted meanwhile.
         operation_seconds = min(operation_seconds, most_seconds_to_stop)
     settings = GroupSettings(
         backend,
@@ -93,8 +94,9 @@ def run_worker(connection: Connection, spec: WorkerSpec) -> None:
     saver = None
     if writer is not None:
         job = SavedJob(config, payload.corpus, payload.sources)
-        strikes = SaveFaults(faults, worker.machine, spec.clock)
-        saver = Saver(job, writer, spec.member, agent.send, strikes)
+        saver = Saver(
+            job, writer, spec.member, agent.send, SaveFaults(faults, worker.machine, spec.clock)
+        )
     steps = StepLoop(
         config,
         worker,
@@ -108,22 +110,22 @@ def run_worker(connection: Connection, spec: WorkerSpec) -> None:
     )
     if steps.data.fingerprint != payload.corpus:
         raise DataChanged(
-            f"the data is now {steps.data.fingerprint}, but was {payload.corpus} when the job "
-            "started; keep the files that `data` names as they are while it runs"
+            f"The data has changed: it is {steps.data.fingerprint}, but was {payload.corpus} when "
+            "the job started. Do not change the data files while the job runs."
         )
     if changed := sorted(dict(payload.copies.items() - steps.data.copies.items())):
         raise DataChanged(
-            f"the bytes of {', '.join(changed)} differ from those that the job started with; keep "
-            "the files that `data` names as they are while it runs"
+            f"The contents of {', '.join(changed)} have changed since the job started. Do not "
+            "change the data files while the job runs."
         )
     if payload.model not in (None, model_digest(model_metadata(config))):
         raise ModelRefused(
-            "the model is not the one that the job started with; keep its provider and "
-            "megatron-core as they are while it runs"
+            "The model has changed since the job started. Do not change its provider or "
+            "megatron-core while the job runs."
         )
     defect = find_defect(spec, config, DTYPES[config.train.dtype], device)
     worker.start(accelerator_name(device), defect)
-    # Else the title erases /proc/PID/environ, by which others tell whose process this is.
+    # Otherwise the title overwrites /proc/PID/environ, which tells whose process this is.
     os.environ.setdefault("SPT_NOENV", "1")
     with manual_collection() as collect_garbage:
         while True:
@@ -132,8 +134,8 @@ def run_worker(connection: Connection, spec: WorkerSpec) -> None:
                 if not worker.adopt_next():
                     break
                 # The slot comes last, as nvidia-smi shows the end of a long title.
-                place = f"rank {groups.world.rank()} {worker.machine.coordinate}"
-                setproctitle(f"everstep {config.job} {spec.member} {place}")
+                position = f"rank {groups.world.rank()} {worker.machine.coordinate}"
+                setproctitle(f"everstep {config.job} {spec.member} {position}")
                 steps.run(collect_garbage, profiler)
             except Exception as error:
                 steps.training.abandon()
