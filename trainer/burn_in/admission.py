@@ -1,5 +1,4 @@
-"""Whether a device may take part in the job, as its worker finds out before it says that it is
-ready."""
+"""The burn-in that a worker runs on its device before it reports that it is ready."""
 
 from __future__ import annotations
 
@@ -21,27 +20,29 @@ from everstep.trainer.model.job_shape import cluster_devices, job_shape
 def find_defect(
     spec: WorkerSpec, config: RunConfig, dtype: torch.dtype, device: torch.device
 ) -> str:
-    """What is wrong with the device of this worker; empty if it may take part, or is not
-    checked."""
-    how = _thoroughness(config.health.burn_in, device, thorough=spec.thorough)
-    if how is None:
+    """Run the burn-in on this worker's device, and describe the first defect found.
+
+    Returns an empty string if the device passes or the burn-in is off.
+    """
+    level = _thoroughness(config.health.burn_in, device, thorough=spec.thorough)
+    if level is None:
         return ""
-    is_spoiled = any(_spoils_products(fault, spec, config) for fault in spec.faults)
-    multiply = _wrong_product if is_spoiled else torch.matmul
+    has_fault = any(_corrupts_matmuls(fault, spec, config) for fault in spec.faults)
+    multiply = _wrong_matmul if has_fault else torch.matmul
     wrong = (
         f"{finding.check}: {finding.detail}"
-        for finding in check_device(device, (dtype,), how, multiply)
+        for finding in check_device(device, (dtype,), level, multiply)
         if finding.outcome is Outcome.WRONG
     )
     defect = next(wrong, "")
     if device.type == "cuda":
-        # The peak memory that a job shows is that of training.
+        # The job's peak memory metric should reflect training, not the burn-in.
         torch.cuda.reset_peak_memory_stats(device)
     return defect
 
 
 def accelerator_name(device: torch.device) -> str:
-    """The UUID of an accelerator, as NVML has it; empty for a CPU."""
+    """Return the UUID of a GPU as NVML reports it, or an empty string for a CPU."""
     if device.type != "cuda":
         return ""
     uuid = str(getattr(torch.cuda.get_device_properties(device), "uuid", ""))
@@ -49,7 +50,7 @@ def accelerator_name(device: torch.device) -> str:
 
 
 def in_training(faults: Iterable[Fault]) -> tuple[Fault, ...]:
-    """The faults that strike in a step, and not in the checks before the first."""
+    """Return the injected faults that fire during training, and not during the burn-in."""
     return tuple(fault for fault in faults if not fault.spoils_products)
 
 
@@ -59,18 +60,18 @@ def _thoroughness(level: str, device: torch.device, *, thorough: bool) -> Thorou
     return LONG if thorough or level == "long" else QUICK
 
 
-def _spoils_products(fault: Fault, spec: WorkerSpec, config: RunConfig) -> bool:
-    """Whether this device is the one whose products are made wrong."""
+def _corrupts_matmuls(fault: Fault, spec: WorkerSpec, config: RunConfig) -> bool:
+    """Return whether an injected fault corrupts the burn-in matmuls of this worker's device."""
     if not fault.spoils_products or not isinstance(fault.target, SlotTarget):
         return False
     target = fault.target
-    homes = home_devices(job_shape(config), cluster_devices(config))
-    place = Coordinate(target.replica, target.stage, target.slot)
-    return homes[place] == spec.member.device
+    preferred = home_devices(job_shape(config), cluster_devices(config))
+    coordinate = Coordinate(target.replica, target.stage, target.slot)
+    return preferred[coordinate] == spec.member.device
 
 
-def _wrong_product(left: Tensor, right: Tensor) -> Tensor:
-    """A product with one wrong element."""
+def _wrong_matmul(left: Tensor, right: Tensor) -> Tensor:
+    """Multiply two matrices, and corrupt one element of the result."""
     product = left @ right
     product[-1, 0] += 1.0
     return product

@@ -41,15 +41,17 @@ def connect(
     dense, *experts = held
     roles = Roles.of(plan.layout, plan.holders)
     peers = Peers(plan.layout, roles, place.slot_ref, plan.stage_ranks())
-    sharded = [each for each in dense.buckets if not each.is_replicated]
+    sharded = [bucket for bucket in dense.buckets if not bucket.is_replicated]
     syncs = [
         _tensor_parallel(bucket, turn, peers, groups, groups.home)
         for turn, bucket in enumerate(sharded)
         if not bucket.is_frozen
     ]
     is_first = place.slot == dense.state.layout.active[0]
-    replicated = (each for each in dense.buckets if each.is_replicated and not each.is_frozen)
-    syncs += [_replicated(each, groups, is_first) for each in replicated]
+    replicated = (
+        bucket for bucket in dense.buckets if bucket.is_replicated and not bucket.is_frozen
+    )
+    syncs += [_replicated(bucket, groups, is_first) for bucket in replicated]
     syncs += _experts(plan, place, groups, experts) if experts else []
     by_specs = {sync.bucket.specs: sync for sync in syncs}
     return GradientSync(

@@ -33,7 +33,7 @@ def test_a_result_that_heals_between_generations_is_told_from_the_plan(suspected
     reruns.begin(3, again=False)
     sums.gave(torch.ones(2))
     fine = StepResult((2.0,), 2.0, 1.0)
-    ruling = reruns.judge(fine, None, in_a_row=0, shares=(), is_whole=True)
+    ruling = reruns.judge(fine, None, in_a_row=0, local_results=(), is_whole=True)
     assert ruling.finding is not None
     assert ruling.finding.diagnosis is Diagnosis.TRANSIENT
     assert reruns.suspects(ruling.finding) == (suspects if suspected == 1 else ())

@@ -65,7 +65,9 @@ class Rank:
 
     def judge(self, result):
         anomaly, first = (AnomalyKind.SPIKE, WRONG) if result is SPIKE else (None, RIGHT)
-        return self.reruns.judge(result, anomaly, in_a_row=1, shares=(first, RIGHT), is_whole=True)
+        return self.reruns.judge(
+            result, anomaly, in_a_row=1, local_results=(first, RIGHT), is_whole=True
+        )
 
 
 @pytest.fixture
