@@ -73,7 +73,9 @@ def test_a_checkpoint_of_a_newer_version_is_neither_skipped_nor_a_leftover(locat
     with new_file(f"{location}/{newer.id.folder}/{MANIFEST}") as file:
         file.write(encode(newer))
     assert leftovers(location) == ()
-    with pytest.raises(NewerFormat, match=f"{newer.id.folder}/{MANIFEST}: it has format"):
+    with pytest.raises(
+        NewerFormat, match=f"{newer.id.folder}/{MANIFEST}: the checkpoint has format"
+    ):
         list_checkpoints(location)
 
 
@@ -135,7 +137,7 @@ def test_a_save_that_lacks_a_share_or_has_a_torn_one_is_not_finalized(
     with pytest.raises(DamagedCheckpoint, match=re.escape(f"{folder}/{name}")):
         finalize(saved.folder, manifest(SHAPE, LAYOUT))
     (folder / name).unlink()
-    with pytest.raises(DamagedCheckpoint, match=r"the share s0-r0-t0\.distcp is missing"):
+    with pytest.raises(DamagedCheckpoint, match=r"the shard s0-r0-t0\.distcp is missing"):
         finalize(saved.folder, manifest(SHAPE, LAYOUT))
     assert list_checkpoints(str(tmp_path)) == ()
 

@@ -69,7 +69,9 @@ def test_the_weights_digest_of_the_first_format_is_not_compared() -> None:
 
 def test_a_newer_format_is_refused_as_such() -> None:
     newer = encode(replace(MANIFEST, format=FORMAT + 1))
-    with pytest.raises(NewerFormat, match=f"has format {FORMAT + 1}.* reads up to {FORMAT}"):
+    with pytest.raises(
+        NewerFormat, match=f"has format {FORMAT + 1}.* reads only formats up to {FORMAT}"
+    ):
         decode(newer, Manifest)
 
 
@@ -141,7 +143,7 @@ def test_gaps_and_overlaps_of_regions_are_named(parts: list[tuple[int, int]]) ->
     others = [replace(chunk(0, 4), tensor=kind.of("a")) for kind in StateKind if kind != "master"]
     assert uncovered([tensor], [*others, chunk(0, 2), chunk(2, 4)]) == ()
     (problem,) = uncovered([tensor], [*others, *(chunk(*part) for part in parts)])
-    assert problem.startswith("master.a has shape (4, 2), and its regions are ")
+    assert problem.startswith("master.a has shape (4, 2), but its chunks are ")
 
 
 @given(st.data())
@@ -162,7 +164,7 @@ def test_any_boxes_are_accepted_exactly_if_they_have_each_element_once(data: st.
 
 
 def test_regions_of_unknown_tensors_are_named() -> None:
-    assert uncovered([], [chunk(0, 4)]) == ("master.a is no tensor of the model",)
+    assert uncovered([], [chunk(0, 4)]) == ("master.a is not a tensor of the model",)
 
 
 def test_threads_may_be_the_first_to_read_a_manifest() -> None:

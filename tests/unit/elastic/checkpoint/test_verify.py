@@ -72,7 +72,7 @@ def test_a_flipped_bit_in_any_byte_is_found_and_located(
             chunk = damage.chunk
             assert chunk is not None
             assert chunk.begin <= at < chunk.begin + chunk.length
-            assert str(damage).startswith(f"step-000000009-g2/{path.name}: region {chunk.tensor}[")
+            assert str(damage).startswith(f"step-000000009-g2/{path.name}: chunk {chunk.tensor}[")
     assert files == {file.name for file in checkpoint.manifest.files} | {MANIFEST}
     assert damages(checkpoint) == ()
 
@@ -132,8 +132,10 @@ def test_torn_and_missing_files_are_named(checkpoint: Checkpoint) -> None:
             missing = damages(checkpoint)
         assert torn is not None and missing is not None
         assert {each.file for each in (*torn, *missing)} == {file.name}
-        assert f"{file.name}: it has {file.size - 1} bytes, and had {file.size}" in str(torn[-1])
-        assert [each.problem for each in missing] == ["it is missing"]
+        assert f"{file.name}: the file has {file.size - 1} bytes instead of {file.size}" in str(
+            torn[-1]
+        )
+        assert [each.problem for each in missing] == ["the file is missing"]
 
 
 def test_a_longer_share_is_damaged_and_a_foreign_file_is_not_looked_at(

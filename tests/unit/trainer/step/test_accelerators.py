@@ -26,5 +26,5 @@ def test_a_host_without_any_computes_on_cpus() -> None:
 
 
 def test_too_few_are_an_error_that_says_what_to_do() -> None:
-    with pytest.raises(ValueError, match=r"has 3 accelerators.*devices_per_node is 4; lower it"):
+    with pytest.raises(ValueError, match=r"has 3 GPUs.*devices_per_node is 4\. Lower that"):
         accelerator_of(DeviceId(0, 0), CLUSTER, 3)
