@@ -88,6 +88,17 @@ class SavedJob:
     corpus: str
     sources: Mapping[str, str] = field(default_factory=dict)
 
+    @property
+    def fits_plain_format(self) -> bool:
+        """Whether the job's model and chunks fit checkpoint format 2.
+
+        Readers of that format expect a plain GPT in whole KV groups and experts. A chunk may hold
+        less if the tensor has a split factor, or belongs to an optimizer shard.
+        """
+        config = self.config
+        is_split = any(spec.pieces > 1 for spec in sharded(config).tensors)
+        return config.model.is_plain and not is_split and not config.train.shard_optimizer
+
     def share_of(
         self, layout: ParallelLayout, place: Coordinate, states: Sequence[SlotState]
     ) -> tuple[CheckpointShard, tuple[StateChunk, ...]]:
@@ -117,10 +128,8 @@ class SavedJob:
         """Return the manifest of a checkpoint saved at `layout`, without its list of files."""
         config, parallel = self.config, self.config.parallel
         settings = stored_settings(config, self.corpus, self.sources)
-        is_plain = config.model.is_plain and sharded(config) is model_metadata(config)
-        # Readers of the plain format expect whole atoms, which optimizer shards do not have.
-        is_plain &= not config.train.shard_optimizer
-        oldest = PLAIN_FORMAT if is_plain and finalize.next_sample is None else GENERAL_FORMAT
+        is_plain = self.fits_plain_format and finalize.next_sample is None
+        oldest = PLAIN_FORMAT if is_plain else GENERAL_FORMAT
         counts_overflows = loss_scale is not None and len(loss_scale) > PLAIN_SCALE_FIELDS
         oldest = OVERFLOWS_FORMAT if counts_overflows else oldest
         return Manifest(

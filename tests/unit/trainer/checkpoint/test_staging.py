@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 
 import pytest
 import torch
@@ -18,11 +19,12 @@ from everstep.elastic.checkpoint.manifest import CheckpointId, Manifest, StateKi
 from everstep.elastic.protocol.messages import Finalize
 from everstep.ntp.layout.geometry import full_layout
 from everstep.ntp.layout.groups import Coordinate
-from everstep.trainer.checkpoint import staging
+from everstep.trainer.checkpoint import saved_job, staging
 from everstep.trainer.checkpoint.chunk_digest import box_digest
 from everstep.trainer.checkpoint.saved_job import SavedJob, SlotState
 from everstep.trainer.checkpoint.staging import Staging, drop_up_to, is_dropped, new_memory
 from everstep.trainer.config.file import load
+from everstep.trainer.model.metadata import sharded
 from everstep.trainer.step.shard_state import ShardState
 from everstep.trainer.step.weights_digest import WeightsDigest
 
@@ -133,3 +135,25 @@ def test_a_checkpoint_has_the_oldest_format_that_suffices(
     written = job.manifest(layout, Finalize(CheckpointId(9, 2), 0), scale)
     found = decode(encode(written), Manifest)
     assert (found.format, found.loss_scale) == (expected, scale)
+
+
+@pytest.mark.parametrize(
+    ("overrides", "expected"),
+    [
+        ((), 2),
+        (("parallel.split_kv_groups=true",), 3),
+        # A KV group with one query head cannot be split.
+        (("parallel.split_kv_groups=true", "model.num_query_groups=16"), 2),
+        (("model.num_moe_experts=4",), 2),
+        (("model.num_moe_experts=4", "parallel.expert_atoms=2"), 3),
+    ],
+)
+@pytest.mark.parametrize("is_cached", [True, False])
+def test_the_format_follows_from_split_tensors_and_not_from_cached_objects(
+    overrides: tuple[str, ...], expected: int, is_cached: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if not is_cached:
+        monkeypatch.setattr(saved_job, "sharded", lambda config: replace(sharded(config)))
+    job = SavedJob(load(DEMO, [*SMALL, *overrides]), "10 bytes, cafe")
+    layout = full_layout(sharded(job.config).counts, 4, 2)
+    assert job.manifest(layout, Finalize(CheckpointId(9, 2), 0)).format == expected
