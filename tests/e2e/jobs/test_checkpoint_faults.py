@@ -134,8 +134,8 @@ def test_a_writer_that_fails_in_any_way_costs_its_save_and_no_step(tmp_path: Pat
 
 DAMAGES: dict[str, Callable[[Path], None]] = {
     "s0-r0-t0.distcp is missing": lambda folder: (folder / "s0-r0-t0.distcp").unlink(),
-    "s0-r0-t0.distcp: region master.": lambda folder: flip_a_bit(folder / "s0-r0-t0.distcp"),
-    "the file was cut": lambda folder: tear(folder / "s0-r0-t0.distcp"),
+    "s0-r0-t0.distcp: chunk master.": lambda folder: flip_a_bit(folder / "s0-r0-t0.distcp"),
+    "the file was truncated": lambda folder: tear(folder / "s0-r0-t0.distcp"),
     "s0-r0-t0.json has checksum": lambda folder: flip_a_bit(folder / "s0-r0-t0.json"),
     "manifest.json: ": lambda folder: tear(folder / "manifest.json"),
 }

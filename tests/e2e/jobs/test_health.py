@@ -86,5 +86,5 @@ def test_health_a_device_that_multiplies_wrongly_is_not_admitted(tmp_path: Path)
     (failure,) = run.summary["failures"]
     assert failure["kind"] == "sdc"
     (told,) = [entry for entry in run.journal if entry["event"] == "failure"]
-    assert "a product of 64x64 and 64x64 in float64 has" in told["evidence"]
+    assert "a matmul of 64x64 and 64x64 in float64 gave" in told["evidence"]
     assert "row 63, column 0" in told["evidence"]

@@ -64,7 +64,7 @@ def test_a_damaged_checkpoint_is_refused_and_an_older_one_serves(tmp_path: Path)
     assert second.exit_code == 0, second.output
     refused = [entry for entry in second.journal if entry["event"] == "checkpoint_refused"]
     assert [(entry["step"], entry["generation"]) for entry in refused] == [(7, 1)]
-    assert "distcp: region " in refused[0]["reason"] and "checksum" in refused[0]["reason"]
+    assert "distcp: chunk " in refused[0]["reason"] and "checksum" in refused[0]["reason"]
     assert [restore["step"] for restore in second.summary["restores"]] == [3]
     assert second.summary["failures"] == [] and second.summary["lost_steps"] == 4
     assert [line["step"] for line in second.steps] == list(range(12))

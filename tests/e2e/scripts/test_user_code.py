@@ -59,7 +59,7 @@ def test_masks_crops_hiccups_and_slowness_change_no_loss(tmp_path, oracle):
     found = [(each["step"], each["action"], each["device"]) for each in run.summary["anomalies"]]
     assert found == [(1, "continue", None), (2, "redo", None)]
     for words in (
-        "WARNING: step 2 failed once, and is run again: reading the training data raised",
+        "WARNING: step 2 failed once, and will be run again: reading the training data raised",
         "WARNING: after step 1, the callback raised",
         "has been waiting for the data of step",
         "has been running the callback of step 4",

@@ -205,11 +205,11 @@ def never_answer(checkpoint: Checkpoint) -> None:
     ("spoil", "said"),
     [
         (remove_share, ["s0-r0-t0.distcp is missing"]),
-        (flip_a_bit, ["s0-r0-t0.distcp: region ", "has checksum", "instead of"]),
-        (lambda saved: write_manifest(saved, format=99), ["format 99", "reads up to"]),
+        (flip_a_bit, ["s0-r0-t0.distcp: chunk ", "has checksum", "instead of"]),
+        (lambda saved: write_manifest(saved, format=99), ["format 99", "reads only formats up to"]),
         (lambda saved: write_manifest(saved, weights_digest="7" * 16), ["digest", "7" * 16]),
-        (lambda saved: write_manifest(saved, tensors=()), ["another model", "absent", "more"]),
-        (never_answer, ["gave nothing for 1 s"]),
+        (lambda saved: write_manifest(saved, tensors=()), ["a different model", "absent", "more"]),
+        (never_answer, ["no data arrived from", "for 1 s"]),
     ],
     ids=["missing", "flipped", "newer", "exchanged", "other model", "silent"],
 )

@@ -56,7 +56,7 @@ def test_a_killed_job_is_waited_for_by_others_and_not_by_itself(tmp_path, monkey
 def test_nothing_is_removed_where_two_jobs_have_come_to_hold_the_folder(tmp_path):
     for name in ("suspended", "newer"):
         Owner(str(tmp_path), name, name).write(owner.HOLDS)
-    with pytest.raises(FolderTaken, match="both use it"):
+    with pytest.raises(FolderTaken, match="both use this directory"):
         asyncio.run(FolderLocation(str(tmp_path)).remove(CheckpointId(1, 1)))
 
 

@@ -193,7 +193,7 @@ def test_nothing_else_is_served_and_nobody_else_is_answered(tmp_path: Path) -> N
             file.seek(10)
             assert file.read(20) == content[10:30] and file.read(len(content)) == content[30:]
         for path in ("secret.json", "../secret.json", f"node0/{ID.folder}/../../secret.json"):
-            with pytest.raises(OSError, match="no file of a checkpoint"):
+            with pytest.raises(OSError, match="not a checkpoint file"):
                 open_served(address, path, SILENCE_SECONDS, TOKEN)
         # As if the port were that of another job before.
         with pytest.raises(ConnectionError, match="the agent closed the connection"):

@@ -73,7 +73,7 @@ def test_verify_names_the_damage_and_exits_with_1(saved: list[Checkpoint], tmp_p
     assert unfinished == "step-000000012-g2: no manifest"
     assert sound == "step-000000009-g2: sound"
     assert damaged == "step-000000004-g2: damaged"
-    assert problem.startswith("step-000000004-g2/s1-r0-t0.distcp: region first_moment.decoder.")
+    assert problem.startswith("step-000000004-g2/s1-r0-t0.distcp: chunk first_moment.decoder.")
 
 
 def test_what_other_nodes_have_of_a_checkpoint_is_said(

@@ -370,7 +370,7 @@ def test_the_train_state_is_trusted_before_the_tracker_unless_it_is_cut_short(tm
 
 
 def test_a_damaged_tracker_is_named(job):
-    with pytest.raises(RunRefused, match=f"{TRACKER} has 'soon'; write the iteration"):
+    with pytest.raises(RunRefused, match=f"{TRACKER} contains 'soon', .* Write the iteration"):
         job.prepare(folder=saved(job.folder / "old", "soon"))
 
 

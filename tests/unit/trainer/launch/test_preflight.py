@@ -109,7 +109,7 @@ def test_each_worker_needs_a_gpu_of_its_own(gpus: Any, tmp_path: Path) -> None:
     (problem,) = missing(
         node(tmp_path / "run", "cluster.devices_per_node=8", "parallel.replicas=4")
     )
-    assert problem.startswith("this host has 4 accelerators, but cluster.devices_per_node is 8")
+    assert problem.startswith("This host has 4 GPUs, but cluster.devices_per_node is 8")
 
 
 def test_transformer_engine_needs_a_gpu(gpus: Any, tmp_path: Path) -> None:

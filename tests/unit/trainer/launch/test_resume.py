@@ -305,7 +305,8 @@ def test_a_foreign_checkpoint_is_refused_with_what_differs(
     rewritten(saved, format=FORMAT + 1)
     result = everstep_run(there)
     assert result.exit_code == 2
-    assert f"it has format {FORMAT + 1}, and this version reads up to {FORMAT}" in result.output
+    assert f"has format {FORMAT + 1}, but this version of everstep reads only" in result.output
+    assert f"formats up to {FORMAT}" in result.output
     assert len(started) == 1
 
 
