@@ -149,23 +149,23 @@ class WrittenShard(NamedTuple):
     files: tuple[FileRecord, FileRecord]
 
 
-def written_share(folder: str, share: str) -> WrittenShard:
+def written_share(folder: str, shard: str) -> WrittenShard:
     """Read the index of a checkpoint shard, without reading the shard's data.
 
     Raises DamagedCheckpoint if a file is missing or has the wrong size, and OSError.
     """
-    name = index_file(share)
+    name = index_file(shard)
     try:
         data = read_file(join(folder, name))
         index = decode(data, ShardIndex)
-        size = file_size(join(folder, share))
+        size = file_size(join(folder, shard))
     except FileNotFoundError as error:
-        raise DamagedCheckpoint(f"{folder}: the shard {share} is missing: {error}") from None
+        raise DamagedCheckpoint(f"{folder}: the shard {shard} is missing: {error}") from None
     except DamagedCheckpoint as error:
         raise DamagedCheckpoint(f"{join(folder, name)}: {error}") from None
     if size != index.file.size:
         raise DamagedCheckpoint(
-            f"{join(folder, share)} has {size} bytes instead of {index.file.size}"
+            f"{join(folder, shard)} has {size} bytes instead of {index.file.size}"
         )
     return WrittenShard(index, (index.file, file_record(name, data)))
 

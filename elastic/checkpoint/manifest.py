@@ -108,9 +108,9 @@ def share_file(stage: int, writer: SlotRef) -> str:
     return f"s{stage}-r{writer.replica}-t{writer.slot}.distcp"
 
 
-def index_file(share: str) -> str:
+def index_file(shard: str) -> str:
     """Return the name or path of a checkpoint shard's index file."""
-    return share.removesuffix(".distcp") + ".json"
+    return shard.removesuffix(".distcp") + ".json"
 
 
 def newest_first(ids: Iterable[CheckpointId]) -> list[CheckpointId]:
@@ -273,7 +273,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     def present_shares(self) -> tuple[str, ...]:
         """The names of the checkpoint shards that are among `files`, in order."""
         names = {file.name for file in self.files}
-        return tuple(share for share in self.shares() if share in names)
+        return tuple(shard for shard in self.shares() if shard in names)
 
 
 def saved_tensors(

@@ -46,9 +46,9 @@ def finalize_part(folder: str, manifest: Manifest) -> Manifest:
     present = {path.name for path in Path(folder).iterdir()}
     files = [
         record
-        for share in manifest.shares()
-        if index_file(share) in present
-        for record in written_share(folder, share).files
+        for shard in manifest.shares()
+        if index_file(shard) in present
+        for record in written_share(folder, shard).files
     ]
     part = replace(manifest, files=tuple(files))
     with new_file(join(folder, MANIFEST)) as file:

@@ -107,8 +107,8 @@ def served_checkpoint(
     source_of = {
         name: source
         for source in sources
-        for share in source.shares
-        for name in (share, index_file(share))
+        for shard in source.shares
+        for name in (shard, index_file(shard))
     }
 
     def opener(path: str) -> BinaryIO:

@@ -152,10 +152,10 @@ def read_chunks(
         wanted[target.name].append(target)
     missing = {name: sum(target.values.numel() for target in wanted[name]) for name in wanted}
     size = 0
-    for share, records in _needed(checkpoint, wanted):
-        with _open_share(checkpoint, share) as file:
+    for shard, records in _needed(checkpoint, wanted):
+        with _open_shard(checkpoint, shard) as file:
             for record in records:
-                values = read_chunk(file, record, share)
+                values = read_chunk(file, record, shard)
                 size += record.length
                 advanced()
                 for target in wanted[record.tensor]:
@@ -168,7 +168,7 @@ def read_chunks(
     return size
 
 
-def read_chunk(file: BinaryIO, record: ChunkRecord, share: str) -> torch.Tensor:
+def read_chunk(file: BinaryIO, record: ChunkRecord, shard: str) -> torch.Tensor:
     """Read the values of a chunk from the file of its checkpoint shard.
 
     Raises DamagedCheckpoint if the bytes differ from those that were written.
@@ -177,24 +177,24 @@ def read_chunk(file: BinaryIO, record: ChunkRecord, share: str) -> torch.Tensor:
     data = file.read(record.length)
     if len(data) < record.length:
         raise DamagedCheckpoint(
-            f"{share}: chunk {record} has {len(data)} bytes instead of {record.length}, so "
+            f"{shard}: chunk {record} has {len(data)} bytes instead of {record.length}, so "
             "the file was truncated"
         )
     if (found := xxh3_64_hexdigest(data)) != record.checksum:
         raise DamagedCheckpoint(
-            f"{share}: chunk {record} has checksum {found} instead of {record.checksum}"
+            f"{shard}: chunk {record} has checksum {found} instead of {record.checksum}"
         )
     values = torch.load(BytesIO(data), map_location="cpu", weights_only=True)
     assert isinstance(values, torch.Tensor) and values.shape == record.sizes, record
     return values
 
 
-def read_index(checkpoint: Checkpoint, share: str) -> ShardIndex:
+def read_index(checkpoint: Checkpoint, shard: str) -> ShardIndex:
     """Read the index of a checkpoint shard.
 
     Raises DamagedCheckpoint if the index is missing, or does not match the manifest's checksum.
     """
-    name = index_file(share)
+    name = index_file(shard)
     path = join(checkpoint.folder, name)
     try:
         data = read_file(path, checkpoint.opener)
@@ -214,18 +214,18 @@ def _needed(
     names = {chunk.spec.name for chunks in wanted.values() for chunk in chunks}
     manifest = checkpoint.manifest
     stages = {tensor.stage for tensor in manifest.tensors if tensor.name in names}
-    for share in manifest.shares(stages):
+    for shard in manifest.shares(stages):
         records = [
             record
-            for record in read_index(checkpoint, share).chunks
+            for record in read_index(checkpoint, shard).chunks
             if any(_common(record, target).size for target in wanted.get(record.tensor, ()))
         ]
         if records:
-            yield share, records
+            yield shard, records
 
 
-def _open_share(checkpoint: Checkpoint, share: str) -> BinaryIO:
-    path = join(checkpoint.folder, share)
+def _open_shard(checkpoint: Checkpoint, shard: str) -> BinaryIO:
+    path = join(checkpoint.folder, shard)
     try:
         return checkpoint.opener(path)
     except FileNotFoundError:
