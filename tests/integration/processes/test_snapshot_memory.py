@@ -219,7 +219,7 @@ plan = SnapshotPlan(servers=dict(enumerate(sys.argv[2:])), buddies={0: 1, 1: 0})
 writer = SnapshotWriter(plan, 0, sys.argv[1], 1, 0, 1)
 for step in range(3):
     writer.memory(step, 4096)[:] = bytes([step]) * 4096
-    writer.seal(step, step, b"")
+    writer.finalize(step, step, b"")
 writer.memory(0, 4096)[:2048] = bytes([3]) * 2048
 os.kill(os.getpid(), signal.SIGKILL)
 """

@@ -243,7 +243,7 @@ def test_a_line_that_is_too_long_takes_no_other_with_it(
     with (
         tempfile.TemporaryDirectory() as folder,
         patch.multiple(readers, MOST_RECORD_BYTES=40, PIECE=7),
-        patch("everstep.trainer.data.formats.Source.can_be_cut", is_cut),
+        patch("everstep.trainer.data.formats.InputFile.can_be_cut", is_cut),
     ):
         found = documents_of(Path(folder, "a.jsonl"), "".join(lines), cut)
     expected = [json.loads(line)["text"] if len(line) <= 40 else None for line in lines]

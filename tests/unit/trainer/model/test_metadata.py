@@ -51,11 +51,11 @@ def test_a_provider_is_measured_again_when_a_file_that_it_imports_changes(
 
 def test_a_cache_that_cannot_be_written_or_is_torn_does_no_harm(tmp_path, asked):
     (tmp_path / "cache").touch()
-    first = cache.described(load(DEMO))
-    assert cache.described(load(DEMO)) == first and asked.call_count == 1
+    first = cache.model_metadata(load(DEMO))
+    assert cache.model_metadata(load(DEMO)) == first and asked.call_count == 1
     (entry,) = tmp_path.glob("everstep-models-*/*.json")
     entry.write_bytes(entry.read_bytes()[:100])
-    assert cache.described(load(DEMO)) == first and asked.call_count == 2
+    assert cache.model_metadata(load(DEMO)) == first and asked.call_count == 2
 
 
 def test_fast_paths_may_change_in_a_run_and_other_fields_may_not():
