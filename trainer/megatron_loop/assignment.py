@@ -1,4 +1,4 @@
-"""What a rank's process is started with."""
+"""The inputs with which a worker starts a rank's process."""
 
 from __future__ import annotations
 
@@ -18,66 +18,71 @@ from everstep.trainer.config.run import RunConfig
 
 @dataclass(frozen=True)
 class Assignment:
-    """A worker's `place` in a `plan`. `gpu` is the index of its GPU on the host, and `faults` are
-    the injected ones that may still strike it. The worker may have got a `save_request` already."""
+    """A worker's position in a plan, with everything that its rank needs to start."""
 
     spec: WorkerSpec
     config: RunConfig
     plan: Plan
     place: Coordinate
     gpu: int
+    """The index of the worker's GPU on its host."""
     faults: tuple[Fault, ...] = ()
+    """The injected faults that may still fire in this rank."""
     save_request: SaveRequested | None = None
+    """A checkpoint request that the worker received before the rank started."""
     lasting_faults: tuple[Fault, ...] = ()
-    """Injected faults that struck an earlier rank on this GPU, and left it slow or wrong."""
+    """The injected faults that fired in an earlier rank on this GPU, and left it slow or faulty."""
 
     @cached_property
     def rank(self) -> int:
-        """Its global rank. Those of guests follow those of Megatron's world."""
+        """The global rank. The ranks of guests are numbered after those of Megatron's world."""
         return self.plan.megatron_rank(self.place)
 
     @property
     def world_size(self) -> int:
-        """The number of ranks in Megatron's world, which has the whole replicas."""
+        """The number of ranks in Megatron's world, which consists of the full replicas."""
         return len(self.plan.whole_placement)
 
     @property
     def guest(self) -> Guest | None:
-        """The guest that it belongs to, if its replica is damaged."""
+        """The guest that this rank belongs to, or None if the rank is in a full replica."""
         return self.plan.guest_of(self.place.replica)
 
     @property
     def degree(self) -> int:
-        """The tensor-parallel degree of its replica."""
+        """The TP degree of this rank's replica."""
         return self.plan.layout.replica(self.place.replica).degree
 
     @property
     def world(self) -> list[Member]:
-        """The workers of its torch.distributed world: Megatron's, or its guest's."""
+        """The workers in this rank's torch.distributed world, which is Megatron's or a guest's."""
         replicas = self.guest.replicas if self.guest else self.plan.whole_replicas
         return [member for replica in replicas for _, member in self.plan.rows[replica]]
 
     @property
     def node(self) -> int:
-        """The number of its node."""
+        """The number of this rank's node."""
         return self.spec.member.device.node
 
     @property
     def snapshots(self) -> SnapshotPlan:
-        """Where snapshots go, and which one is loaded."""
+        """The plan's snapshot settings: where snapshots are stored, and which one is loaded."""
         assert self.plan.snapshots is not None, "the plan is for everstep's own loop"
         return self.plan.snapshots
 
     @property
     def logs(self) -> Path:
-        """The folder logs of the run."""
+        """The run's `logs` directory."""
         return self.spec.error_file.parent
 
     @property
-    def speaks_for_all(self) -> bool:
-        """Whether it reports at once what all ranks know. No single failure takes both that do."""
+    def reports_for_all(self) -> bool:
+        """Whether this rank immediately reports the results that all ranks know.
+
+        The first and the last rank do, so that a single failure cannot lose a report.
+        """
         return self.rank in (0, self.world_size - 1)
 
     def phase_done(self, phase: RecoveryPhase) -> PhaseDone:
-        """The report that it has just finished this part of its start."""
+        """Return the message that this rank has just finished a phase of its startup."""
         return PhaseDone(self.plan.generation, self.spec.member, phase, self.spec.clock.now())

@@ -1,4 +1,4 @@
-"""Processes that a worker forks. They end with it, and take all that they started along."""
+"""The child processes of a worker, which end with the worker together with their descendants."""
 
 from __future__ import annotations
 
@@ -19,9 +19,10 @@ from everstep.elastic.linux.system_calls import end_with, pidfd_open
 
 
 class Child:
-    """A process that closes `others`, and runs `main` with its end of `connection`.
+    """A forked process that closes the connections `others` and runs `main`.
 
-    `sentinel` is a descriptor that becomes readable when the process ends.
+    `main` receives the child's end of `connection`. `sentinel` is a file descriptor that becomes
+    readable when the process ends.
     """
 
     def __init__(self, main: Callable[[Connection], None], others: Collection[Connection]) -> None:
@@ -30,8 +31,8 @@ class Child:
         if self.pid == 0:
             status = 1
             try:
-                for each in (self.connection, *others):
-                    each.close()
+                for inherited in (self.connection, *others):
+                    inherited.close()
                 if end_with(parent):
                     main(theirs)
                     status = 0
@@ -51,12 +52,12 @@ class Child:
         return bool(ended.poll(0))
 
     def kill(self) -> None:
-        """Kill it."""
+        """Kill the process with SIGKILL."""
         self.is_killed = True
         os.kill(self.pid, signal.SIGKILL)
 
     def join(self) -> int:
-        """Wait for its end; returns its exit code, or minus the number of a signal."""
+        """Wait for the process to end, and return its exit code or the negated signal number."""
         _, status = os.waitpid(self.pid, 0)
         os.close(self.sentinel)
         self.connection.close()
@@ -64,17 +65,19 @@ class Child:
 
 
 def end_orphans(but: Collection[Child]) -> None:
-    """End the data loaders and checkpoint writers of a rank that is gone. The kernel has made them
-    children of this process, which asked for that with `adopt_orphans`."""
+    """Kill the data loader workers and checkpoint writers that a dead rank left running.
+
+    The kernel has made them children of this process, which requested that with `adopt_orphans`.
+    """
     spared = {child.pid for child in but}
-    while orphans := [each.pid for each in psutil.Process().children() if each.pid not in spared]:
+    while orphans := [p.pid for p in psutil.Process().children() if p.pid not in spared]:
         for pid in orphans:
             os.kill(pid, signal.SIGKILL)
             os.waitpid(pid, 0)
 
 
-def die_alike(code: int) -> NoReturn:
-    """End this process as a child ended, whose `join` returned `code`."""
+def exit_like_child(code: int) -> NoReturn:
+    """Exit with the same exit code or signal as the child whose `join` returned `code`."""
     if code < 0:
         # The child has left a core file, if any is wanted.
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))

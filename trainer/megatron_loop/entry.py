@@ -1,4 +1,4 @@
-"""Entry of a worker process of Megatron's loop. Importing this file loads no torch."""
+"""The entry point of a worker on Megatron's loop. Importing this module does not load torch."""
 
 from __future__ import annotations
 

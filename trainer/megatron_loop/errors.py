@@ -1,4 +1,6 @@
-"""What ends a rank's script, and which errors are caused by another rank's failure."""
+"""The exceptions that end a rank's script, and a test for errors that another rank's failure
+causes.
+"""
 
 from __future__ import annotations
 
@@ -9,39 +11,46 @@ import torch.distributed as dist
 
 from everstep.elastic.snapshots import client
 
-_OF_GLOO = re.compile("gloo.*(Connection (closed|reset|refused)|Timed out|Broken pipe)", re.DOTALL)
-_OF_THE_SET_UP = re.compile("ncclInvalid(Usage|Argument)|no socket interface found")
+_GLOO_CONNECTION_ERROR = re.compile(
+    "gloo.*(Connection (closed|reset|refused)|Timed out|Broken pipe)", re.DOTALL
+)
+_NCCL_SETUP_ERROR = re.compile("ncclInvalid(Usage|Argument)|no socket interface found")
 
 
 class Paused(BaseException):
-    """All ranks have committed their step, and stop for the next plan. It is no Exception, so
-    that a script's handlers let it pass."""
+    """Raised when all ranks have committed their step and stop for the next plan.
+
+    It does not derive from Exception, so that a script's exception handlers do not catch it.
+    """
 
 
 class Dismissed(BaseException):
-    """The whole replicas have finished the script, so a guest has nothing left to do."""
+    """Raised in a guest when the full replicas have finished the script."""
 
 
 class GuestUnfit(BaseException):
-    """This job cannot have guests. The message is a clause that says why."""
+    """Raised when the job cannot have guests. The message is a clause that gives the reason."""
 
 
 def is_lost_peer(error: BaseException | None) -> bool:
-    """Whether a connection to another rank or to an agent broke, in `error` or in what led to it.
+    """Return whether `error` or one of its causes is a broken connection to a rank or an agent.
 
-    A restart cures that. It cures no wrong call of NCCL, nor a connection of the script's own.
+    A restart fixes such an error. It does not fix an invalid NCCL call, or a connection that the
+    script opened itself.
     """
     while error is not None:
         if isinstance(error, dist.DistError):
-            return not _OF_THE_SET_UP.search(str(error))
-        if isinstance(error, RuntimeError) and _OF_GLOO.search(str(error)):
+            return not _NCCL_SETUP_ERROR.search(str(error))
+        if isinstance(error, RuntimeError) and _GLOO_CONNECTION_ERROR.search(str(error)):
             return True
-        if isinstance(error, client.SnapshotLost | ConnectionError) and _is_of_snapshots(error):
+        if isinstance(error, client.SnapshotLost | ConnectionError) and _is_from_snapshot_client(
+            error
+        ):
             return True
         error = error.__cause__ or error.__context__
     return False
 
 
-def _is_of_snapshots(error: BaseException) -> bool:
+def _is_from_snapshot_client(error: BaseException) -> bool:
     frames = traceback.extract_tb(error.__traceback__)
-    return any(each.filename == client.__file__ for each in frames)
+    return any(frame.filename == client.__file__ for frame in frames)

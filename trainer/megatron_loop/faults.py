@@ -1,7 +1,8 @@
-"""Carries out injected faults in a rank of Megatron's loop.
+"""Fault injection in a rank of Megatron's loop.
 
-`adapter.fault_points` says where in Megatron's loop each phase is. A fault strikes once, but a GPU
-that it has made slow or wrong stays so: the worker hands such a fault to its later ranks.
+`adapter.fault_points` maps each fault phase to a point in Megatron's loop. A fault fires once. If
+it makes a GPU slow or faulty, the effect lasts, because the worker passes the fault to its later
+ranks.
 """
 
 from __future__ import annotations
@@ -42,37 +43,37 @@ class RankFaults:
         self._cycles = self._added_milliseconds = 0.0
 
     def receive(self, message: Received) -> None:
-        """Take a message of the agent, in the link's thread."""
+        """Handle a message from the agent. This runs in the link's thread."""
         if isinstance(message, NewFault) and (fault := injected(message)) is not None:
             self._hook.add(fault)
         elif isinstance(message, FaultFiredNotice):
             self._hook.forget([message.fault])
             self._hook.follow_node(message.fault, self._step)
         elif isinstance(message, HealRequested):
-            self._lasting = [each for each in self._lasting if each.id != message.fault]
+            self._lasting = [lasting for lasting in self._lasting if lasting.id != message.fault]
 
     @property
     def is_idle(self) -> bool:
-        """Whether no fault waits, and none lasts."""
+        """Whether no fault is pending and no fault has a lasting effect."""
         return self._hook.is_empty and not self._lasting
 
     def is_due(self, phase: FaultPhase, step: int, run: int = 1) -> bool:
-        """Whether a fault names this phase of the step."""
+        """Return whether a fault is scheduled for this phase of the step."""
         if self._hook.is_empty:
             return False
         fault = self._hook.due(self._assignment.place, step, phase, self._now(), run=run)
         return fault is not None and fault.phase is phase
 
-    def strike(
+    def fire(
         self, phase: FaultPhase, step: int, run: int = 1, moment: SaveMoment = SaveMoment.STAGING
     ) -> None:
-        """Carry out the fault that is due, if any."""
+        """Fire the fault that is due, if there is one."""
         self._step = step
         if not self._hook.is_empty:
             self._hook.strike(self._assignment.place, step, phase, self._now(), moment, run)
 
     def slowed(self, step: int, work: Callable[[], Any]) -> Any:
-        """Do `work`, and then keep the GPU busy for as long as a slow one would need more."""
+        """Run `work`, and then keep the GPU busy for the extra time that a slow GPU would need."""
         fault = self._lasts(step, FaultInjection.SLOW)
         if fault is None or torch.cuda.is_current_stream_capturing():
             return work()
@@ -91,13 +92,14 @@ class RankFaults:
         self._added_milliseconds += more
         return result
 
-    def wrong_factor(self, step: int) -> float:
-        """What this GPU multiplies the output of its next forward pass by."""
+    def output_factor(self, step: int) -> float:
+        """Return the factor by which an injected fault multiplies the next forward pass's
+        output."""
         fault = self._lasts(step, *NUMERICAL_FAULTS) or self._take(step, *NUMERICAL_FAULTS)
         return 1.0 if fault is None else fault.argument("factor") or math.nan
 
     def flip_bit(self, step: int, weights: Callable[[], Tensor]) -> None:
-        """Change a bit of the first of the master `weights`, if that is due."""
+        """Flip a bit in the first element of the master `weights`, if a bitflip fault is due."""
         if (fault := self._take(step, FaultInjection.BITFLIP)) is not None:
             given = fault.argument("bit")
             first = weights().detach().view(-1)[:1].view(torch.uint8)

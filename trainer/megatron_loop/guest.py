@@ -1,8 +1,8 @@
-"""A rank of a guest: what is left of a damaged replica, beside Megatron's own loop.
+"""A rank of a guest: a replica that lost GPUs, and computes gradients outside Megatron's world.
 
-It runs the user's script in a torch.distributed world of its own. In each step it receives the
-weights, runs its microbatches, and sends the gradients to the ranks that own them
-(`trainer.megatron_loop.guest_exchange` is their side). It has no state that a failure could lose.
+A guest runs the user's script in its own torch.distributed world. In each step it receives the
+weights, runs its microbatches, and sends the gradients to the ranks that own them. `guest_exchange`
+implements the side of those ranks. A guest has no state that a failure could lose.
 """
 
 from __future__ import annotations
@@ -39,9 +39,9 @@ from everstep.trainer.process.gpu_metrics import peak_memory
 
 
 class GuestRank:
-    """The `adapter.guest_loop.Listener` of a rank. Make it before the script runs.
+    """The `adapter.guest_loop.Listener` of a guest's rank. Create it before the script runs.
 
-    `replicas` says which microbatches the guest takes. `has_computed`: it has finished a step.
+    `replicas` tells which microbatches the guest runs. `has_computed` is true after its first step.
     """
 
     def __init__(
@@ -49,15 +49,15 @@ class GuestRank:
         assignment: Assignment,
         link: AgentLink,
         watch: Watch,
-        meeting: GuestRendezvous,
+        rendezvous: GuestRendezvous,
         replicas: Callable[[], Replicas],
     ) -> None:
         assert assignment.guest is not None
         self._assignment, self._link, self._watch = assignment, link, watch
-        self._meeting, self._replicas = meeting, replicas
+        self._rendezvous, self._replicas = rendezvous, replicas
         self._number = assignment.plan.guests.index(assignment.guest)
         width = len(assignment.guest.replicas)
-        self._padded = PaddedModel(assignment.degree, width, meeting.vocabulary)
+        self._padded = PaddedModel(assignment.degree, width, rendezvous.vocabulary)
         self._loop = GuestLoop(self, watch.with_faults)
         self._model: list[Any] = []
         self._buffers: Buffers
@@ -65,18 +65,18 @@ class GuestRank:
         self._weights: OneByOne
         self._gradients: OneByOne
         self._times: dict[int, tuple[float, Callable[[], float]]] = {}
-        """How long each step took here that is not yet reported, and its own seconds."""
+        """For each step that is not yet reported: its duration, and this GPU's timing sample."""
         self.has_computed = False
 
     def model_built(self, model: list[Any]) -> Progress:
-        """Wait until the whole replicas know where they start."""
+        """Wait until the full replicas know their first step, and return their progress."""
         self._model = model
         self._link.send(self._assignment.phase_done(RecoveryPhase.REBUILD))
         self._watch.time_model(model)
         self._watch.show(Activity.RESHARD)
-        # It has nothing to load. From here on it waits for the whole replicas, not they for it.
+        # A guest has nothing to load. From here on, it is the guest that waits for full replicas.
         self._link.send(self._assignment.phase_done(RecoveryPhase.RESHARD))
-        progress = self._meeting.next_order().progress
+        progress = self._rendezvous.next_order().progress
         assert progress is not None, "the first order says where to start"
         return progress
 
@@ -86,11 +86,11 @@ class GuestRank:
         self._link.send(self._assignment.phase_done(RecoveryPhase.RESUME))
         while True:
             self._watch.show(Activity.AWAITING_STEP)
-            order = self._meeting.next_order()
+            order = self._rendezvous.next_order()
             for done in order.committed:
                 self._report(done)
             if order.progress is None:
-                self._meeting.say_goodbye()
+                self._rendezvous.acknowledge_stop()
                 raise Paused if order.pauses else Dismissed
             self._compute(order.progress)
 
@@ -104,9 +104,9 @@ class GuestRank:
             GRADIENTS: shards.given(of_gradient=True),
             SUMS: self._sums.given(),
         }
-        link, routes = self._meeting.connect(flows)
+        link, routes = self._rendezvous.connect(flows)
         buffer = buffer_for(chain(*routes))
-        frozen, self._weights, self._gradients = (OneByOne(link, each, buffer) for each in routes)
+        frozen, self._weights, self._gradients = (OneByOne(link, flow, buffer) for flow in routes)
         frozen.receive()
 
     def _compute(self, progress: Progress) -> None:
@@ -126,7 +126,7 @@ class GuestRank:
         self.has_computed = True
 
     def _report(self, done: StepDone) -> None:
-        """A step that came with a snapshot was computed by other processes."""
+        """Report a committed step. A step restored from a snapshot has no timing from this rank."""
         seconds, own_seconds = self._times.pop(done.step, (done.compute_seconds, float))
         own = replace(done, compute_seconds=seconds, own_seconds=own_seconds(), awaited=False)
         own = replace(

@@ -1,9 +1,9 @@
-"""What a rank of a whole replica does for the guests of its generation.
+"""The exchange of weights and gradients with guests, as a rank of a full replica performs it.
 
-Megatron's groups and collectives stay as they are. The rank sends its optimizer shard of the
-weights as a step begins, and adds the guests' gradients to its shard once Megatron has reduced
-those of the whole replicas. The optimizer then finds the gradient of the whole batch, and takes
-its norm, clips it and checks it for overflow as always.
+Megatron's process groups and collectives are unchanged. The rank sends its optimizer shard of the
+weights when a step begins. After Megatron has reduced the gradients of the full replicas, the rank
+adds the guests' gradients to its shard. The optimizer therefore sees the gradient of the global
+batch, and computes its norm, clips it and checks it for overflow as usual.
 """
 
 from __future__ import annotations
@@ -35,58 +35,63 @@ from everstep.trainer.megatron_loop.guest_rendezvous import (
 
 
 class GuestCheck:
-    """What every whole rank does about guests: it finds out whether the job can have any."""
+    """The hooks of a full replica's rank that check whether the job could have guests."""
 
     def __init__(self, assignment: Assignment, link: AgentLink) -> None:
         self._assignment, self._link = assignment, link
         self._state: TrainingState
 
     def state_loaded(self, state: TrainingState) -> None:
-        """The model is built, and has its weights."""
+        """Keep the training state, once the model is built and has its weights."""
         self._state = state
 
     def training_begins(self, callback: str) -> None:
-        """The data loaders are built too. The script may have a `callback` in Megatron's loop."""
+        """Tell the controller if the job cannot have guests, once the data loaders are built.
+
+        `callback` names a training event for which the script has a callback, or is empty.
+        """
         if why := self._why_no_guests(callback):
             assignment = self._assignment
             self._link.send(GuestsRefused(assignment.plan.generation, assignment.spec.member, why))
 
     def step_begins(self, step: int) -> None:
-        """A forward pass is next."""
+        """Handle the start of a step, before its first forward pass."""
 
     def steps_reported(self, steps: Sequence[StepDone]) -> None:
-        """This rank has reported these steps as committed."""
+        """Handle the steps that this rank has just reported as committed."""
 
     def dismiss(self, *, pauses: bool) -> None:
-        """No step follows in this generation."""
+        """Handle the end of the generation's last step."""
 
     def _why_no_guests(self, callback: str) -> str:
-        """The flags do not show all that a guest needs. One rank of each stage looks."""
+        """Return an obstacle to guests that the flags do not show. One rank per stage checks."""
         plan, place = self._assignment.plan, self._assignment.place
         is_first = (place.replica, place.slot) == (plan.whole_replicas[0], 0)
         if self._assignment.snapshots.why_no_guests or not is_first:
             return ""
         if callback and self._assignment.config.megatron.damaged_replicas != "guest":
             return (
-                f"the script has an {callback} callback, which no guest would run; if it changes "
-                "neither model nor loss, set megatron.damaged_replicas to guest"
+                f"the script has an {callback} callback, which guests would not run; if it changes "
+                "neither the model nor the loss, set megatron.damaged_replicas to guest"
             )
         return why_not_padded(self._state.model)
 
 
 class GuestExchange(GuestCheck):
-    """The same in a generation with guests, where it is also the `adapter.guest_steps.Listener`.
-    Make it before the script runs."""
+    """The hooks of a full replica's rank in a generation that has guests.
+
+    This is the rank's `adapter.guest_steps.Listener`. Create it before the script runs.
+    """
 
     def __init__(
         self,
         assignment: Assignment,
         link: AgentLink,
-        meeting: GuestRendezvous,
+        rendezvous: GuestRendezvous,
         replicas: Callable[[], Replicas],
     ) -> None:
         super().__init__(assignment, link)
-        self._meeting, self._replicas = meeting, replicas
+        self._rendezvous, self._replicas = rendezvous, replicas
         self._gives_orders = assignment.rank == 0
         # In a new run, rank 0 may have to build the indexes of the data sets that guests read.
         self._has_indexes = bool(assignment.snapshots.holders)
@@ -98,16 +103,16 @@ class GuestExchange(GuestCheck):
         self._is_receiving = False
         guest_steps.install(self, replicas)
         if self._gives_orders:
-            guest_steps.tell_vocabulary(meeting.publish_vocabulary)
+            guest_steps.tell_vocabulary(rendezvous.publish_vocabulary)
 
     def state_loaded(self, state: TrainingState) -> None:
-        """Let the guests build their data loaders beside those of the whole replicas."""
+        """Let the guests build their data loaders while the full replicas build theirs."""
         super().state_loaded(state)
         if self._has_indexes:
             self._order(state.iteration)
 
     def training_begins(self, callback: str) -> None:
-        """Connect to the guests, and send them what never changes."""
+        """Connect to the guests, and send them the frozen parameters."""
         if why := self._why_no_guests(callback):
             raise GuestUnfit(why)
         if not self._has_indexes:
@@ -121,26 +126,29 @@ class GuestExchange(GuestCheck):
             GRADIENTS: shards.taken(of_gradient=True),
             SUMS: self._sums.taken(),
         }
-        link, routes = self._meeting.connect(flows)
-        frozen, self._weights, self._gradients = (AllAtOnce(link, each) for each in routes)
+        link, routes = self._rendezvous.connect(flows)
+        frozen, self._weights, self._gradients = (AllAtOnce(link, flow) for flow in routes)
         frozen.send()
         frozen.wait()
 
     def step_begins(self, step: int) -> None:
-        """Order the step. The weights travel while this rank computes."""
+        """Order the guests to run the step, and send the weights while this rank computes."""
         self._order(step)
         self._buffers.collect(self._state.loss_scale)
         self._weights.send()
         self._is_receiving = False
 
     def last_microbatch_begins(self) -> None:
-        """The gradients travel beside it. A rerun of the step uses those that have arrived."""
+        """Start to receive the guests' gradients, overlapped with the last microbatch.
+
+        A rerun of the step reuses the gradients that have arrived.
+        """
         if not self._is_receiving:
             self._gradients.receive()
             self._is_receiving = True
 
-    def counts_are_summed_next(self, tokens: Tensor | None) -> None:
-        """Add the guests' tokens to this rank's."""
+    def before_counts_summed(self, tokens: Tensor | None) -> None:
+        """Add the guests' token counts to those of this rank."""
         self._sums.clear()
         self._gradients.add(SUMS)
         self._sums.add_counts(tokens)
@@ -152,17 +160,17 @@ class GuestExchange(GuestCheck):
         self._sums.add_losses(reports, len(replicas.share(full_count)), full_count * replicas.full)
 
     def steps_reported(self, steps: Sequence[StepDone]) -> None:
-        """The guests report these too, when they get the next order."""
+        """Queue the committed steps for the next order, so that the guests report them too."""
         self._committed += steps if self._gives_orders else ()
 
     def dismiss(self, *, pauses: bool) -> None:
-        """Tell the guests to stop, and wait until they have heard that."""
+        """Tell the guests to stop, and wait for their acknowledgments."""
         if self._gives_orders:
-            self._meeting.publish(Order(None, tuple(self._committed), pauses))
-            self._meeting.await_goodbyes()
+            self._rendezvous.publish(Order(None, tuple(self._committed), pauses))
+            self._rendezvous.await_acknowledgments()
             self._gives_orders = False
 
     def _order(self, step: int) -> None:
         if self._gives_orders:
-            self._meeting.publish(Order(progress_at(step), tuple(self._committed)))
+            self._rendezvous.publish(Order(progress_at(step), tuple(self._committed)))
             self._committed = []

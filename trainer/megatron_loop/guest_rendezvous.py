@@ -1,7 +1,7 @@
-"""What the whole replicas and the guests tell each other through the store of Megatron's world.
+"""Coordination between full replicas and guests, through the TCPStore of Megatron's world.
 
-Rank 0 publishes an *order* for each step. Guests wait for it on the host, however long an
-evaluation or a save takes, and no whole rank ever waits for the store once training has begun.
+Rank 0 publishes an *order* for each step. Guests wait for the order on the CPU, however long an
+evaluation or a save takes. Once training has begun, no rank of a full replica waits for the store.
 """
 
 from __future__ import annotations
@@ -22,28 +22,27 @@ from everstep.trainer.megatron_loop.errors import GuestUnfit
 
 WEIGHTS, FROZEN, BUFFERS, GRADIENTS, SUMS = "weights", "frozen", "buffers", "gradients", "sums"
 TO_GUESTS: Final = (FROZEN, WEIGHTS, BUFFERS)
-"""The flows that whole ranks give. They take the others."""
+"""The flows that full replicas send to guests. Guests send all other flows."""
 ORDERS_KEPT: Final = 3
-"""No step ends before all guests have read its order, so older ones are not needed."""
+"""The number of orders kept in the store. No step ends before all guests have read its order."""
 
 Table = dict[str, list[Block]]
-"""What a rank gives or takes in each flow."""
+"""The blocks that a rank sends or receives in each flow."""
 
 
 class Order(msgspec.Struct, frozen=True):
-    """The guests are to compute the step that begins at `progress`; without one, to stop.
-
-    `committed` are the steps that were reported since the order before. `pauses`: the ranks stop
-    for a new plan.
-    """
+    """Rank 0's instruction to the guests to compute a step, or to stop."""
 
     progress: Progress | None
+    """The counters at the start of the step to compute. None tells the guests to stop."""
     committed: tuple[StepDone, ...] = ()
+    """The steps that were reported as committed since the previous order."""
     pauses: bool = False
+    """Whether the ranks stop for a new plan."""
 
 
 class Routes(NamedTuple):
-    """A rank's messages: of the first step only, of the start of each step, and of its end."""
+    """A rank's transfers: before the first step, at the start of each step, and at its end."""
 
     once: list[Route]
     weights: list[Route]
@@ -51,51 +50,55 @@ class Routes(NamedTuple):
 
 
 class GuestRendezvous:
-    """One rank's side. `store` must be its own connection, as a wait blocks that for others."""
+    """One rank's access to the guests' keys in the store.
+
+    `store` must be a separate connection, because a wait blocks the connection for all other users.
+    """
 
     def __init__(self, store: dist.Store, assignment: Assignment) -> None:
         self._store, self._assignment = dist.PrefixStore("everstep/guests", store), assignment
         self._orders = 0
 
     def publish_vocabulary(self, size: int) -> None:
-        """On rank 0, when it begins to build the model."""
+        """Publish the vocabulary size. Rank 0 calls this when it begins to build the model."""
         self._store.set("vocabulary", str(size))
 
     def vocabulary(self) -> int:
-        """In a guest."""
+        """Wait for the vocabulary size that rank 0 publishes, and return it."""
         return int(self._store.get("vocabulary"))
 
     def publish(self, order: Order) -> None:
-        """On rank 0. The first order only says where the data loaders start."""
+        """Publish an order from rank 0. The first order only says where the data loaders start."""
         self._store.set(f"order {self._orders}", msgspec.msgpack.encode(order))  # type: ignore[arg-type]
         if self._orders >= ORDERS_KEPT:
             self._store.delete_key(f"order {self._orders - ORDERS_KEPT}")
         self._orders += 1
 
     def next_order(self) -> Order:
-        """In a guest."""
+        """Wait for rank 0's next order, and return it."""
         self._orders += 1
         return msgspec.msgpack.decode(self._store.get(f"order {self._orders - 1}"), type=Order)
 
-    def say_goodbye(self) -> None:
-        """In a guest, which needs the store no longer."""
+    def acknowledge_stop(self) -> None:
+        """Tell rank 0 that this guest's rank has finished using the store."""
         self._store.set(f"gone {self._assignment.rank}", "")
 
-    def await_goodbyes(self) -> None:
-        """On rank 0, with which the store ends."""
+    def await_acknowledgments(self) -> None:
+        """Wait on rank 0, which hosts the store, until all guests have finished using it."""
         ranks = range(self._assignment.world_size, len(self._assignment.plan.placement))
         self._store.wait([f"gone {rank}" for rank in ranks])
 
     def connect(self, flows: Mapping[str, Sequence[Held]]) -> tuple[Link, Routes]:
-        """Meet the other ranks of this pipeline stage, with what this one holds of each flow.
+        """Connect to the other ranks of this pipeline stage, and plan the transfers of each flow.
 
-        Raises GuestUnfit unless each element that this rank takes comes exactly once.
+        `flows` has this rank's blocks of each flow. Raises GuestUnfit unless every element that
+        this rank receives arrives exactly once.
         """
         plan, own = self._assignment.plan, self._assignment.place
         places = [place for place, _ in plan.placement if place.stage == own.stage]
         rank, is_guest = places.index(own), self._assignment.guest is not None
         store = dist.PrefixStore(f"stage {own.stage}", self._store)
-        table = {flow: [each.block for each in held] for flow, held in flows.items()}
+        table = {flow: [local.block for local in held] for flow, held in flows.items()}
         store.set(f"table {rank}", msgspec.msgpack.encode(table))  # type: ignore[arg-type]
 
         worlds: dict[Guest | None, dict[int, Table]] = {}
@@ -107,15 +110,17 @@ class GuestRendezvous:
         for flow, held in flows.items():
             gives = (flow in TO_GUESTS) != is_guest
             for tables in () if gives else worlds.values():
-                givers = [each[flow] for each in tables.values()]
+                givers = [peer_table[flow] for peer_table in tables.values()]
                 is_padded = flow in (WEIGHTS, FROZEN)
                 if why := misfit(table[flow], givers, is_padded=is_padded):
-                    raise GuestUnfit(f"the padded model does not fit the whole one: {why}")
+                    raise GuestUnfit(f"the padded model does not match the full model: {why}")
             peers = {
-                peer: each[flow] for tables in worlds.values() for peer, each in tables.items()
+                peer: peer_table[flow]
+                for tables in worlds.values()
+                for peer, peer_table in tables.items()
             }
             found[flow] = routes(flow, held, peers, gives)
-        linked = {route.peer for each in found.values() for route in each}
+        linked = {route.peer for flow_routes in found.values() for route in flow_routes}
         return Link(store, rank, len(places), linked), Routes(
             in_planned_order(found[FROZEN]),
             in_planned_order(found[WEIGHTS], found[BUFFERS]),

@@ -1,4 +1,4 @@
-"""Copies from the GPU to the host that the training thread launches and never waits for."""
+"""GPU-to-host copies that the training thread launches without waiting for them."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ POLL_SECONDS = 0.002
 
 
 class HostCopies:
-    """Copies of small `tensors` as they are now, which are made on `stream`.
+    """Asynchronous host copies of the current values of small `tensors`, made on `stream`.
 
-    Kernels that are launched later wait for them on the GPU, so they may change the tensors.
+    Kernels that are launched later wait for the copies on the GPU, so they may change the tensors.
     """
 
     def __init__(self, tensors: Mapping[str, Tensor], stream: torch.cuda.Stream) -> None:
@@ -34,18 +34,18 @@ class HostCopies:
         computing.wait_event(self._done)
 
     def result(self) -> dict[str, Tensor]:
-        """The copies, once they have arrived. This is for other threads."""
+        """Wait for the copies and return them. Call this from a background thread."""
         if self._copies:
             wait_for(self._done)
         return self._copies
 
 
 def current_stream() -> torch.cuda.Stream:
-    """torch's own takes several times as long when it has to find the device by itself."""
+    """Return the current CUDA stream. torch is several times slower if it must find the device."""
     return torch.cuda.current_stream(torch.cuda.current_device())
 
 
 def wait_for(event: torch.cuda.Event) -> None:
-    """Wait until the GPU has reached `event`. Its own `synchronize` would keep a core busy."""
+    """Poll until the GPU has reached `event`. `Event.synchronize` would keep a CPU core busy."""
     while not event.query():
         time.sleep(POLL_SECONDS)

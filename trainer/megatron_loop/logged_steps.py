@@ -1,8 +1,8 @@
 """A record of what was logged to TensorBoard and W&B up to each iteration.
 
-With it, the next process that logs can remove what belongs to iterations that are redone, and send
-again what W&B never got. Each such process writes one file of JSON lines: first what it logs to and
-the iteration at which it begins, and then a `Mark` for each iteration.
+The record lets the next logging process remove the values of iterations that are redone, and resend
+the values that W&B never received. Each logging process writes one JSONL file. Its header has the
+paths of the log files and the first iteration, and is followed by a `Mark` for each iteration.
 """
 
 from __future__ import annotations
@@ -23,7 +23,10 @@ HEADER_LINES = 3
 
 
 class Mark(NamedTuple):
-    """After `iteration` the event file has `event_bytes`; `rows` were logged since the last one."""
+    """The state of the logs at the end of an iteration.
+
+    `event_bytes` is the size of the event file. `rows` were logged to W&B since the previous mark.
+    """
 
     iteration: int
     event_bytes: int
@@ -31,7 +34,8 @@ class Mark(NamedTuple):
 
 
 class LoggedSteps:
-    """The record in `folder`, which all nodes should see. Methods raise OSError."""
+    """The record of logged steps in `folder`, which all nodes should share. Methods raise
+    OSError."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -41,7 +45,7 @@ class LoggedSteps:
         self._path = folder / f"{number:06}.jsonl"
 
     def wandb_id(self) -> str:
-        """The job's run id for W&B. The first process that asks chooses it."""
+        """Return the job's W&B run ID. The first process that asks chooses the ID."""
         path = self._folder / "wandb-run-id"
         with suppress(FileNotFoundError):
             if known := path.read_text().strip():
@@ -50,19 +54,23 @@ class LoggedSteps:
         return chosen
 
     def note(self, **header: str | int) -> None:
-        """Record this process's `event_file`, its `offline_file` of W&B, or where it `begins`."""
+        """Write a header line: the `event_file`, W&B's `offline_file`, or where logging
+        `begins`."""
         self._append([header])
 
     def add(self, marks: Sequence[Mark]) -> None:
-        """Record the ends of iterations, so that the loss of this node does not lose them."""
+        """Append the marks of finished iterations, and sync them so that they survive a node
+        loss."""
         self._append(marks)
 
     def roll_back(self, iteration: int) -> list[Path]:
-        """Remove all that earlier processes logged after `iteration`, here and in their event
-        files. Returns their offline files of W&B, which cannot be edited.
+        """Remove everything that earlier processes logged after `iteration`.
 
-        TensorBoard's own purge goes by the step of an event. It would also remove Megatron's curves
-        "vs samples", whose steps are counts of samples.
+        This truncates both the record and the event files. Returns the offline W&B files of those
+        processes, which cannot be edited.
+
+        TensorBoard's own purge uses the step of an event. It would also remove Megatron's "vs
+        samples" plots, whose steps are sample counts.
         """
         headers = {path: _header(path) for path in self._earlier}
         for path, header in headers.items():
@@ -76,17 +84,18 @@ class LoggedSteps:
             for end, mark in _marks_backwards(path):
                 if mark.iteration > iteration:
                     continue
-                # If the record ends too early, a step that is there twice beats one that is lost.
+                # If the record ends too early, logging a step twice is better than losing it.
                 if mark.iteration == iteration or end < path.stat().st_size:
                     if events:
                         _shorten(Path(events), mark.event_bytes)
                     _shorten(path, end)
                 break
             break
-        return [Path(each["offline_file"]) for each in headers.values() if "offline_file" in each]
+        paths = (header["offline_file"] for header in headers.values() if "offline_file" in header)
+        return list(map(Path, paths))
 
     def rows_from(self, step: int) -> Rows:
-        """What earlier processes logged to W&B at `step` and later, oldest first."""
+        """Return the rows that earlier processes logged to W&B from `step` on, oldest first."""
         marks = (mark for path in self._earlier for _, mark in _marks_backwards(path))
         recent = list(takewhile(lambda mark: mark.iteration >= step, marks))
         return [(at, row) for mark in reversed(recent) for at, row in mark.rows if at >= step]
@@ -108,7 +117,7 @@ def _header(path: Path) -> dict[str, Any]:
 
 
 def _marks_backwards(path: Path) -> Iterator[tuple[int, Mark]]:
-    """The marks of a file, newest first, each with the offset at which its line ends."""
+    """Yield the marks of a file, newest first, each with the offset at which its line ends."""
     if not path.stat().st_size:
         return
     with path.open("rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as content:
@@ -118,7 +127,7 @@ def _marks_backwards(path: Path) -> Iterator[tuple[int, Mark]]:
             try:
                 found = json.loads(content[start:end])
             except ValueError:
-                found = None  # A full disk has torn it.
+                found = None  # A full disk cut this line short.
             if isinstance(found, list):
                 yield end, Mark(*found)
             end = start

@@ -1,12 +1,12 @@
-"""Makes TensorBoard and W&B continue as one run through restarts, with each step once.
+"""Keeps TensorBoard and W&B logging in one run across restarts, with each step logged once.
 
-The last rank logs as it does in stock Megatron, and adds everstep's curves of speed and memory. A
-background thread makes each iteration's events durable and records them (`logged_steps`), before
-the iteration's snapshot counts. The next process that is the last rank, on whichever node, cuts the
-event files back to the iteration that it loaded, resumes the W&B run, and sends it the steps that
-it lacks.
+The last rank logs as in stock Megatron, and adds everstep's speed and memory metrics. Before an
+iteration's snapshot is committed, a background thread syncs the iteration's events to disk and
+records them in `logged_steps`. After a restart, the new last rank, on whichever node, truncates the
+event files to the iteration that it loaded. It also resumes the W&B run and sends the missing
+steps.
 
-W&B cannot take a step back. For a step that is redone it keeps the first values that it got.
+W&B cannot discard a step, so it keeps the first values of a step that is redone.
 """
 
 from __future__ import annotations
@@ -29,14 +29,17 @@ from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 from everstep.trainer.megatron_loop.logged_steps import LoggedSteps, Mark, Rows
 
 PATIENCE_SECONDS = 2.0
-"""A snapshot waits so long for a disk, and not at all while that is still busy with an earlier
-step."""
+"""The time that a snapshot waits for the logs to reach the disk. It does not wait at all while the
+write of an earlier step is overdue."""
 RECORD_FRAME_BYTES = 16
-"""What an event file has around each event: its length, and two checksums."""
+"""The size of the framing around each event in an event file: a length and two checksums."""
 
 
 class Loggers:
-    """The loggers of this process, whose record is in `folder`. Idle until it follows one."""
+    """This process's TensorBoard and W&B loggers, with their record in `folder`.
+
+    The methods do nothing until `follow_tensorboard` or `follow_wandb` has found a logger.
+    """
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -59,7 +62,7 @@ class Loggers:
         self._has_warned = False
 
     def follow_tensorboard(self, writer: Any) -> None:
-        """Follow a SummaryWriter that was just made."""
+        """Track the events of a SummaryWriter that was just created."""
 
         def add_event(call: Call) -> None:
             call()
@@ -69,14 +72,14 @@ class Loggers:
             self._writer = writer
             writer.flush()
             own = f"events.out.tfevents.*.{socket.gethostname()}.{os.getpid()}.*"
-            # There is none if the directory is a URL.
+            # There is no local event file if the directory is a URL.
             if record and (path := max(Path(writer.log_dir).absolute().glob(own), default=None)):
                 self._event_file, self._event_bytes = path, path.stat().st_size
                 around(writer.file_writer, "add_event", add_event)
                 record.note(event_file=str(path))
 
     def follow_wandb(self, wandb: Any) -> None:
-        """Make the first run that this process starts in the module `wandb` the job's."""
+        """Wrap `wandb.init`, so that this process's first W&B run continues the job's run."""
 
         def init(call: Call) -> Any:
             if self._run is not None:
@@ -91,7 +94,7 @@ class Loggers:
             if run.settings.mode in ("disabled", "shared"):
                 return run
             self._wandb, self._run, self._first_missing = wandb, run, run.step
-            # Only now is it the run's method.
+            # `wandb.init` has just replaced `wandb.log` with the run's method.
             around(wandb, "log", self._log)
             with self._recording() as record:
                 if record and run.offline:
@@ -101,12 +104,12 @@ class Loggers:
         around(wandb, "init", init)
 
     def begin(self, iteration: int) -> None:
-        """Training begins after `iteration`: make the loggers have all up to it, and no more."""
+        """Make the logs end exactly at `iteration`, after which training begins."""
         if self._writer is None and self._run is None:
             return
         self._iteration = iteration
         if (last := self._first_missing - 1) > iteration:
-            print(f"everstep: W&B has the iterations up to {last} already, and keeps their values")
+            print(f"everstep: W&B already has the iterations up to {last}, and keeps their values.")
         with self._recording() as record:
             if record is None:
                 return
@@ -118,12 +121,12 @@ class Loggers:
             for step, row in record.rows_from(self._first_missing):
                 self._run.log(row, step=step)
             for path in offline_files if self._run.offline else ():
-                # `wandb sync --sync-all` passes over a run with this mark.
+                # `wandb sync --sync-all` skips a run that has this file.
                 with suppress(FileNotFoundError):
                     Path(f"{path}.synced").touch()
 
     def add_speed(self, done: StepDone, interval: int, peak_of_others: int) -> None:
-        """A step is done. Every `interval` iterations, log the speed since the last time."""
+        """Record a finished step, and log the speed and memory metrics every `interval` steps."""
         if self._iteration is None:
             return
         began, self._last_step_at = self._last_step_at or done.started_at, done.at
@@ -139,7 +142,7 @@ class Loggers:
             self._wandb.log(points, iteration)
 
     def mark(self, iteration: int) -> None:
-        """All of `iteration` is logged. Returns at once."""
+        """Record in the background that all values of `iteration` are logged."""
         if self._iteration is None:
             return
         self._iteration = iteration
@@ -148,14 +151,19 @@ class Loggers:
         self._written = self._thread.submit(self._write)
 
     def once_written(self, call: Call) -> Any:
-        """Make a call once what was marked is on the disk, unless that is slow. For any thread."""
+        """Make `call` after the marked iterations are on disk, or after `PATIENCE_SECONDS`.
+
+        Any thread may call this method.
+        """
         written, overdue = self._written, self._overdue
         if written is not None and (overdue is None or overdue.done()):
             self._overdue = None if wait([written], PATIENCE_SECONDS).done else written
         return call()
 
     def close(self) -> None:
-        """The script has ended. What it logged after its last step belongs to that step."""
+        """Flush the logs when the script ends. Values logged after the last step count for that
+        step.
+        """
         if self._iteration is not None:
             self._marks.append(Mark(self._iteration, self._event_bytes, self._rows))
             self._thread.shutdown()
@@ -167,12 +175,14 @@ class Loggers:
         step, data = call.arguments.get("step"), call.arguments["data"]
         if step is not None:
             # W&B would fetch each tensor from the GPU too, so it gets the numbers.
-            data = call.arguments["data"] = {name: _plain(each) for name, each in data.items()}
+            data = call.arguments["data"] = {name: _plain(value) for name, value in data.items()}
             if not self._rows or self._rows[-1][0] != step:
                 self._rows.append((int(step), {}))
-            numbers = {name: each for name, each in data.items() if isinstance(each, int | float)}
+            numbers = {
+                name: value for name, value in data.items() if isinstance(value, int | float)
+            }
             self._rows[-1][1].update(numbers)
-        # It has the earlier steps, and would warn of each value.
+        # W&B already has the earlier steps, and would print a warning for each value.
         if step is None or step >= self._first_missing:
             call()
 
@@ -193,7 +203,7 @@ class Loggers:
 
     @contextmanager
     def _recording(self) -> Iterator[LoggedSteps | None]:
-        """The record, or None if it cannot be opened. No error of a file stops training."""
+        """Yield the record, or None if it cannot be opened. File errors only cause a warning."""
         try:
             self._record = self._record or LoggedSteps(self._folder)
         except OSError as error:
@@ -207,13 +217,13 @@ class Loggers:
         if not self._has_warned:
             self._has_warned = True
             print(
-                f"everstep: WARNING: {error}; after a restart, TensorBoard and W&B may lack steps "
-                "or have them twice",
+                f"everstep: WARNING: Cannot record the logged steps: {error}. After a restart, "
+                "TensorBoard and W&B may lack steps or have them twice.",
                 file=sys.stderr,
             )
 
 
 def _plain(value: Any) -> Any:
-    """The number in a tensor or array of one element; any other value as it is."""
+    """Return the number in a one-element tensor or array, and any other value unchanged."""
     is_scalar = hasattr(value, "item") and all(size == 1 for size in getattr(value, "shape", (0,)))
     return value.item() if is_scalar else value

@@ -1,9 +1,9 @@
-"""Measures how fast this rank's GPU is, for `health.stragglers`.
+"""Measures the speed of this rank's GPU, for straggler detection in `health.stragglers`.
 
-A whole forward pass would not do: it waits for other GPUs in its collectives, so a slow GPU makes
-its neighbours look just as slow. So CUDA events are put around a few calls that have no collective
-(`adapter.attention`), spread over the step. The shortest counts, since a GPU that has caught up
-with the host also waits for its next kernel. The events are read by a background thread.
+Timing a whole forward pass would not work. Its collectives wait for other GPUs, so a slow GPU would
+make its neighbors look equally slow. Instead, CUDA events time a few calls without collectives
+(`adapter.attention`), spread over the step. The shortest time counts, because a GPU that has caught
+up with the host also spends time waiting for its next kernel. A background thread reads the events.
 """
 
 from __future__ import annotations
@@ -22,18 +22,19 @@ _Sample = tuple[torch.cuda.Event, torch.cuda.Event]
 
 
 class OwnTime:
-    """The timed calls of the step under way."""
+    """The timing samples of the current step."""
 
     def __init__(self) -> None:
         self._samples: list[_Sample] | None = None
         self._calls, self._stride = 0, 1
 
     def step_begins(self) -> None:
-        """The step is expected to make as many calls as the one before."""
+        """Start sampling a step, on the assumption that it makes as many calls as the previous
+        one."""
         self._samples, self._stride, self._calls = [], max(1, self._calls // SAMPLES), 0
 
     def timed(self, work: Callable[[], Any]) -> Any:
-        """Do `work`, and time it if it is its turn."""
+        """Run `work`, and time it if this call is one of the step's samples."""
         if (samples := self._samples) is None:
             return work()
         self._calls += 1
@@ -48,7 +49,10 @@ class OwnTime:
         return result
 
     def step_ends(self) -> Callable[[], float]:
-        """A function for another thread, which returns the seconds of a call; 0 without any."""
+        """Stop sampling, and return a function for a background thread to call.
+
+        The function returns the seconds of the shortest sample, or 0 if there are no samples.
+        """
         samples, self._samples = self._samples or [], None
         return partial(_shortest, samples)
 

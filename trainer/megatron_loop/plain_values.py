@@ -1,7 +1,7 @@
-"""Copies the state of a data loader into values that `torch.load` reads with `weights_only`.
+"""Converts a data loader's state to values that `torch.load` accepts with `weights_only`.
 
-Such a state may have numpy arrays, named tuples and dataclasses, as Energon's has. They are taken
-apart, and put together again without importing a module or calling a constructor of theirs.
+The state may contain numpy arrays, named tuples and dataclasses, as Energon's does. They are
+converted to lists, and rebuilt without importing a module or calling their constructors.
 """
 
 from __future__ import annotations
@@ -18,22 +18,24 @@ import torch
 
 _SCALARS: Final = {bool, int, float, str, type(None)}
 _COLLECTIONS: Final[dict[str, type]] = {
-    each.__name__: each for each in (list, tuple, set, frozenset)
+    kind.__name__: kind for kind in (list, tuple, set, frozenset)
 }
 
 
-def taken_apart(value: Any) -> Any:
-    """A deep copy in which every list begins with the kind of value that it stands for.
-    Raises TypeError for what could not be put together again."""
+def to_plain(value: Any) -> Any:
+    """Return a deep copy of `value` in which each container is a list that begins with its kind.
+
+    Raises TypeError for a value that `from_plain` could not rebuild.
+    """
     kind = type(value)
     if kind in _SCALARS or (kind is tuple and _SCALARS.issuperset(map(type, value))):
         return value
     if kind is torch.Tensor:
         return value.detach().clone()
     if kind in _COLLECTIONS.values():
-        return [kind.__name__, *map(taken_apart, value)]
+        return [kind.__name__, *map(to_plain, value)]
     if kind is deque:
-        return ["deque", value.maxlen, *map(taken_apart, value)]
+        return ["deque", value.maxlen, *map(to_plain, value)]
     if kind is bytes:
         return ["bytes", value.hex()]
     if isinstance(value, np.ndarray | np.generic) and value.dtype.kind not in "OV":
@@ -41,12 +43,12 @@ def taken_apart(value: Any) -> Any:
         return ["numpy", value.dtype.str, shape, value.tobytes().hex()]
     name, parts = f"{kind.__module__}:{kind.__qualname__}", _parts_of(value)
     if parts is None or _class(name) is not kind:
-        raise TypeError(f"a snapshot cannot hold a {kind.__qualname__}")
-    return ["object", name, *map(taken_apart, parts)]
+        raise TypeError(f"A snapshot cannot hold a {kind.__qualname__}.")
+    return ["object", name, *map(to_plain, parts)]
 
 
-def put_together(value: Any) -> Any:
-    """The value that was `taken_apart`."""
+def from_plain(value: Any) -> Any:
+    """Rebuild the value that `to_plain` converted."""
     if type(value) is not list:
         return value.clone() if isinstance(value, torch.Tensor) else value
     kind, *parts = value
@@ -56,7 +58,7 @@ def put_together(value: Any) -> Any:
         dtype, shape, data = parts
         array = np.frombuffer(bytes.fromhex(data), dtype).copy()
         return array[0] if shape is None else array.reshape(shape)
-    parts = [put_together(each) for each in parts]
+    parts = [from_plain(part) for part in parts]
     if kind == "deque":
         return deque(parts[1:], parts[0])
     return _object(parts[0], parts[1:]) if kind == "object" else _COLLECTIONS[kind](parts)
@@ -89,11 +91,11 @@ def _object(name: str, parts: list[Any]) -> Any:
         base: Any = OrderedDict if issubclass(kind, OrderedDict) else dict
         base.update(mapping := base.__new__(kind), parts)
         return mapping
-    raise TypeError(f"the snapshot has a {name}, and the script has no such class of data")
+    raise TypeError(f"The snapshot contains a {name}, but the script has no such data class.")
 
 
 def _class(name: str) -> Any:
-    """The class of this name in a module that is imported already, or None."""
+    """Return the class with this name if its module is already imported, or else None."""
     module, _, path = name.partition(":")
     start: Any = sys.modules.get(module)
     return reduce(lambda owner, part: getattr(owner, part, None), path.split("."), start)

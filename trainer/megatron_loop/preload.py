@@ -1,7 +1,8 @@
-"""What the fork server imports for the workers of Megatron's loop.
+"""The imports that the fork server makes for the workers of Megatron's loop.
 
-An import must not start threads or CUDA here. Where Megatron's does, as in version 0.21 or with
-Transformer Engine, each worker's standby process makes it instead, and finds torch's part done.
+An import in the fork server must not start threads or initialize CUDA. Megatron's import does so in
+version 0.21, and with Transformer Engine. In that case the fork server imports only torch, and each
+worker's standby process imports Megatron.
 """
 
 import everstep.trainer.megatron_loop.supervisor

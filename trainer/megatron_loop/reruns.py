@@ -1,8 +1,9 @@
-"""Repeats a step from its snapshot where Megatron's rerun state machine would end the job.
+"""Reruns a step from its snapshot when Megatron's rerun state machine would end the job.
 
-The ranks report an anomaly, and wait to be ended. The controller starts new ones from the snapshot
-before the step, with other GPUs in the place of the suspects if there are any, and tells them of
-the step as the plan's `pending_rerun`. What Megatron's checks find then settles it (`verdict`).
+The ranks report an anomaly, and wait to be killed. The controller starts new ranks from the
+snapshot before the step, and replaces the suspect GPUs if other GPUs are available. The plan's
+`pending_rerun` tells the new ranks about the step. `verdict` then derives the diagnosis from
+Megatron's checks.
 """
 
 from __future__ import annotations
@@ -29,7 +30,11 @@ MOST_RANKS_NAMED: Final = 8
 
 
 class Verdict(NamedTuple):
-    """What a finding means. `reason` continues a sentence that names the ranks, if any."""
+    """The diagnosis and remedy for a finding of Megatron's checks.
+
+    `reason` is a clause. It follows a clause that names the ranks that rejected a result, if any
+    did.
+    """
 
     diagnosis: Diagnosis
     remedy: Remedy
@@ -43,10 +48,11 @@ def verdict(
     pending_rerun: PendingRerun | None,
     knows_history: bool,
 ) -> Verdict | None:
-    """What follows from the `finding` of a step, whose result the `rejecting` ranks refused.
+    """Return the verdict on a step's `finding`, or None if nothing is wrong.
 
-    `pending_rerun` is that of the plan, if it is about this step. `knows_history`: the checks for
-    large values remember the steps before. None: all is well.
+    `rejecting` are the workers that rejected the step's result. `pending_rerun` is the plan's
+    pending rerun, if it concerns this step. `knows_history` says whether Megatron's checks for
+    large values still have the values of earlier steps.
     """
     undecided, halt = Diagnosis.UNDECIDED, Remedy.HALT
     if finding is Finding.TOLERATED:
@@ -55,31 +61,31 @@ def verdict(
         if pending_rerun is None or not pending_rerun.suspects:
             return None
         if not knows_history and pending_rerun.kind not in _NOT_FINITE:
-            reason = "it cannot be checked again, as no snapshot had the values of earlier steps"
+            reason = "the result cannot be checked again, because no snapshot had earlier values"
             return Verdict(undecided, Remedy.CONTINUE, (), reason)
         if pending_rerun.has_moved:
-            reason = "the result was wrong twice on the same GPUs, and right on others"
+            reason = "the result was wrong twice on the same GPUs, and correct on other GPUs"
             return Verdict(Diagnosis.PERSISTENT, Remedy.FENCE, pending_rerun.suspects, reason)
-        reason = "the result was wrong twice, and right in new processes on the same GPUs"
+        reason = "the result was wrong twice, and correct in new processes on the same GPUs"
         return Verdict(Diagnosis.TRANSIENT, Remedy.CONTINUE, pending_rerun.suspects, reason)
     if pending_rerun is not None and pending_rerun.has_moved:
-        reason = "so it was on other GPUs; look at the data and the learning rate"
+        reason = "it was also rejected on other GPUs, so check the data and the learning rate"
         return Verdict(Diagnosis.CORRECT, halt, (), reason)
     if finding is Finding.TRANSIENT:
         if pending_rerun is not None:
-            reason = "so it was before the restart, with other values; look at the data"
+            reason = "it was also rejected before the restart, with other values, so check the data"
             return Verdict(Diagnosis.CORRECT, halt, (), reason)
-        reason = "the rerun in place gave another result, so the step is taken again"
+        reason = "the in-place rerun gave a different result, so the step is redone"
         return Verdict(Diagnosis.TRANSIENT, Remedy.REDO, rejecting, reason)
     if pending_rerun is not None and pending_rerun.suspects:
-        reason = "it repeats, and there are no other GPUs to try; add a spare, and start again"
+        reason = "the result repeats and no other GPU is available, so add a spare and restart"
         return Verdict(undecided, halt, rejecting, reason)
-    reason = "the rerun in place gave the same result, so other GPUs are to take the step"
+    reason = "the in-place rerun gave the same result, so the step is rerun on other GPUs"
     return Verdict(undecided, Remedy.REDO, rejecting, reason)
 
 
 class Reruns:
-    """The `adapter.rerun.Judge` of a rank. Make it before the script runs."""
+    """The `adapter.rerun.Judge` of a rank. Create it before the script runs."""
 
     def __init__(self, assignment: Assignment, link: AgentLink, watch: Watch, steps: Steps) -> None:
         self._assignment, self._link, self._watch, self._steps = assignment, link, watch, steps
@@ -89,7 +95,8 @@ class Reruns:
         RerunMachine(self, is_recovery, plan.pending_rerun.step if plan.pending_rerun else None)
 
     def step_checked(self, checked: Checked) -> None:
-        """Report what was wrong. If Megatron would exit, this does not return."""
+        """Report the anomaly of a step, if any. If Megatron would exit, this method never
+        returns."""
         assignment, (step, finding, _) = self._assignment, checked
         plan = assignment.plan
         pending_rerun = (
@@ -99,14 +106,14 @@ class Reruns:
             return
         ends = finding in (Finding.TRANSIENT, Finding.REPEATED)
         if ends:
-            self._steps.commit_what_was_taken()
+            self._steps.commit_pending()
         ranks: dict[int, Member] = {}
         if pending_rerun is not None and finding is Finding.PASSED:
             kind = pending_rerun.kind
         else:
             kind, ranks = self._agree(checked)
         found = verdict(finding, tuple(ranks.values()), pending_rerun, self._has_snapshot)
-        if found is not None and assignment.speaks_for_all:
+        if found is not None and assignment.reports_for_all:
             named = [f"rank {rank} ({member.device})" for rank, member in ranks.items()]
             more = [f"{len(named) - MOST_RANKS_NAMED} more"] * (len(named) > MOST_RANKS_NAMED)
             where = ", ".join([*named[:MOST_RANKS_NAMED], *more])
@@ -118,10 +125,10 @@ class Reruns:
             self._await_end()
 
     def weights_differ(self, step: int, sound_before: int) -> NoReturn:
-        """Have the job roll back. The ranks that saw no difference wait in Megatron's barrier."""
+        """Request a rollback. The ranks that saw no difference wait in Megatron's barrier."""
         assignment = self._assignment
         if not self._has_snapshot:
-            # Megatron checked the state that it began with too.
+            # Megatron also checked the state that it started from.
             sound_before = max(sound_before, assignment.plan.resume_step)
         reason = (
             f"Megatron found different weight hashes in the replicas of rank {assignment.rank} "
@@ -132,14 +139,16 @@ class Reruns:
         self._await_end()
 
     def _agree(self, checked: Checked) -> tuple[AnomalyKind, dict[int, Member]]:
-        """The gravest kind that any rank rejected, and the ranks that rejected a result."""
+        """Vote, and return the most severe kind of anomaly and the ranks that rejected a result."""
         assignment, plan = self._assignment, self._assignment.plan
         # Guests do not run Megatron's checks, and cast no votes.
-        members = dict(sorted((plan.megatron_rank(at), each) for at, each in plan.whole_placement))
+        members = dict(
+            sorted((plan.megatron_rank(at), worker) for at, worker in plan.whole_placement)
+        )
         own = [checked.rejected.value, str(assignment.rank)] if checked.rejected else []
         choices = [*(kind.value for kind in _KINDS), *map(str, members)]
         words = self._steps.votes.cast(f"rerun {checked.step}", choices, own).result().words
-        kind = next((each for each in _KINDS if each.value in words), AnomalyKind.SPIKE)
+        kind = next((kind for kind in _KINDS if kind.value in words), AnomalyKind.SPIKE)
         return kind, {rank: member for rank, member in members.items() if str(rank) in words}
 
     def _report(

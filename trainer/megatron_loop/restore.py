@@ -1,4 +1,4 @@
-"""Reads what a rank needs from a snapshot, which any number of ranks may have written."""
+"""Reads a rank's state from a snapshot, which any number of ranks may have written."""
 
 from __future__ import annotations
 
@@ -15,25 +15,26 @@ from everstep.ntp.layout.ranges import Range, subtract
 from everstep.trainer.megatron_loop.snapshot_layout import Entry, Form, Index, Region
 
 BATCH_BYTES = 256 << 20
-"""So much is read into host memory at a time."""
+"""The number of bytes that are read into host memory at a time."""
 
 
-class SnapshotMisfit(RuntimeError):
-    """The snapshot lacks some of the model that the script has built."""
+class SnapshotMismatch(RuntimeError):
+    """Raised when a snapshot does not match the model that the script has built."""
 
 
 class Reader(Protocol):
-    """The bytes of a snapshot: `elastic.snapshots.client.SnapshotReader`."""
+    """Read access to a snapshot, as `elastic.snapshots.client.SnapshotReader` provides it."""
 
     @property
     def world_size(self) -> int:
-        """The number of ranks that wrote it."""
+        """The number of ranks that wrote the snapshot."""
 
     def index(self, rank: int) -> bytes:
-        """The index of a rank's share."""
+        """Return the encoded index of a rank's snapshot shard."""
 
     def read(self, rank: int, ranges: Sequence[tuple[int, memoryview]]) -> None:
-        """Fill each view with the bytes of a rank's share from its offset on."""
+        """Fill each view with the bytes of a rank's snapshot shard, starting at the view's
+        offset."""
 
 
 class _Piece(NamedTuple):
@@ -42,10 +43,10 @@ class _Piece(NamedTuple):
 
 
 class Restore:
-    """The snapshot of `reader`, as `rank` of `world_size` loads it.
+    """The loader of the snapshot in `reader`, for `rank` in a world of `world_size` ranks.
 
-    Shares are opened only until all is found, the nearest first. With the distributed optimizer and
-    as many ranks as before, that is the rank's own share alone.
+    It opens the snapshot shards of the nearest ranks first, and stops when it has found all state.
+    With the distributed optimizer and an unchanged world size, a rank opens only its own shard.
     """
 
     def __init__(self, reader: Reader, rank: int, world_size: int) -> None:
@@ -59,13 +60,13 @@ class Restore:
         self._entries: defaultdict[str, list[tuple[int, Entry]]] = defaultdict(list)
 
     def index_at(self, position: str) -> Index:
-        """The index of the nearest rank that had this position in its replica."""
-        while not (found := [each for each in self._indexes if each.position == position]):
+        """Return the index of the nearest rank that had this position in its replica."""
+        while not (found := [index for index in self._indexes if index.position == position]):
             self._open_next(f"a rank at {position}")
         return found[0]
 
     def values_at(self, position: str) -> Iterator[dict[str, Any]]:
-        """The values of each rank whose position began with this one, the nearest first."""
+        """Yield the values of each rank whose position begins with `position`, nearest first."""
         for number in range(self._reader.world_size):
             if number == len(self._indexes):
                 self._open_next(f"a rank at {position}")
@@ -74,18 +75,18 @@ class Restore:
 
     @staticmethod
     def values_of(index: Index) -> tuple[dict[str, Any], dict[str, Tensor]]:
-        """The values and the small tensors in an index."""
+        """Return the values and the small tensors that an index contains."""
         values, tensors = torch.load(io.BytesIO(index.values), weights_only=True)
         return values, tensors
 
     def forms(self, parameter: str) -> dict[str, Form]:
-        """The kinds of state that the snapshot has of a parameter."""
+        """Return the kinds of state that the snapshot has for a parameter, each with its form."""
         while not self._entries[parameter]:
             self._open_next(parameter)
         return {entry.kind: entry.form for _, entry in self._entries[parameter]}
 
     def read(self, regions: Sequence[Region]) -> None:
-        """Fill the regions."""
+        """Fill the regions with their values from the snapshot."""
         pieces: defaultdict[int, list[_Piece]] = defaultdict(list)
         for region in regions:
             for rank, piece in self._pieces_of(region):
@@ -93,10 +94,10 @@ class Restore:
         for rank, some in pieces.items():
             for batch in _batches(some):
                 landed = [torch.empty(piece.into.nbytes, dtype=torch.uint8) for piece in batch]
-                views = (memoryview(each.numpy()) for each in landed)  # type: ignore[arg-type]
+                views = (memoryview(buffer.numpy()) for buffer in landed)  # type: ignore[arg-type]
                 self._reader.read(rank, [(p.offset, v) for p, v in zip(batch, views, strict=True)])
-                for piece, each in zip(batch, landed, strict=True):
-                    piece.into.copy_(each.view(piece.into.dtype))
+                for piece, buffer in zip(batch, landed, strict=True):
+                    piece.into.copy_(buffer.view(piece.into.dtype))
 
     def _pieces_of(self, region: Region) -> Iterator[tuple[int, _Piece]]:
         whole = Range(region.start, region.start + region.values.numel())
@@ -111,20 +112,20 @@ class Restore:
             if (entry.kind, entry.form.dtype) != (region.kind, region.form.dtype):
                 continue
             held = Range(entry.start, entry.start + entry.count)
-            for each in missing:
-                start, stop = max(each.start, held.start), min(each.stop, held.stop)
+            for gap in missing:
+                start, stop = max(gap.start, held.start), min(gap.stop, held.stop)
                 if start < stop:
                     offset = entry.offset + (start - held.start) * region.values.itemsize
                     into = region.values[start - whole.start : stop - whole.start]
                     yield rank, _Piece(offset, into)
-            missing = [rest for each in missing for rest in subtract(each, [held])]
+            missing = [rest for gap in missing for rest in subtract(gap, [held])]
 
     def _open_next(self, wanted: str) -> None:
         rank = next(self._unopened, None)
         if rank is None:
-            raise SnapshotMisfit(
-                f"the snapshot lacks {wanted}; the script must build the same model, with the same "
-                "parallelism and optimizer, as the one that was saved"
+            raise SnapshotMismatch(
+                f"The snapshot lacks {wanted}. The script must build the model that was saved, "
+                "with the same parallelism and optimizer."
             )
         index = msgspec.msgpack.decode(self._reader.index(rank), type=Index)
         self._indexes.append(index)

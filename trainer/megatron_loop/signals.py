@@ -1,7 +1,8 @@
-"""Keeps a rank and its data loader's workers alive when a cluster manager asks the job to end.
+"""Keeps a rank and its data loader workers alive when a cluster manager signals the job to end.
 
-Slurm sends SIGTERM to all processes of a job at once, and they are still needed for the last
-checkpoint. Ignoring the signal would also make every program deaf that the script starts.
+Slurm sends SIGTERM to all processes of a job at once, but they are still needed for the last
+checkpoint. The handlers do nothing, because SIG_IGN would be inherited by every program that the
+script starts.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from everstep.elastic.agent.fork_server import MANAGERS_SIGNALS
 
 
 def outlive_managers_signals() -> None:
-    """Have this process and its forks do nothing on these signals."""
+    """Install handlers that do nothing for `MANAGERS_SIGNALS`, in this process and its forks."""
     _do_nothing_on_them()
 
     set_handlers = signal_handling._set_worker_signal_handlers

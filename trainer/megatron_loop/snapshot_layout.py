@@ -1,8 +1,8 @@
-"""How a rank's share of the state lies in a snapshot.
+"""The memory layout of a snapshot shard, which is one rank's part of a snapshot.
 
-Parameters and optimizer state are saved as regions of their flattened tensors. A region has the
-same name whichever rank holds it, so any number of replicas can load a snapshot: each rank reads
-the elements that it owns now from the ranks that owned them before.
+Parameters and optimizer state are saved as *regions*: ranges of their flattened tensors. A region
+has the same name on whichever rank it is stored, so any number of replicas can load a snapshot.
+Each rank reads the elements that it owns from the shards of the ranks that saved them.
 """
 
 from __future__ import annotations
@@ -19,12 +19,14 @@ from everstep.elastic.protocol.messages import StepDone
 ALIGNMENT = 64
 PIECE_BYTES = 16 << 20
 WEIGHT = "weight"
-"""The kind of the tensor that the optimizer updates: the master weight, in mixed precision."""
+"""The kind of state that the optimizer updates. In mixed precision, that is the master weight."""
 
 
 class Form(msgspec.Struct, frozen=True, array_like=True):
-    """What is needed to make a tensor anew. Without `shape` and `strides`, it has those of its
-    parameter."""
+    """The properties that are needed to allocate a tensor again.
+
+    If `shape` and `strides` are not set, the tensor has those of its parameter.
+    """
 
     dtype: str
     is_cuda: bool
@@ -33,13 +35,13 @@ class Form(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def torch_dtype(self) -> torch.dtype:
-        """The type of its elements."""
+        """The tensor's dtype as a torch object."""
         dtype: torch.dtype = getattr(torch, self.dtype.removeprefix("torch."))
         return dtype
 
 
 class Region(NamedTuple):
-    """The `values` from element `start` on of one `kind` of state of a `parameter`."""
+    """A flat range of one `kind` of a `parameter`'s state: the `values` from element `start` on."""
 
     parameter: str
     kind: str
@@ -49,7 +51,8 @@ class Region(NamedTuple):
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True):
-    """A region of `count` elements that begins at byte `offset` of a share."""
+    """The location of a region: `count` elements that begin at byte `offset` of a snapshot
+    shard."""
 
     parameter: str
     kind: str
@@ -60,22 +63,22 @@ class Entry(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Index(msgspec.Struct, frozen=True):
-    """The table of contents of a share, and all that is too small for regions."""
+    """The table of contents of a snapshot shard, and the state that is too small for regions."""
 
     position: str
-    """The rank's place within its replica. Ranks of equal position have the same `values`."""
+    """The rank's position within its replica. Ranks with equal positions have the same `values`."""
     entries: msgspec.Raw
-    """A list of Entry. It is encoded once, as it is the same in every step."""
+    """An encoded list of Entry. It is encoded only once, because it is the same in every step."""
     values: bytes
     """Counters, random states, buffers and the like, as `torch.save` writes them."""
     unreported: tuple[StepDone, ...]
-    """The steps up to this one of which the controller had not been told."""
+    """The steps up to the snapshot's step that had not been reported to the controller."""
     owes_checkpoint: bool
     """Whether an asynchronous save was under way, which a failure would cut short."""
 
 
 def lay_out(regions: Sequence[Region]) -> tuple[list[Entry], int]:
-    """Where each region goes, and the bytes that all of them take."""
+    """Return the location of each region in a snapshot shard, and the shard's size in bytes."""
     entries, offset = [], 0
     for parameter, kind, form, start, values in regions:
         entries.append(Entry(parameter, kind, form, start, values.numel(), offset))
@@ -84,29 +87,30 @@ def lay_out(regions: Sequence[Region]) -> tuple[list[Entry], int]:
 
 
 def view_of(entry: Entry, memory: Tensor) -> Tensor:
-    """The elements of an entry, in the bytes of its share."""
+    """Return a view of an entry's elements in the `memory` of its snapshot shard."""
     dtype = entry.form.torch_dtype
     return memory[entry.offset : entry.offset + entry.count * dtype.itemsize].view(dtype)
 
 
 def in_pieces(tensors: Iterable[Tensor]) -> list[list[Tensor]]:
-    """Flat tensors, cut and grouped so that a group has at most `PIECE_BYTES`."""
+    """Split and group flat tensors, so that each group has at most `PIECE_BYTES`."""
     pieces: list[list[Tensor]] = []
-    room = -1
+    free_bytes = -1
     for tensor in tensors:
         for part in tensor.split(PIECE_BYTES // tensor.itemsize):
-            if part.nbytes > room:
+            if part.nbytes > free_bytes:
                 pieces.append([])
-                room = PIECE_BYTES
+                free_bytes = PIECE_BYTES
             pieces[-1].append(part)
-            room -= part.nbytes
+            free_bytes -= part.nbytes
     return pieces
 
 
 def divide(sizes: Sequence[int], part: int, parts: int) -> Iterator[range]:
-    """Of tensors with these `sizes`, which `parts` ranks have alike, the elements that one saves.
+    """Yield the elements of each tensor that rank `part` saves, if `parts` ranks have equal copies.
 
-    The tensors are cut as if they were one, so a rank has few regions however many ranks there are.
+    `sizes` are the tensors' sizes. The tensors are split as if they were concatenated, so a rank
+    has few regions however many ranks there are.
     """
     total = sum(sizes)
     begin, end = total * part // parts, total * (part + 1) // parts

@@ -1,12 +1,13 @@
-"""Takes a rank's snapshots, beside its next step.
+"""Takes a rank's snapshots, overlapped with the next step.
 
 The training thread only launches the copies of the few tensors that the next forward pass changes.
-One background thread copies the optimizer's state into the agent's shared memory, on a CUDA stream
-of its own. The next update waits for that on the GPU, where it is normally long done. Another
-thread checks the weights and hands the share to the agent, which copies it to the buddy node.
+One background thread copies the optimizer state into the agent's shared memory, on its own CUDA
+stream. The next optimizer step waits for that copy on the GPU, but the copy has normally finished
+long before. Another thread checks the weights and passes the snapshot shard to the agent, which
+copies it to the buddy node.
 
-If the state has something that a snapshot cannot hold, the ranks agree to turn snapshots off. A
-step then counts as committed once all ranks have done it, and a recovery loads a checkpoint.
+If the state contains something that a snapshot cannot hold, the ranks agree to turn snapshots off.
+A step is then committed once all ranks have finished it, and a recovery loads a checkpoint.
 """
 
 from __future__ import annotations
@@ -39,48 +40,50 @@ from everstep.trainer.megatron_loop.snapshot_layout import (
 from everstep.trainer.megatron_loop.state_entries import StateUnsupported
 
 PIECE_SECONDS = 0.001
-"""How often the copier looks whether a piece has arrived."""
+"""The interval at which the copy thread checks whether a piece has reached the host."""
 
 
 class WeightsNotFinite(FloatingPointError):
-    """The update of `step` left a weight that is infinite or NaN."""
+    """Raised when the optimizer update of `step` left a weight that is infinite or NaN."""
 
     def __init__(self, step: int, parameter: str) -> None:
         super().__init__(
-            f"the update of step {step} left {parameter} with values that are not finite"
+            f"The update of step {step} left {parameter} with values that are not finite."
         )
         self.step = step
 
 
-class Described(Protocol):
-    """The large part of the state: `adapter.optimizer_state.OptimizerState`."""
+class LargeState(Protocol):
+    """The weights and optimizer state, as `adapter.optimizer_state.OptimizerState` provides
+    them."""
 
     def addresses(self) -> list[int]:
-        """Changes whenever `regions` does."""
+        """Return the tensors' addresses, which change whenever `regions` changes."""
 
     def regions(self) -> list[Region]:
-        """This rank's share. Like `addresses`, it raises StateUnsupported."""
+        """Return the regions that this rank saves. Like `addresses`, it raises StateUnsupported."""
 
     def weights(self) -> Iterator[tuple[str, Tensor]]:
-        """The weights that this rank updates, each with the name of its parameter."""
+        """Yield the weights that this rank updates, each with the name of its parameter."""
 
 
 class Memory(Protocol):
-    """The agent's memory: `elastic.snapshots.client.SnapshotWriter`."""
+    """The agent's shared memory, as `elastic.snapshots.client.SnapshotWriter` provides it."""
 
     def memory(self, slot: int, size: int) -> mmap.mmap:
-        """The bytes of a slot."""
+        """Return the mapped memory of a snapshot slot."""
 
     def finalize(self, slot: int, step: int, index: bytes) -> None:
-        """Returns when the share is on two nodes."""
+        """Finalize the snapshot shard in `slot`, and wait until it is on two nodes."""
 
     def release(self, committed: int) -> None:
-        """Older snapshots are not needed any more."""
+        """Release the snapshots that are older than step `committed`."""
 
 
 @dataclass(frozen=True, slots=True)
-class Small:
-    """The rest of a snapshot; see `regions.Index`. `tensors` are the live ones."""
+class SmallState:
+    """The small state in a snapshot (see `snapshot_layout.Index`). `tensors` are the live
+    tensors."""
 
     position: str
     tensors: dict[str, Tensor]
@@ -91,7 +94,7 @@ class Small:
 
 @dataclass(frozen=True, slots=True)
 class _Slot:
-    """Pinned memory, with a view for each region, and these in the pieces that are copied."""
+    """A buffer of pinned memory, with a view for each region, and the views grouped for copying."""
 
     whole: Tensor
     views: list[Tensor]
@@ -101,11 +104,11 @@ class _Slot:
 class Snapshots:
     """The snapshots of this rank. Only the training thread calls the methods.
 
-    `problem` is why this rank's state does not fit into a snapshot, once `is_complete` has found
-    that. All ranks then set `are_on` to False.
+    If `is_complete` finds that a snapshot cannot hold this rank's state, it stores the reason in
+    `problem`. All ranks then set `are_on` to False.
     """
 
-    def __init__(self, state: Described, memory: Memory, *, are_on: bool = True) -> None:
+    def __init__(self, state: LargeState, memory: Memory, *, are_on: bool = True) -> None:
         self.are_on, self.problem = are_on, ""
         self._state, self._memory = state, memory
         self._stream, self._small_stream = torch.cuda.Stream(), torch.cuda.Stream()
@@ -116,7 +119,7 @@ class Snapshots:
         self._arrived: Future[Any] | None = None
         self._sent: dict[int, Future[None]] = {}
         self._is_awaited = threading.Event()
-        """Training waits for the copy, so it need not leave room for training any more."""
+        """Set while training waits for the copy, which then need not be throttled."""
         self._was_read_back = False
         # Only the copier changes these.
         self._addresses: list[int] = []
@@ -125,8 +128,8 @@ class Snapshots:
         self._encoded, self._size = b"", 0
         self._slots: dict[int, _Slot] = {}
 
-    def take(self, step: int, slot: int, small: Small) -> None:
-        """Begin a snapshot of the state as it is now."""
+    def take(self, step: int, slot: int, small: SmallState) -> None:
+        """Start a snapshot of the current state in the background."""
         copies = HostCopies(small.tensors, self._small_stream)
         updated = current_stream().record_event()
         self._is_awaited.clear()
@@ -135,9 +138,9 @@ class Snapshots:
         self._sent[step] = self._sender.submit(self._send, step, slot, small, self._arrived)
 
     def check_weights(self, step: int) -> None:
-        """Raise WeightsNotFinite now, and not beside the next step. This waits for the GPU."""
+        """Raise WeightsNotFinite immediately if a weight is not finite. This waits for the GPU."""
         weights = self._state.weights()
-        sums = {name: _sum(each).cuda() for name, each in weights if _is_weight(WEIGHT, each)}
+        sums = {name: _sum(weight).cuda() for name, weight in weights if _is_weight(WEIGHT, weight)}
         totals = torch.stack([*sums.values()]).tolist() if sums else ()
         for name, total in zip(sums, totals, strict=True):
             if not math.isfinite(total):
@@ -152,15 +155,18 @@ class Snapshots:
             self._launched = None
 
     def wait_for_gpu(self) -> None:
-        """Wait until the background threads leave the GPU alone."""
+        """Wait until the background threads have stopped using the GPU."""
         self._is_awaited.set()
         if self._arrived is not None:
             with suppress(StateUnsupported):
                 self._arrived.result()
 
     def is_complete(self, step: int) -> bool:
-        """Whether this rank's share of a snapshot is on two nodes, or none is needed. Raises what
-        has failed in the background."""
+        """Return whether this rank's snapshot shard of `step` is on two nodes, or snapshots are
+        off.
+
+        Raises the error of a background thread that has failed.
+        """
         if not self.are_on:
             return True
         try:
@@ -170,38 +176,38 @@ class Snapshots:
             return False
 
     def wait(self) -> None:
-        """Wait until all are."""
+        """Wait until all snapshots in progress are complete."""
         self._is_awaited.set()
-        for each in self._sent.values():
+        for sent in self._sent.values():
             with suppress(StateUnsupported):
-                each.result()
+                sent.result()
 
     def release(self, committed: int) -> None:
-        """The snapshot of this step is committed."""
-        self._sent = {step: each for step, each in self._sent.items() if step > committed}
+        """Release the older snapshots, once the snapshot of step `committed` is committed."""
+        self._sent = {step: sent for step, sent in self._sent.items() if step > committed}
         if self.are_on:
-            # If the agent or its buddy is gone, the next snapshot finds out.
+            # If the agent or its buddy node is gone, the next snapshot detects that.
             self._sender.submit(self._memory.release, committed)
 
     def _launch(self, number: int, updated: torch.cuda.Event) -> torch.cuda.Event:
         if (addresses := self._state.addresses()) != self._addresses or not self._size:
             # The optimizer makes its state in the first update that is not skipped.
             self._addresses = addresses
-            self._describe()
+            self._update_layout()
         slot = self._slot(number)
         with torch.cuda.stream(self._stream), torch.no_grad():
             self._stream.wait_event(updated)
             for targets, sources in zip(slot.pieces, self._pieces, strict=True):
-                # Training's own small copies wait behind whatever is queued for the same engine.
+                # Training's small copies would wait for everything queued on the same copy engine.
                 while not self._stream.query() and not self._is_awaited.wait(PIECE_SECONDS):
                     pass
                 torch._foreach_copy_(targets, sources, non_blocking=True)
             event: torch.cuda.Event = self._stream.record_event()
         return event
 
-    def _describe(self) -> None:
+    def _update_layout(self) -> None:
         regions, size_before = self._state.regions(), self._size
-        self._pieces = in_pieces(each.values for each in regions)
+        self._pieces = in_pieces(region.values for region in regions)
         self._entries, self._size = lay_out(regions)
         self._encoded = msgspec.msgpack.encode(self._entries)
         if self._size != size_before:
@@ -215,7 +221,7 @@ class Snapshots:
             if error := int(torch.cuda.cudart().cudaHostRegister(whole.data_ptr(), self._size, 0)):
                 raise RuntimeError(
                     f"CUDA cannot pin {self._size:,} bytes of host memory for a snapshot (code "
-                    f"{error}); give the job more memory, or raise `ulimit -l`"
+                    f"{error}). Give the job more memory, or raise `ulimit -l`."
                 )
             self._slots[number] = self._laid_out(whole)
         return self._slots[number]
@@ -236,14 +242,14 @@ class Snapshots:
         placed = list(zip(self._entries, self._slots[number].views, strict=True))
         return placed, self._encoded, copies.result()
 
-    def _send(self, step: int, slot: int, small: Small, arrived: Future[Any]) -> None:
+    def _send(self, step: int, slot: int, small: SmallState, arrived: Future[Any]) -> None:
         placed, entries, tensors = arrived.result()
         for entry, view in placed:
             if _is_weight(entry.kind, view) and not math.isfinite(_sum(view).item()):
                 raise WeightsNotFinite(step, entry.parameter)
         values = _encoded(small.values, tensors, read_back=not self._was_read_back)
         self._was_read_back = True
-        unreported = tuple(each.result() for each in small.unreported)
+        unreported = tuple(report.result() for report in small.unreported)
         index = Index(
             small.position,
             msgspec.Raw(entries),
@@ -255,7 +261,7 @@ class Snapshots:
 
 
 def _encoded(values: dict[str, Any], tensors: dict[str, Tensor], *, read_back: bool) -> bytes:
-    """The small part of the state. What cannot be loaded is better found now than in a recovery."""
+    """Serialize the small state. `read_back` checks that a recovery will be able to load it."""
     file = io.BytesIO()
     torch.save((values, tensors), file)
     if read_back:
@@ -274,5 +280,5 @@ def _is_weight(kind: str, values: Tensor) -> bool:
 
 
 def _sum(values: Tensor) -> Tensor:
-    """It is finite only if all values are, and needs no memory."""
+    """Return the sum, which is finite only if all values are, and needs no temporary memory."""
     return values.sum(dtype=torch.float32)

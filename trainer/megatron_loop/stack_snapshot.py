@@ -1,8 +1,8 @@
-"""Where a rank stands, as its heartbeat thread sees it. `health.hangs` finds the culprit from that.
+"""Takes stack snapshots of a rank, from which `health.hangs` finds the rank that caused a hang.
 
-Megatron's collectives are not visible to everstep, and a rank that waits for another one may block
-in any line that launches a kernel or reads a result. But then its GPU has unfinished work, while
-the GPU of a rank that is stuck in its own code has run dry.
+everstep cannot see Megatron's collectives, and a rank that waits for another rank may block in any
+line that launches a kernel or reads a result. But a waiting rank's GPU has unfinished work, whereas
+the GPU of a rank that is stuck in its own code is idle.
 """
 
 from __future__ import annotations
@@ -30,34 +30,33 @@ _PLUMBING: Final = re.compile(
 )
 _IN_COLLECTIVE: Final = re.compile(
     r"/torch/(distributed/(distributed_c10d|rendezvous)\.py|cuda/\w+\.py:\d+ synchronize$)"
-    # The link to guests is no group of torch.distributed. The host waits there while it connects.
+    # The link to guests is not a torch.distributed group. The host waits there while it connects.
     r"|/ntp/sync/guest_link\.py"
 )
 _IN_EVERSTEP: Final = re.compile(r"/trainer/megatron_loop/\w+\.py|/elastic/(rendezvous|snapshots)/")
-"""Where a rank waits for votes and snapshots."""
+"""The files in which a rank waits for votes and snapshots."""
 _RARE: Final = re.compile(
     r"/(convert_frame|compile_fx|autotuner|cpp_extension)\.py|/triton/compiler/"
     r"|/torch/profiler/|/(dist_checkpointing|async_ckpt)/|/gpu_sniff_test\.py"
     r"| (create_cudagraphs|make_graphed_callables|check_param_hashes_across_dp_replicas)$"
 )
-"""What few steps do, and may take minutes."""
+"""The frames of work that occurs in few steps and may take minutes, such as compilation."""
 
 
 def identity_of(assignment: Assignment) -> StackSnapshot:
-    """Whereabouts that say only which rank this is."""
+    """Return a stack snapshot that only identifies the rank."""
     guest = assignment.guest.replicas[0] if assignment.guest else None
     device = assignment.spec.member.device
     return StackSnapshot(device, rank=assignment.rank, is_waiting=True, guest=guest)
 
 
 class Locator:
-    """Looks at the training thread of this rank. Only the heartbeat thread calls
-    `stack_snapshot`."""
+    """The inspector of this rank's training thread. Only the heartbeat thread takes snapshots."""
 
     def __init__(self, assignment: Assignment) -> None:
         self._assignment, self._identity = assignment, identity_of(assignment)
         self.stream: torch.cuda.Stream | None = None
-        """The stream on which the rank computes; the training thread sets it."""
+        """The stream on which the rank computes. The training thread sets it."""
         self._thread = ThreadPoolExecutor(1, "gpu-idle", torch.cuda.set_device, (assignment.gpu,))
         self._drained: Future[None] | None = None
         self._asking, self._is_capturing = threading.Lock(), False
@@ -67,10 +66,13 @@ class Locator:
     def stack_snapshot(
         self, step: int, *, is_rare: bool, is_reading: bool, has_lasted: bool
     ) -> StackSnapshot:
-        """The GPU and the process groups are asked only once the wait `has_lasted`. A rank that
-        `is_reading` data waits for no other."""
-        frames = [each for each in training_frames() if not _PYTHON.match(each)]
-        shown = [each for each in frames if not _PLUMBING.search(each)] or frames
+        """Return the training thread's stack, and whether the thread waits for another rank.
+
+        The GPU and the process groups are queried only if the wait `has_lasted`. A rank that
+        `is_reading` data does not wait for another rank.
+        """
+        frames = [frame for frame in training_frames() if not _PYTHON.match(frame)]
+        shown = [frame for frame in frames if not _PLUMBING.search(frame)] or frames
         if not has_lasted:
             self._drained = None
         is_waiting = not is_reading and (
@@ -81,7 +83,7 @@ class Locator:
         )
         return replace(
             self._identity,
-            stack=tuple("/".join(each.split("/")[-2:]) for each in shown[:FRAMES]),
+            stack=tuple("/".join(frame.split("/")[-2:]) for frame in shown[:FRAMES]),
             begun=_collectives_begun() if has_lasted else {},
             is_rare=is_rare or self._is_capturing or any(map(_RARE.search, frames)),
             is_waiting=is_waiting,
@@ -98,13 +100,13 @@ class Locator:
         return True
 
     def _drain(self, stream: torch.cuda.Stream) -> None:
-        # `query` would hold Python's lock while the driver is blocked, and stop the heartbeats.
+        # `query` would hold the GIL while the driver is blocked, and so stop the heartbeats.
         with self._asking:
             if not self._is_capturing:
                 stream.synchronize()
 
     def _begin_capture(self, call: Call) -> None:
-        """A call of CUDA from another thread would ruin the capture of a graph."""
+        """Stop GPU queries, because a CUDA call from another thread would break a graph capture."""
         with self._asking:
             self._is_capturing = True
         call()
@@ -117,7 +119,7 @@ class Locator:
 
 
 def _collectives_begun() -> dict[str, int]:
-    """How many collectives this rank has enqueued in each of its process groups."""
+    """Return the number of collectives that this rank has enqueued in each process group."""
     begun = {}
     names: dict[Any, str] = dict(distributed_c10d._world.pg_names)
     for group, name in names.items():

@@ -1,9 +1,10 @@
-"""Heartbeats that a worker sends for its rank, while that is busy and holds Python's lock.
+"""Heartbeats that a worker sends on behalf of its rank, while the rank is busy and holds the GIL.
 
-Some extensions keep the lock while they build a data index, or spin in a kernel launch that waits
-for another rank. Such a rank sends no heartbeats, and is not to blame. So it is reported as
-waiting, and a stall ends it if that lasts. A rank that is silent and uses no CPU is stopped or
-deadlocked; nobody speaks for it, and its agent kills it as hung.
+Some extensions hold the GIL while they build a data index, or spin in a kernel launch that waits
+for another rank. Such a rank sends no heartbeats, but is not at fault. It is therefore reported as
+waiting, and stall detection ends it if the wait lasts too long. A rank that is silent and uses no
+CPU is stopped or deadlocked. No heartbeats are sent for such a rank, and its agent kills it as
+hung.
 """
 
 from __future__ import annotations
@@ -16,12 +17,15 @@ from msgspec import structs
 from everstep.health.heartbeat import Heartbeat
 
 LEAST_CPU_SHARE: Final = 0.1
-"""Threads that wait for the lock use about a hundredth of a core."""
+"""The fraction of a core that a busy rank uses at least. Waiting for the GIL uses about 0.01."""
 PLACE: Final = "a call that holds Python's lock"
 
 
 class StandIn:
-    """For one rank, whose heartbeats are `interval` seconds apart. Pure."""
+    """The substitute heartbeats for one rank, which sends its own every `interval` seconds.
+
+    This class does no I/O.
+    """
 
     def __init__(self, interval: float) -> None:
         self._interval = interval
@@ -29,11 +33,14 @@ class StandIn:
         self._looked_at = self._cpu_seconds = 0.0
 
     def heard(self, heartbeat: Heartbeat, now: float) -> None:
-        """The rank has sent a heartbeat."""
+        """Record a heartbeat that the rank has sent."""
         self._heard = heartbeat, now
 
     def heartbeat(self, now: float, cpu_seconds: float) -> Heartbeat | None:
-        """What to send for the rank, if anything; it has used `cpu_seconds` since its start."""
+        """Return the heartbeat to send on behalf of the rank, or None.
+
+        `cpu_seconds` is the CPU time that the rank has used since it started.
+        """
         is_busy = cpu_seconds - self._cpu_seconds >= LEAST_CPU_SHARE * (now - self._looked_at)
         self._looked_at, self._cpu_seconds = now, cpu_seconds
         if self._heard is None or not is_busy:
@@ -41,7 +48,7 @@ class StandIn:
         last, heard_at = self._heard
         if now - heard_at < 1.5 * self._interval or last.stack_snapshot is None:
             return None
-        # A guest may have taken up a step since.
+        # A guest may have started a step since its last heartbeat.
         where = replace(last.stack_snapshot, stack=(PLACE,), begun={}, awaits_step=False)
         return structs.replace(
             last,

@@ -1,7 +1,8 @@
-"""The standby process of a worker: it imports Megatron, waits for a plan, and becomes a rank.
+"""The standby process of a worker, which imports Megatron, waits for a plan, and becomes a rank.
 
-An update may change files that the process has imported already, as in a checkout of Megatron.
-Python cannot import those anew, so the process then replaces itself with a new interpreter.
+An update may change files that the process has already imported, for example in a Megatron
+checkout. Python cannot import those files again, so the process then replaces itself with a new
+interpreter.
 """
 
 from __future__ import annotations
@@ -26,8 +27,11 @@ from everstep.trainer.script import code_changes, snapshot
 
 @dataclass(frozen=True, slots=True)
 class Standby:
-    """What the process starts with. The job's code is the snapshot `first_code`, with the changes
-    `files`. `assignment` is set if the process has got it before it replaced itself."""
+    """The inputs of a standby process.
+
+    The job's code is the code snapshot `first_code` with the changes in `files`. `assignment` is
+    set if the process received its assignment before it replaced itself.
+    """
 
     job: str
     spec: WorkerSpec
@@ -54,20 +58,22 @@ class Standby:
         assert self.first_code is not None
         before, code = snapshot.current(), code_changes.with_changes(self.first_code, self.files)
         # Asking a lazy module for an attribute may import it.
-        paths = (getattr(each, "__dict__", {}).get("__file__") for each in [*sys.modules.values()])
+        paths = (
+            getattr(module, "__dict__", {}).get("__file__") for module in [*sys.modules.values()]
+        )
         imported = {snapshot.absolute(path) for path in paths if isinstance(path, str)}
         assert before is not None
         if imported & code_changes.changed_paths(before, code):
-            self._start_anew(connection)
+            self._restart_interpreter(connection)
         snapshot.switch_to(code)
 
-    def _start_anew(self, connection: Connection) -> NoReturn:
+    def _restart_interpreter(self, connection: Connection) -> NoReturn:
         # The process keeps its id, its parent and its descriptors, so the worker notices nothing.
         kept = Connection(memfd_create("standby"))
         kept.send(self)
         os.lseek(kept.fileno(), 0, os.SEEK_SET)
-        for each in kept, connection:
-            os.set_inheritable(each.fileno(), True)
+        for inherited in kept, connection:
+            os.set_inheritable(inherited.fileno(), True)
         program = (
             f"import sys; sys.path[:] = {sys.path!r}; from {__name__} import resume; "
             f"resume({kept.fileno()}, {connection.fileno()})"
@@ -77,7 +83,8 @@ class Standby:
 
 
 def resume(kept: int, worker: int) -> NoReturn:
-    """Continue in the new interpreter, with these descriptors."""
+    """Continue in the new interpreter, with the descriptors of the saved state and of the
+    worker."""
     os.set_inheritable(worker, False)
     with Connection(kept) as file:
         standby: Standby = file.recv()

@@ -1,9 +1,9 @@
-"""What everstep does between the steps of Megatron's loop.
+"""The work that everstep does between the steps of Megatron's loop: snapshots, votes and saves.
 
-A snapshot is taken at the very end of a step, after its evaluation and its save. If a failure
-interrupts one of these, the step has no snapshot, and is redone together with them.
-`elastic.snapshots.commits` says how the ranks agree that a snapshot is committed. The same votes
-decide after which step all of them save a checkpoint, exit, or pause for a new plan.
+A snapshot is taken at the very end of a step, after the step's evaluation and save. If a failure
+interrupts either of them, the step has no snapshot, and is redone together with both.
+`elastic.snapshots.commits` describes how the ranks agree that a snapshot is committed. The same
+votes decide after which step all ranks save a checkpoint, exit, or pause for a new plan.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from everstep.trainer.megatron_loop.errors import Paused
 from everstep.trainer.megatron_loop.guest_exchange import GuestCheck
 from everstep.trainer.megatron_loop.loggers import Loggers
 from everstep.trainer.megatron_loop.restore import Restore
-from everstep.trainer.megatron_loop.snapshots import Small, Snapshots
+from everstep.trainer.megatron_loop.snapshots import SmallState, Snapshots
 from everstep.trainer.megatron_loop.step_reports import StepReports
 from everstep.trainer.megatron_loop.votes import Result, Votes
 from everstep.trainer.megatron_loop.watch import Watch
@@ -52,15 +52,15 @@ from everstep.trainer.megatron_loop.watch import Watch
 SAVE, EXIT, PAUSE = "save", "exit", "pause"
 NO_SNAPSHOTS = "no snapshots"
 INTERVAL_STEPS = 20
-"""The interval between snapshots is averaged over so many steps."""
+"""The number of steps over which the interval between snapshots is averaged."""
 
 
 class HostMemoryShort(RuntimeError):
-    """The node has too little memory for the snapshots of its ranks."""
+    """Raised when the node has too little host memory for the snapshots of its ranks."""
 
 
 class Steps:
-    """The `adapter.loop.Listener` of a rank of a whole replica. Make it before the script runs."""
+    """The `adapter.loop.Listener` of a full replica's rank. Create it before the script runs."""
 
     def __init__(
         self,
@@ -87,13 +87,13 @@ class Steps:
         self._done = assignment.plan.resume_step - 1
         """The newest step that is done."""
         self._first_to_commit = self._done + TRIAL_STEPS * bool(assignment.snapshots.trial)
-        """With an update on trial, the snapshot of the old command stays the newest until then."""
+        """The first step with a snapshot. An update on trial keeps the old snapshot until then."""
         self._has_snapshot: list[bool] = []
         self._interval = 1.0
         # The link's thread sets these two.
         self._save_request, self._wants_pause = assignment.save_request, False
         self._saved = assignment.plan.checkpoint.step if assignment.plan.checkpoint else -1
-        """The newest step of which a checkpoint was begun."""
+        """The newest step for which a checkpoint save was started."""
         self._unfinalized: list[int] = []
         self._owes_checkpoint = False
         self._finalizing = ThreadPoolExecutor(1, "checkpoint-reports")
@@ -102,14 +102,14 @@ class Steps:
         elif assignment.plan.checkpoint is not None:
             self._loop.load_checkpoint(assignment.plan.checkpoint.step + 1)
         elif assignment.config.megatron.load.folder == assignment.config.checkpoint.location:
-            self._loop.load_as_at_first(assignment.plan.resume_step)
+            self._loop.load_as_at_job_start(assignment.plan.resume_step)
         around(torch.cuda.CUDAGraph, "capture_begin", self._capture_graph)
         self._why_no_snapshots = assignment.config.megatron.without_snapshots
         if self._why_no_snapshots and assignment.rank == 0:
             self._report_no_snapshots(self._why_no_snapshots)
 
     def receive(self, message: Received) -> None:
-        """Take a message of the agent, in the link's thread."""
+        """Handle a message from the agent. This runs in the link's thread."""
         if isinstance(message, SaveRequested):
             self._save_request = message
         elif isinstance(message, Quiesce):
@@ -140,7 +140,11 @@ class Steps:
         self._link.send(self._assignment.phase_done(RecoveryPhase.RESHARD))
 
     def training_begins(self) -> None:
-        """A restored snapshot may be on one node only, so commit a new one before any step."""
+        """Set up snapshots, and commit one if the state came from a snapshot.
+
+        The restored snapshot may be on one node only, so a new one is committed before the first
+        step.
+        """
         assignment = self._assignment
         memory = SnapshotWriter(
             assignment.snapshots,
@@ -150,7 +154,7 @@ class Steps:
             assignment.rank,
             assignment.world_size,
         )
-        # What a step has logged is on the disk before its snapshot counts.
+        # A step's logs reach the disk before its snapshot is committed.
         around(memory, "finalize", self._loggers.once_written)
         self._snapshots = Snapshots(
             self._state.optimizer, memory, are_on=not self._why_no_snapshots
@@ -175,7 +179,7 @@ class Steps:
     # A step.
 
     def step_begins(self, step: int) -> None:
-        """Before the first one, save what is still owed."""
+        """Start a step. Before the first step, save a checkpoint if one is still pending."""
         if self._owes_checkpoint or self._assignment.snapshots.saves_first:
             self._owes_checkpoint = False
             self._loop.save()
@@ -188,32 +192,32 @@ class Steps:
         self._watch.show(Activity.COMPUTING, step)
 
     def update_begins(self) -> None:
-        """The update changes what is being copied."""
+        """Make the optimizer step wait for the snapshot copy, whose tensors it changes."""
         assert self._snapshots is not None
         self._watch.show(Activity.OPTIMIZER)
         self._snapshots.before_update()
 
     def step_logged(self, step: int, logged: Logged) -> None:
-        """Keep the figures until the step is committed."""
+        """Keep the step's metrics until the step is committed."""
         self._done = step
         done = self._reports.add(step, logged, self.step_began, self._watch.own_seconds())
         self._loggers.add_speed(done, logged.tensorboard_interval, self.votes.peak_memory)
 
     @contextmanager
     def evaluating(self) -> Iterator[None]:
-        """An evaluation has deadlines of its own."""
+        """Report the block as an evaluation, which has its own deadlines."""
         self._evaluation_began = self._assignment.spec.clock.now()
         with self._watch.during(Activity.VALIDATION):
             yield
 
     def evaluated(self, losses: dict[str, Tensor]) -> None:
-        """Keep its loss for the report of the next step."""
+        """Keep the validation loss for the report of the next step."""
         seconds = self._assignment.spec.clock.now() - self._evaluation_began
         self._reports.add_evaluation(losses, seconds)
 
     @contextmanager
     def saving(self, step: int) -> Iterator[None]:
-        """A save has deadlines of its own too."""
+        """Report the block as a checkpoint save, which has its own deadlines."""
         began = self._assignment.spec.clock.now()
         with self._watch.during(Activity.SAVING):
             if self._snapshots is not None:
@@ -252,13 +256,14 @@ class Steps:
     # Snapshots and votes.
 
     def commit_now(self) -> None:
-        """Commit the present state, and wait for that. All ranks call it."""
-        self.commit_what_was_taken()
+        """Take a snapshot of the current state, and wait for its commit. All ranks must call
+        this."""
+        self.commit_pending()
         self._take_snapshot()
-        self.commit_what_was_taken()
+        self.commit_pending()
 
-    def commit_what_was_taken(self) -> None:
-        """Wait until the snapshots that are under way are committed. All ranks call it."""
+    def commit_pending(self) -> None:
+        """Wait until the snapshots in progress are committed. All ranks must call this."""
         assert self._snapshots is not None
         self._count_vote()
         self._snapshots.wait()
@@ -271,7 +276,9 @@ class Steps:
         if slot is not None and self._snapshots.are_on:
             owes = self._owes_checkpoint or bool(self._unfinalized)
             tensors = state.tensors()
-            small = Small(state.position, tensors, state.values(), self._reports.unreported, owes)
+            small = SmallState(
+                state.position, tensors, state.values(), self._reports.unreported, owes
+            )
             self._snapshots.take(self._done, slot, small)
         return slot is not None
 
@@ -300,7 +307,7 @@ class Steps:
             return frozenset()
         assert self._snapshots is not None
         (words, news, _), self._vote = self._vote.result(), None
-        self._reports.hear(news)
+        self._reports.receive(news)
         if NO_SNAPSHOTS in words:
             self._snapshots.are_on = False
         committed = self._commits.count([int(word) for word in words if word.isdigit()])
@@ -329,7 +336,7 @@ class Steps:
         self._has_snapshot, self._interval = [], interval
 
     def _capture_graph(self, call: Call) -> None:
-        """A call of CUDA from another thread would ruin the capture of a graph."""
+        """Wait for the background threads, whose CUDA calls would break a graph capture."""
         if self._snapshots is not None:
             self._snapshots.wait_for_gpu()
             self._snapshots.before_update()
@@ -339,15 +346,15 @@ class Steps:
     # Checkpoints, and the end.
 
     def _finalize(self) -> None:
-        """The checkpoints that were begun are complete, which commits their steps too."""
-        self._share_figures(f"checkpoint {self._unfinalized[-1]} after vote {self._votes_cast}")
+        """Report the started checkpoints as complete, which also commits their steps."""
+        self._exchange_metrics(f"checkpoint {self._unfinalized[-1]} after vote {self._votes_cast}")
         self._report(self._unfinalized[-1], is_saved=True)
         for step in self._unfinalized if self._assignment.rank == 0 else ():
             self._finalizing.submit(self._report_checkpoint, step)
         self._unfinalized = []
 
-    def _share_figures(self, name: str) -> None:
-        self._reports.hear(self.votes.cast(name, news=self._reports.news()).result().news)
+    def _exchange_metrics(self, name: str) -> None:
+        self._reports.receive(self.votes.cast(name, news=self._reports.news()).result().news)
 
     def _report_checkpoint(self, step: int) -> None:
         assignment, size = self._assignment, 0
@@ -362,19 +369,19 @@ class Steps:
             files.remove_up_to(save, step)
 
     def script_ended(self) -> None:
-        """The script has ended well here. Once it has on all ranks, report what is left."""
+        """Wait until the script has ended normally on all ranks, and report the remaining steps."""
         assignment = self._assignment
         self._watch.show(Activity.SAVING)
         self._count_vote()
-        # Without --save nothing holds the last step, so no guest may fail it once it is reported.
+        # Without --save the last step is stored nowhere, so guests must stop before it is reported.
         self._guests.dismiss(pauses=False)
-        self._share_figures("end")
+        self._exchange_metrics("end")
         self._report(self._done, is_saved=self._done in self._unfinalized)
         if self._unfinalized:
             self._finalize()
         # The first report ends all ranks, and rank 0 may still be removing older snapshots.
         self.leave()
-        if assignment.speaks_for_all:
+        if assignment.reports_for_all:
             is_early = self._loop.has_exited
             self._link.send(
                 ScriptEnded(
@@ -383,7 +390,7 @@ class Steps:
             )
 
     def leave(self, *, pauses: bool = False) -> None:
-        """Wait until no rank needs this one any more. All ranks call it."""
+        """Wait until no other rank needs this rank. All ranks must call this."""
         self._finalizing.shutdown()
         self._guests.dismiss(pauses=pauses)
         # The store ends with rank 0, which may be gone as soon as all have voted.

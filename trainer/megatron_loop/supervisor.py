@@ -1,12 +1,13 @@
-"""A worker of Megatron's loop: the process that starts and ends the ranks on one GPU.
+"""A worker of Megatron's loop: the process that starts and kills the ranks on one GPU.
 
-It performs what `elastic.worker.restarts` decides. It has no thread and never starts CUDA, so it
-can fork. It keeps a *standby* process ready, which has imported Megatron and becomes the next rank.
-Another child checks an update of the job's command, if the controller asks for that.
+The worker carries out the decisions of `elastic.worker.restarts`. It has no threads and never
+initializes CUDA, so it can fork. It keeps a *standby* process ready, which has imported Megatron
+and becomes the next rank. Another child checks an update of the job's command when the controller
+asks.
 
-While there is a rank, the worker passes messages between it and the agent, heartbeats too: a rank
-that hangs makes its worker look hung. A rank that dies takes its worker with it, in the same way,
-so the agent sees the failure as it was.
+While a rank runs, the worker relays all messages between the rank and the agent. That includes
+heartbeats, so a hung rank makes its worker look hung. If a rank dies, its worker exits with the
+same code or signal, so that the agent sees the original failure.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ from everstep.trainer.burn_in.admission import accelerator_name, find_defect, in
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.updated import updated
 from everstep.trainer.megatron_loop.assignment import Assignment
-from everstep.trainer.megatron_loop.children import Child, die_alike, end_orphans
+from everstep.trainer.megatron_loop.children import Child, end_orphans, exit_like_child
 from everstep.trainer.megatron_loop.stand_in import StandIn
 from everstep.trainer.megatron_loop.standby import Standby
 from everstep.trainer.megatron_loop.update_checker import UpdateChecker
@@ -67,7 +68,7 @@ class Supervisor:
 
     def __init__(self, agent: Connection, spec: WorkerSpec, config: RunConfig) -> None:
         self._agent, self._spec, self._config = agent, spec, config
-        # It leaves the controller time to get the answer of a rank that had to be killed.
+        # This leaves time for the controller to get an answer even if the rank must be killed.
         pause_seconds = spec.health.pause_timeout_seconds * 2 / 3
         self._restarts = restarts.Restarts(spec.member, pause_seconds)
         self._plans = PlanHistory()
@@ -91,7 +92,7 @@ class Supervisor:
         signal.signal(PRINT_STACKS, self._pass_signal_on)
         self._gpu, accelerator, defect = self._check_gpu()
         self._fork_standby()
-        # Else the title erases /proc/PID/environ, by which others tell whose process this is.
+        # Otherwise the title erases /proc/PID/environ, which identifies the job of this process.
         os.environ.setdefault("SPT_NOENV", "1")
         setproctitle(f"everstep {self._config.job} {spec.member} worker")
         self._send(Ready(spec.member, accelerator, defect))
@@ -108,7 +109,7 @@ class Supervisor:
                         self._send(WorkerHeartbeat(heartbeat))
 
     def _serve(self, timeout: float) -> bool:
-        """Handle what happens next; returns whether to continue."""
+        """Handle the next event, and return whether the worker continues."""
         rank, ready = self._rank, select.poll()
         ready.register(self._agent, select.POLLIN)
         if rank is not None:
@@ -150,12 +151,12 @@ class Supervisor:
                 return True
             case SaveRequested():
                 self._save_request = message
-            case FaultFiredNotice(struck):
-                self._faults = without_struck(self._faults, [struck])
+            case FaultFiredNotice(fired):
+                self._faults = without_struck(self._faults, [fired])
             case HealRequested(healed):
                 self._lasting_faults = tuple(f for f in self._lasting_faults if f.id != healed)
             case NewFault() if (fault := injected(message)) is not None:
-                # What is to strike now is not for a spare, whenever that gets a place.
+                # An immediate fault must not fire in a spare that gets a position later.
                 self._faults += [fault] * (fault.at_step is not None or self._rank is not None)
         self._tell_rank(data)
         return True
@@ -172,9 +173,9 @@ class Supervisor:
             if isinstance(last, WorkerHeartbeat):
                 self._stand_in.heard(last.heartbeat, time.monotonic())
             if isinstance(last, PhaseDone) and last.phase is RecoveryPhase.RESUME:
-                # Not sooner, as its imports would compete with the recovery.
+                # Forking sooner would make the standby's imports compete with the recovery.
                 self._fork_standby()
-            fired = {each.fault for each in messages if isinstance(each, FaultFired)}
+            fired = {message.fault for message in messages if isinstance(message, FaultFired)}
             self._lasting_faults += tuple(f for f in self._faults if f.id in fired and f.lasts)
             self._faults = [fault for fault in self._faults if fault.id not in fired]
             if isinstance(last, Quiesced):
@@ -184,15 +185,17 @@ class Supervisor:
             self._send(*messages)
 
     def _kill(self, rank: Child) -> None:
-        """The worker sends its own heartbeats from now on. If they still showed the start of the
-        rank, the agent would take the whole generation for a start that hangs."""
+        """Kill the rank, and make the worker's own heartbeats say that it awaits a plan.
+
+        If they still showed the rank's startup, the agent would conclude that the startup hangs.
+        """
         self._show(Activity.AWAITING_PLAN, 0)
         rank.kill()
 
     def _rank_ended(self, rank: Child) -> None:
         self._rank, code = None, rank.join()
         if not rank.is_killed:
-            die_alike(code)
+            exit_like_child(code)
         end_orphans(but=self._children)
         self._decide(restarts.RankEnded())
 
@@ -225,7 +228,7 @@ class Supervisor:
             rank.connection.send(assignment)
 
     def _fork_standby(self) -> Child:
-        """The standby process; a new one, if there is none."""
+        """Return the standby process, and fork one first if there is none."""
         if self._standby is None:
             plan = self._plans.newest()
             files = plan.snapshots.changed_files if plan and plan.snapshots else b""
@@ -248,15 +251,17 @@ class Supervisor:
 
     @property
     def _connections(self) -> list[Connection]:
-        """Those that a new child must close."""
+        """The connections that a new child must close."""
         return [self._agent, *(child.connection for child in self._children)]
 
     def _show(self, activity: Activity, generation: int) -> None:
-        """What the worker's own heartbeats say, while no rank sends any."""
+        """Set the activity in the worker's own heartbeats, which it sends while no rank sends
+        any."""
         self._log.begin(activity, 0, time.monotonic(), generation=generation, cold=True)
 
     def _check_gpu(self) -> tuple[int, str, str]:
-        """The index of this worker's GPU, its UUID, and what is wrong with it, if anything."""
+        """Test this worker's GPU in a child, and return its index, UUID and defect, if it has
+        one."""
         spec, config = self._spec, self._config
 
         def main(connection: Connection) -> None:
@@ -265,7 +270,7 @@ class Supervisor:
                     spec.member.device, config.cluster, torch.cuda.device_count()
                 )
                 if index is None:
-                    raise RuntimeError("Megatron's loop needs GPUs, and torch sees none here")
+                    raise RuntimeError("Megatron's loop needs GPUs, but torch sees none here.")
                 torch.cuda.set_device(index)
                 device, dtype = torch.device("cuda", index), getattr(torch, config.train.dtype)
                 defect = find_defect(spec, config, dtype, device)
@@ -275,7 +280,7 @@ class Supervisor:
         try:
             found: tuple[int, str, str] = checking.connection.recv()
         except EOFError:
-            die_alike(checking.join())
+            exit_like_child(checking.join())
         checking.join()
         return found
 

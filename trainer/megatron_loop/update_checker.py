@@ -1,4 +1,4 @@
-"""The process in which a worker has an update checked, while its rank trains."""
+"""The child process in which a worker checks an update while its rank trains."""
 
 from __future__ import annotations
 
@@ -15,12 +15,15 @@ from everstep.trainer.config.run import RunConfig
 from everstep.trainer.megatron_loop.children import Child
 
 CHECK: Final = "everstep.trainer.inspection.update:check_update"
-"""Only the child imports it, with the launcher's code that it needs."""
+"""The function that checks an update. Only the child imports it and the launcher code it needs."""
 
 
 class UpdateChecker:
-    """Checks an `order` for at most so many `seconds`, in a `child` that closes `others`. Its
-    connection becomes readable when there is a `result`."""
+    """The check of an update `order`, which runs in the process `child` for at most `seconds`.
+
+    The child closes the connections `others`. Its connection becomes readable when `result` is
+    ready.
+    """
 
     def __init__(
         self, config: RunConfig, order: CheckUpdate, seconds: float, others: Collection[Connection]
@@ -34,12 +37,12 @@ class UpdateChecker:
         self.child = Child(main, others)
 
     def result(self) -> UpdateChecked:
-        """What the check has found. The child is gone afterwards."""
+        """Return the result of the check, and end the child."""
         try:
             checked: UpdateChecked = self.child.connection.recv()
         except EOFError:
             code = self.child.join()
-            problem = f"its check ended with code {code}; see the worker's log"
+            problem = f"the check of the update exited with code {code}; see the worker's log"
             if code == -signal.SIGALRM:
                 problem = f"the script did not call pretrain within {duration(self._seconds)}"
             return UpdateChecked(self._id, problem=problem)

@@ -1,8 +1,8 @@
-"""Lets the ranks agree on something without the GPU, and without waiting for each other.
+"""Votes that let the ranks agree without using the GPU and without blocking training.
 
-A ballot is a set of words, and the result of a vote has each word that any rank gave. Votes are
-counted in the TCPStore through which torch made the job's process groups, by a background thread.
-That takes two requests of each rank, whatever the size of the job.
+A ballot is a set of words, and the result of a vote is the union of all ballots. A background
+thread counts the votes in the TCPStore that torch used to create the job's process groups. A vote
+takes two requests per rank, whatever the size of the job.
 """
 
 from __future__ import annotations
@@ -16,7 +16,8 @@ import torch.distributed as dist
 
 
 class Result(NamedTuple):
-    """The `words` of all ranks, the `news` of the last one, and the highest `peak_memory`."""
+    """The result of a vote: all ranks' `words`, the last rank's `news`, and the top
+    `peak_memory`."""
 
     words: frozenset[str]
     news: bytes
@@ -24,9 +25,9 @@ class Result(NamedTuple):
 
 
 class Votes:
-    """The votes of `rank` among `world_size`. All ranks cast the same ones, in the same order.
+    """The votes of `rank` among `world_size` ranks, which must all cast them in the same order.
 
-    `peak_memory` is the highest that any rank has given in the votes that were counted.
+    `peak_memory` is the highest value that any rank has given in the votes counted so far.
     """
 
     def __init__(self, store: dist.Store, rank: int, world_size: int) -> None:
@@ -44,9 +45,10 @@ class Votes:
         news: Callable[[], bytes] = bytes,
         peak_memory: int = 0,
     ) -> Future[Result]:
-        """Give some `words` of the `choices`, which are the same on all ranks, in the vote `name`.
+        """Cast a ballot with `words` in the vote `name`, and return the future result.
 
-        The last rank, which has the loss, also tells the others what `news` returns.
+        `words` must be among `choices`, which must be the same on all ranks. The last rank, which
+        has the loss, also sends the other ranks the bytes that `news` returns.
         """
         key = f"everstep/{name}"
         return self._thread.submit(self._count, key, choices, words, news, peak_memory)
@@ -62,7 +64,7 @@ class Votes:
         store = self._store
         for word in words:
             store.set(f"{name}/{word}", "")
-        # After the first steps, hardly any rank has a new record to tell.
+        # After the first steps, a rank rarely has a new peak to report.
         if peak_memory > self.peak_memory:
             store.append(f"{name}/peaks", f"{peak_memory} ")  # type: ignore[attr-defined]
         if self._is_last_rank:
@@ -73,7 +75,7 @@ class Votes:
             highest = max(map(int, peaks), default=self.peak_memory)
             result = Result(given, store.get(f"{name}/news"), highest)
             store.set(name, msgspec.msgpack.encode(result))  # type: ignore[arg-type]
-            # All ranks have voted again, so they have read the result before.
+            # All ranks have voted again, so they have read the previous result.
             for key in self._keys_before:
                 store.delete_key(key)
         else:

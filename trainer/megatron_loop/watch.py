@@ -1,11 +1,12 @@
-"""Tells the agent what a rank is doing, and how fast its GPU is. It also lets faults strike.
+"""Reports a rank's activity and GPU speed to the agent, and fires injected faults.
 
-everstep does not see when Megatron waits for other ranks. So a rank reports all its time as a wait,
-and no agent kills it for taking too long. If all ranks wait for longer than they have learned to,
-the controller names the culprit from their `stack_snapshot`. Each microbatch that is read counts as
-progress. Only the wait for the data loader is a rank's own, with health.data_timeout_seconds.
+everstep cannot see when Megatron waits for other ranks. A rank therefore reports all its time as
+waiting, and no agent kills it for being slow. If all ranks wait past their learned deadline, the
+controller finds the rank at fault from their stack snapshots. Each microbatch that is read counts
+as progress. Only the wait for the data loader is charged to the rank itself, and is limited by
+health.data_timeout_seconds.
 
-The ranks of a guest are watched in the same way. They have no deadline while they await a step.
+The ranks of a guest are monitored in the same way, but have no deadline while they await a step.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ from everstep.trainer.megatron_loop.stack_snapshot import Locator, identity_of
 from everstep.trainer.process.profiler import Profiler
 
 COLD_STEPS: Final = 2
-"""The first steps of a process compile kernels and make connections, and predict nothing."""
+"""The number of warm-up steps, which compile kernels and connect, and so predict no step time."""
 ENVIRONMENT: Final = {
     # NCCL's watchdog would abort the ranks that wait for a lost or stuck one, and their GPUs would
     # be blamed. everstep ends such waits.
@@ -50,7 +51,7 @@ ENVIRONMENT: Final = {
 
 
 class RankLog(ActivityLog):
-    """A log in which all time is a wait, but that for the data loader."""
+    """An activity log that counts all time as waiting, except the time spent in the data loader."""
 
     def __init__(self, assignment: Assignment) -> None:
         member, now = assignment.spec.member, time.monotonic()
@@ -64,7 +65,7 @@ class RankLog(ActivityLog):
     def begin(
         self, activity: Activity, step: int, now: float, *, generation: int, cold: bool
     ) -> None:
-        """The activity under way ends, and another begins."""
+        """End the current activity, and begin another."""
         self.resume(now)
         super().begin(activity, step, now, generation=generation, cold=cold)
         self.wait(now)
@@ -72,7 +73,7 @@ class RankLog(ActivityLog):
 
     @contextmanager
     def reading(self) -> Iterator[None]:
-        """The block reads a microbatch."""
+        """Report the block as the read of a microbatch."""
         if threading.get_ident() != self._training_thread:
             yield
             return
@@ -86,7 +87,8 @@ class RankLog(ActivityLog):
             self.reads_since = None
 
     def heartbeat(self, now: float) -> Heartbeat:
-        """The heartbeat to send now. It names the rank, in case it is the last one."""
+        """Return the next heartbeat. It identifies the rank, in case no further heartbeat
+        follows."""
         since = self.reads_since
         beat = structs.replace(super().heartbeat(now), stack_snapshot=self._named)
         if since is None:
@@ -96,12 +98,13 @@ class RankLog(ActivityLog):
 
 
 class Watch:
-    """The heartbeats of a rank. Making it starts them."""
+    """The monitoring of a rank: heartbeats, faults and profiles. Creating it starts the
+    heartbeats."""
 
     def __init__(self, assignment: Assignment, link: AgentLink) -> None:
         os.environ.update(ENVIRONMENT)
         self._assignment, spec = assignment, assignment.spec
-        self._strikes, self._own_time = RankFaults(assignment, link), OwnTime()
+        self._faults, self._own_time = RankFaults(assignment, link), OwnTime()
         self._profiler = Profiler(spec, link, has_gpu=True)
         self._log, self._locator = RankLog(assignment), Locator(assignment)
         self.step = self._next_step = assignment.plan.resume_step
@@ -115,38 +118,41 @@ class Watch:
         heartbeats.start(self._locate, spec.clock)
 
     def receive(self, message: Received) -> None:
-        """Take a message of the agent, in the link's thread."""
-        self._strikes.receive(message)
+        """Handle a message from the agent. This runs in the link's thread."""
+        self._faults.receive(message)
 
     def install(self) -> None:
         """Wrap Megatron's functions, after everstep's other wrappers."""
         self._locator.stream = torch.cuda.current_stream()
         data_waits.install(self._log.reading)
-        self._fault_points = FaultPoints(self._strikes, self.step)
+        self._fault_points = FaultPoints(self._faults, self.step)
 
     def with_faults(self, schedule: Callable[..., Any]) -> Callable[..., Any]:
-        """Megatron's `schedule` for the present step of a guest, which has no `train_step` in which
-        faults would strike. Give it its arguments by keyword."""
+        """Wrap Megatron's `schedule`, so that faults fire in the current step of a guest.
+
+        A guest never calls `train_step`, where faults otherwise fire. Call the result with keyword
+        arguments.
+        """
         return self._fault_points.in_schedule(schedule, self.step)
 
     def time_model(self, chunks: Sequence[nn.Module]) -> None:
-        """Measure the speed of the GPU in this model."""
+        """Instrument the model chunks to measure the speed of the GPU."""
 
         def timed(work: Callable[[], Any]) -> Any:
-            return self._own_time.timed(partial(self._strikes.slowed, self.step, work))
+            return self._own_time.timed(partial(self._faults.slowed, self.step, work))
 
         around_core_attention(chunks, timed)
 
     def profile(self, step: int) -> None:
-        """`step` is next, and nothing of it is launched yet: a profile may begin or end."""
+        """Start or stop a requested profile, before any kernel of `step` is launched."""
         self._profiler.step_begins(step, self._assignment.plan, self._assignment.rank)
 
     def show(self, activity: Activity, step: int | None = None) -> None:
-        """The training thread begins an activity; with a `step`, that step too."""
-        # A guest neither updates nor votes. Faults of these phases strike while the others do.
+        """Report that the training thread begins an activity, and a new step if `step` is given."""
+        # A guest has no optimizer step or vote, so those faults fire when it starts to wait.
         ends_guests_step = activity is Activity.AWAITING_STEP and self._steps_begun > 0
         if ends_guests_step:
-            self._strikes.strike(FaultPhase.OPTIMIZER, self.step)
+            self._faults.fire(FaultPhase.OPTIMIZER, self.step)
         if step is not None:
             self.step, self._next_step, self._steps_begun = step, step + 1, self._steps_begun + 1
             self._locator.stream = current_stream()
@@ -156,21 +162,24 @@ class Watch:
             activity, self.step, time.monotonic(), generation=generation, cold=self._is_cold
         )
         if activity is Activity.RESHARD:
-            self._strikes.strike(FaultPhase.RESHARD, self.step)
+            self._faults.fire(FaultPhase.RESHARD, self.step)
         elif ends_guests_step:
-            self._strikes.strike(FaultPhase.VOTE, self.step)
+            self._faults.fire(FaultPhase.VOTE, self.step)
 
     @contextmanager
     def during(self, activity: Activity) -> Iterator[None]:
-        """Show an activity for the block."""
+        """Report an activity for the duration of the block."""
         before = self._activity
         self.show(activity)
         yield
         self.show(before)
 
     def own_seconds(self) -> Callable[[], float]:
-        """At the end of a step: a function for another thread that returns how long this GPU took
-        for a piece of work that is the same on its peers; 0 if that is not known."""
+        """End the step's timing, and return a function for a background thread to call.
+
+        The function returns this GPU's time for work that is equal on its peers, or 0 if that is
+        unknown.
+        """
         return self._own_time.step_ends()
 
     @property
@@ -178,7 +187,10 @@ class Watch:
         return self._steps_begun <= COLD_STEPS
 
     def _locate(self) -> StackSnapshot:
-        """In the heartbeat thread. No save predicts the next: a file system has its bad minutes."""
+        """Take a stack snapshot. This runs in the heartbeat thread.
+
+        Saves have no learned deadline, because the speed of a file system varies too much.
+        """
         health, is_saving = self._assignment.spec.health, self._activity is Activity.SAVING
         is_unlearned = is_saving or self._is_cold
         least = health.progress_initial_seconds if is_unlearned else health.progress_floor_seconds

@@ -1,4 +1,4 @@
-"""Puts a rank into its torch.distributed world, as torchrun would: Megatron's, or its guest's."""
+"""Sets up a rank's torch.distributed world, Megatron's or a guest's, as torchrun would."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.model.job_shape import module_grids
 
 FOREVER = timedelta(days=365)
-"""The health monitor ends a wait that is too long, and knows whom to blame."""
+"""The timeout of the stores. The health monitor ends a long wait, and finds the rank at fault."""
 
 
 def set_variables(assignment: Assignment) -> None:
-    """Set torchrun's environment variables, but for the address of the store."""
+    """Set torchrun's environment variables, except the address of the store."""
     nodes = [member.device.node for member in assignment.world]
     numbers = {
         "RANK": assignment.plan.rank_in_world(assignment.place),
@@ -40,15 +40,16 @@ def set_variables(assignment: Assignment) -> None:
 
 
 def share_the_batch(assignment: Assignment) -> Callable[[], Replicas]:
-    """Have a world other than the one that the flags describe take its share of each batch."""
+    """Make a world whose size differs from the script's flags run its part of each global batch."""
     config, guests, own = assignment.config, assignment.plan.guests, assignment.guest
     if config.megatron.bridge:
         return bridge_fewer_replicas.install(config.parallel.devices)
     if modules := module_grids(config):
         return mimo_fewer_replicas.install(modules, assignment.plan.rows)
-    # Those of colocated modules.
+    # Colocated MIMO modules have grids that span all ranks.
     SmallerGrids({range(config.parallel.devices): range(len(assignment.world))})
-    shares = [(len(each.replicas) // config.megatron.context, each.microbatches) for each in guests]
+    context = config.megatron.context
+    shares = [(len(guest.replicas) // context, guest.microbatches) for guest in guests]
     planned = config.train.global_batch_size // config.train.micro_batch_size
     return fewer_replicas.install(
         config.parallel.devices,
@@ -58,7 +59,8 @@ def share_the_batch(assignment: Assignment) -> Callable[[], Replicas]:
 
 
 def join(assignment: Assignment) -> dist.TCPStore:
-    """Start the store of this rank's world in its first rank, and tell torch where it is."""
+    """Connect to the store of this rank's world, which its first rank hosts, and point torch at
+    it."""
     name = f"guest {assignment.guest.replicas[0]}" if assignment.guest else "master"
     store = _store(assignment, name, is_first=assignment.plan.rank_in_world(assignment.place) == 0)
     address = {"MASTER_ADDR": store.host, "MASTER_PORT": str(store.port)}
@@ -67,18 +69,18 @@ def join(assignment: Assignment) -> dist.TCPStore:
 
 
 def store_of_megatron(assignment: Assignment) -> dist.TCPStore:
-    """A further connection to the store of Megatron's world, which guests use too."""
+    """Open another connection to the store of Megatron's world, which guests also use."""
     return _store(assignment, "master", is_first=False)
 
 
 def _store(assignment: Assignment, name: str, *, is_first: bool) -> dist.TCPStore:
     spec, key = assignment.spec, f"{assignment.plan.generation}/{name}"
-    meeting = RendezvousStore(assignment.plan.rendezvous, FOREVER.total_seconds(), spec.token)
+    rendezvous = RendezvousStore(assignment.plan.rendezvous, FOREVER.total_seconds(), spec.token)
     # The agent keeps a generation's keys only while one of its ranks is connected.
-    atexit.register(meeting.close)
+    atexit.register(rendezvous.close)
     if is_first:
         store = dist.TCPStore(spec.host, 0, None, True, FOREVER, wait_for_workers=False)
-        meeting.set(key, f"{spec.host}:{store.port}")
+        rendezvous.set(key, f"{spec.host}:{store.port}")
         return store
-    host, _, port = meeting.get(key).decode().rpartition(":")
+    host, _, port = rendezvous.get(key).decode().rpartition(":")
     return dist.TCPStore(host, int(port), None, False, FOREVER)

@@ -1,5 +1,5 @@
-"""The only code of Megatron's loop that imports Megatron or knows its private names.
+"""The adapter: the only code of Megatron's loop that imports Megatron or uses its private names.
 
-Each file lists those that it touches in `PRIVATE`, as ``module:name`` or ``module:Class.name``.
-`names.py` checks the installed version against these lists before a job starts.
+Each module lists the private names that it uses in `PRIVATE`, as ``module:name`` or
+``module:Class.name``. Before a job starts, `names.py` checks that the installed version has them.
 """

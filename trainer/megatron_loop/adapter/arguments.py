@@ -1,5 +1,7 @@
-"""Switches off the flags that would work against everstep's recovery. No other flag is changed, and
-none of these changes what is computed."""
+"""Switches off the Megatron flags that would interfere with everstep's recovery.
+
+No other flag is changed, and none of these flags affects the numerics.
+"""
 
 from __future__ import annotations
 
@@ -23,13 +25,13 @@ _SWITCHED_OFF: Final[dict[str, dict[str, Any]]] = {
         "exit_signal_handler_for_dataloader": False,
         "exit_signal_handler_for_training": False,
     },
-    "a recovery from --save needs the whole state": {"no_save_optim": None, "no_save_rng": None},
-    "it would fire again after every recovery; inject failures with --faults": {
+    "a recovery from --save needs the full state": {"no_save_optim": None, "no_save_rng": None},
+    "it would fire again after every recovery. Inject failures with --faults instead": {
         "fault_injector_ranks": None,
         "fault_injector_num_ranks": None,
     },
 }
-"""For each reason, the flags with the values that they have when they are left out."""
+"""The flags that are switched off, with their default values, grouped by the reason."""
 _LOCAL_CHECKPOINTS: Final[dict[str, Any]] = {
     "non_persistent_ckpt_type": None,
     "non_persistent_save_interval": None,
@@ -38,9 +40,10 @@ _LOCAL_CHECKPOINTS: Final[dict[str, Any]] = {
 
 
 def install(notes: list[str] | None = None) -> None:
-    """Switch the flags off whenever Megatron parses its command line, and add that to `notes`.
+    """Switch the flags off whenever Megatron parses its command line, and say so in `notes`.
 
-    Validation would be too late: scripts parse once before it, to set up --inprocess-restart.
+    Doing this at validation would be too late, because scripts parse their flags once before that,
+    to set up --inprocess-restart.
     """
     from megatron.training import arguments
 
@@ -59,7 +62,7 @@ def _flag(name: str) -> str:
 
 
 def switch_off(args: Namespace, spell: Callable[[str], str] = _flag) -> list[str]:
-    """Change the parsed flags; returns a note for each group of flags that was on."""
+    """Switch off the flags in `args`, and return a note for each group of flags that was on."""
     groups = dict(_SWITCHED_OFF)
     if getattr(args, "non_persistent_ckpt_type", None) in ("local", "in_memory"):
         groups["everstep keeps a snapshot of every step in host memory"] = _LOCAL_CHECKPOINTS
@@ -68,5 +71,5 @@ def switch_off(args: Namespace, spell: Callable[[str], str] = _flag) -> list[str
         if given := {name: off for name, off in flags.items() if getattr(args, name, None)}:
             vars(args).update(given)
             spelled = ", ".join(map(spell, given))
-            notes.append(f"{spelled}: switched off, as {reason}")
+            notes.append(f"{spelled}: Switched off, because {reason}.")
     return notes

@@ -1,4 +1,4 @@
-"""Finds the part of a forward pass that shows how fast one GPU is, whatever the others do."""
+"""Wraps core attention, whose duration shows the speed of one GPU independently of other GPUs."""
 
 from __future__ import annotations
 
@@ -11,16 +11,19 @@ from torch import nn
 PRIVATE = ("megatron.core.transformer.dot_product_attention:DotProductAttention.forward",)
 
 _CLASSES = ("DotProductAttention", "TEDotProductAttention")
-"""Other kinds of attention may communicate."""
+"""The attention classes that are timed. Other kinds of attention may communicate."""
 _SHARING = ("hybrid_context_parallel", "dynamic_context_parallel")
 
 Wrapper = Callable[[Callable[[], Any]], Any]
 
 
 def around_core_attention(chunks: Iterable[nn.Module], wrapper: Wrapper) -> None:
-    """Send the calls of core attention in the middle and the last layer to `wrapper`, if it is the
-    same work on all replicas and holds no collective. It has none with tensor or expert
-    parallelism, unlike the linear layers. A wrapper in every layer would cost too much time."""
+    """Pass the core attention calls of the middle and the last layer to `wrapper`.
+
+    A call is passed only if it is the same work on all replicas and contains no collective. Unlike
+    the linear layers, core attention has no collective under tensor or expert parallelism. Wrapping
+    every layer would cost too much time.
+    """
     modules = [
         module
         for chunk in chunks
@@ -28,7 +31,7 @@ def around_core_attention(chunks: Iterable[nn.Module], wrapper: Wrapper) -> None
         if type(module).__name__ in _CLASSES and not _shares_sequences(module.config)
     ]
     for module in {modules[(len(modules) - 1) // 2], modules[-1]} if modules else ():
-        # Hooks would be around the hooks in which Megatron waits for parameters.
+        # Module hooks would also time the hooks in which Megatron waits for parameters.
         module.forward = _wrapped(module, wrapper)
 
 

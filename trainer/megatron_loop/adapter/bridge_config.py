@@ -1,7 +1,7 @@
 """Reads the ConfigContainer of a script that calls Megatron Bridge's `pretrain` or `finetune`.
 
-Most of its fields have the names of Megatron-LM's flags. The rest of everstep gets them in that
-form, as a Namespace with `bridge` set.
+Most of its fields are named like Megatron-LM's flags. The rest of everstep receives them as such
+flags, in a Namespace with `bridge` set.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ PRIVATE = (
 
 PRETRAIN: Final = "megatron.bridge.training.pretrain"
 _SECTIONS: Final = ("rng", "dist", "optimizer", "ddp", "train", "validation", "checkpoint")
-"""If several have a field, the last one counts."""
+"""The sections that are read as flags. If several have the same field, the last one wins."""
 _RENAMED: Final = {
     "num_experts": "num_moe_experts",
     "swiglu": "gated_linear_unit",
@@ -38,19 +38,21 @@ _RESTARTS: Final = {
     "inprocess_restart": "enabled",
     "nvrx_straggler": "enabled",
 }
-"""The sections that do everstep's job, each with the field that switches it on."""
+"""The sections for Bridge's own fault tolerance, each with the field that enables it."""
 
 
 class Configured(BaseException):
-    """Ends a script that is being read, with its `flags`."""
+    """Raised to end a script that is being inspected, with the script's `flags`."""
 
     def __init__(self, flags: Namespace) -> None:
         self.flags = flags
 
 
 def intercept(set_world_size: Callable[[Namespace], None], notes: list[str]) -> None:
-    """Have Bridge's `pretrain` validate its configuration, and then raise `Configured`. Importing
-    Bridge takes long, so that is left to the script."""
+    """Make Bridge's `pretrain` validate its configuration and then raise `Configured`.
+
+    Importing Bridge is slow, so the wrappers are installed only when the script imports it.
+    """
 
     def read(call: Call) -> NoReturn:
         names.check_bridge()
@@ -62,14 +64,14 @@ def intercept(set_world_size: Callable[[Namespace], None], notes: list[str]) -> 
         flags = flags_of(config)
         flags.world_size = before.world_size
         if config.train.num_epochs is not None:
-            notes.append("train.num_epochs: the number of steps is not known in advance")
+            notes.append("train.num_epochs: The number of steps is not known in advance.")
             flags.train_iters = MOST_STEPS
         raise Configured(flags)
 
     def refuse(_: Call) -> NoReturn:
         raise ModelRefused(
-            "the script calls Bridge's pretrain_megatron_mimo, whose loop everstep does not run; "
-            "train the MIMO model with Megatron-LM's pretrain"
+            "The script calls Bridge's pretrain_megatron_mimo, whose loop everstep does not "
+            "support. Train the MIMO model with Megatron-LM's pretrain."
         )
 
     _wrap_once_imported(PRETRAIN, "runtime_config_update", read)
@@ -77,31 +79,32 @@ def intercept(set_world_size: Callable[[Namespace], None], notes: list[str]) -> 
 
 
 def switch_off(config: Any) -> list[str]:
-    """Switch off what works against everstep's recovery; returns a note for each thing."""
+    """Change the settings that interfere with everstep's recovery, and return a note for each."""
     notes = []
     for name, switch in _RESTARTS.items():
         if getattr(getattr(config, name), switch, False):
             setattr(config, name, None)
             reason = "everstep detects failures and slow GPUs, and restarts the ranks"
-            notes.append(f"config.{name}: switched off, as {reason}")
+            notes.append(f"config.{name}: Switched off, because {reason}.")
     checkpoint = config.checkpoint
     if off := [name for name in ("save_optim", "save_rng") if not getattr(checkpoint, name)]:
         vars(checkpoint).update(dict.fromkeys(off, True))
         spelled = ", ".join(f"checkpoint.{name}" for name in off)
-        notes.append(f"{spelled}: switched on, as a recovery from a checkpoint needs all the state")
+        reason = "a recovery from a checkpoint needs the full state"
+        notes.append(f"{spelled}: Switched on, because {reason}.")
     for section in "train", "checkpoint":
         notes += arguments.switch_off(getattr(config, section), f"{section}.{{}}".format)
     return notes
 
 
 def flags_of(config: Any) -> Namespace:
-    """Megatron-LM's flags for the same job. What Bridge has no field for keeps its default."""
+    """Return Megatron-LM's flags for the same job. Flags that Bridge lacks keep their defaults."""
     from megatron.training.arguments import add_megatron_arguments
 
     flags = vars(add_megatron_arguments(ArgumentParser()).parse_args([]))
     model = getattr(config.model, "transformer", config.model)
     for part in (*(getattr(config, name) for name in _SECTIONS), model, config.model):
-        flags |= {each.name: getattr(part, each.name, None) for each in fields(part)}
+        flags |= {field.name: getattr(part, field.name, None) for field in fields(part)}
     flags |= {flag: flags[name] for flag, name in _RENAMED.items() if name in flags}
     flags |= {
         "bridge": True,
@@ -118,9 +121,9 @@ def flags_of(config: Any) -> Namespace:
 
 
 def _start(config: Any) -> dict[str, Any]:
-    """The flags with which Megatron-LM would start at the same iteration."""
+    """Return the flags with which Megatron-LM would start at the same iteration."""
     checkpoint = config.checkpoint
-    # Adapters always resume from `load`, as the weights to start from are the pretrained ones.
+    # PEFT always resumes from `load`, because its initial weights are the pretrained checkpoint.
     flags = {"finetune": checkpoint.finetune and config.peft is None}
     load = Path(checkpoint.load or "")
     if load.name.startswith("iter_") and load.name.removeprefix("iter_").isdecimal():
@@ -129,13 +132,13 @@ def _start(config: Any) -> dict[str, Any]:
 
 
 def _obstacles(config: Any) -> Iterator[str]:
-    """Why the job cannot run on fewer replicas, beyond what its flags say."""
+    """Yield the reasons, beyond its flags, for which the job cannot run on fewer replicas."""
     if config.dist.use_decentralized_pg:
         yield "with dist.use_decentralized_pg, a snapshot fits only the same number of ranks"
     if config.dist.eval_context_parallel_size is not None:
-        yield "dist.eval_context_parallel_size gives evaluations replicas of their own"
+        yield "dist.eval_context_parallel_size gives evaluations their own data-parallel layout"
     if config.dpo is not None:
-        yield "everstep does not know which samples the data loader of DPO gives to each replica"
+        yield "everstep does not know which samples the DPO data loader gives to each replica"
     is_by_microbatch = getattr(config.dataset, "dataloader_type", None) != "batch"
     if is_by_microbatch and not getattr(config.dataset, "drop_last", True):
         yield "without dataset.drop_last, the last batch depends on the number of replicas"

@@ -1,4 +1,4 @@
-"""Has Megatron Bridge write a checkpoint for Hugging Face: its model, or its adapters for peft."""
+"""Exports a checkpoint to Hugging Face format with Megatron Bridge, as a model or PEFT adapters."""
 
 from __future__ import annotations
 
@@ -26,8 +26,11 @@ WEIGHTS: Final = "adapter_model.safetensors"
 
 
 def write_model(checkpoint: Path, base: str, out: Path) -> None:
-    """Export the folder of an iteration. The Hugging Face model `base` gives the architecture and
-    the tokenizer, and the checkpoint its sizes."""
+    """Export the model in an iteration's checkpoint directory.
+
+    The Hugging Face model `base` provides the architecture and the tokenizer, and the checkpoint
+    provides the sizes.
+    """
     from megatron.bridge import AutoBridge
 
     workarounds.install()
@@ -35,8 +38,10 @@ def write_model(checkpoint: Path, base: str, out: Path) -> None:
 
 
 def write_adapters(checkpoint: Path, kind: str, base: str, out: Path) -> None:
-    """Export the folder of an iteration, whose adapters are of one of the `KINDS`. `base` is the
-    Hugging Face model that they were trained on."""
+    """Export the adapters in an iteration's checkpoint directory.
+
+    `kind` is one of `KINDS`. `base` is the Hugging Face model on which the adapters were trained.
+    """
     from megatron.bridge import AutoBridge
     from megatron.bridge.peft import lora
 
@@ -46,7 +51,7 @@ def write_adapters(checkpoint: Path, kind: str, base: str, out: Path) -> None:
     around(exporter, "to_megatron_provider", _without_apex)
     with ExitStack() as patches:
         if kind not in LORA:
-            # Bridge takes the adapters of any checkpoint for those of its class LoRA.
+            # Bridge assumes that the adapters of every checkpoint are of its class LoRA.
             patches.enter_context(patch.object(lora, "LoRA", resolve_name(kind)))
         if kind == DORA:
             around(exporter, "save_hf_adapter", lambda call: _with_magnitudes(exporter, call))
@@ -54,7 +59,8 @@ def write_adapters(checkpoint: Path, kind: str, base: str, out: Path) -> None:
 
 
 def _without_apex(call: Call) -> Any:
-    """By default Bridge builds its model with a kernel of Apex's, though it computes nothing."""
+    """Turn off the Apex kernel that Bridge's model needs by default, though exports never run
+    it."""
     config = call()
     getattr(config, "transformer", config).gradient_accumulation_fusion = False
     return config
@@ -62,11 +68,14 @@ def _without_apex(call: Call) -> Any:
 
 @torch.no_grad()
 def _with_magnitudes(exporter: Any, call: Call) -> None:
-    """Bridge leaves out the magnitudes of DoRA. They have one value for each row of the matrix B,
-    so a second export with them in its place splits and names them as peft needs."""
+    """Add DoRA's magnitude vectors, which Bridge omits, to the exported adapters.
+
+    A magnitude vector has one value per row of the matrix B. A second export with the magnitudes in
+    place of B therefore splits and names them as peft expects.
+    """
     call()
     model, file = call.arguments["model"], Path(call.arguments["path"], WEIGHTS)
-    for module in (each for chunk in model for each in chunk.modules()):
+    for module in (submodule for chunk in model for submodule in chunk.modules()):
         if hasattr(module, "weight_magnitude"):
             module.linear_out.weight.copy_(module.weight_magnitude[:, None])
     tensors = {name: tensor.clone() for name, tensor in load_file(file).items()}

@@ -1,7 +1,7 @@
-"""Megatron Bridge's loop on fewer data-parallel replicas, with the same global batch and samples.
+"""Runs Megatron Bridge's loop on fewer replicas, with the same global batch and samples.
 
-It works as `fewer_replicas` does: whatever counts samples sees the full job's data-parallel size,
-and the data loaders and the schedule make up the difference.
+This works like `fewer_replicas`. All code that counts samples sees the full job's data-parallel
+size, and the data loaders and the schedule make up the difference.
 """
 
 from __future__ import annotations
@@ -36,8 +36,11 @@ Batches = Iterator[list[int]]
 
 
 def install(full_world_size: int) -> Callable[[], Replicas]:
-    """Make the script train as it would on `full_world_size` ranks, on the WORLD_SIZE that it has.
-    Returns what says which microbatches this rank takes, once Bridge has made its groups."""
+    """Make the script train on its actual WORLD_SIZE as it would on `full_world_size` ranks.
+
+    Returns a function that tells which microbatches this rank runs. Call that function only after
+    Bridge has created its process groups.
+    """
     from megatron.bridge.data import batch_utils, loaders
     from megatron.bridge.training import config, pretrain, train
     from megatron.bridge.training import eval as evaluation
@@ -72,8 +75,11 @@ def _replicas() -> Replicas:
 
 
 def _pin_bucket_size(call: Call) -> None:
-    """Megatron's default grows with the replicas, and the distributed optimizer can only load a
-    checkpoint that has the same buckets."""
+    """Fix the gradient bucket size at the full job's default.
+
+    Megatron's default grows with the number of replicas, and the distributed optimizer can only
+    load a checkpoint that has the same buckets.
+    """
     call()
     config = call.arguments["cfg"]
     ddp, ranks = config.ddp, config.data_parallel_size * config.model.context_parallel_size
@@ -82,15 +88,19 @@ def _pin_bucket_size(call: Call) -> None:
 
 
 def _counted_group(call: Call) -> Any:
-    """Bridge's loop sums losses in the group with context parallelism. It asks the one without for
-    its size, to count samples."""
+    """Return a data-parallel group that reports the full job's size, if Bridge counts samples by
+    it.
+
+    Bridge counts samples by the group without context parallelism. It sums losses in the group with
+    context parallelism, which is returned unchanged.
+    """
     if call.arguments.get("with_context_parallel"):
         return call()
     return SimpleNamespace(size=lambda: _replicas().full, real=call())
 
 
 def _count_flops(call: Call) -> Any:
-    """They follow from the tokens that the ranks have computed, less the share of the padding."""
+    """Count FLOPs from the tokens that the ranks have computed, excluding dummy microbatches."""
     from megatron.core.num_microbatches_calculator import get_num_microbatches
 
     group = call.arguments["dp_group"].real
@@ -118,14 +128,17 @@ def _build_loader(call: Call) -> Any:
     if (loader := call()) is not None:
         count = given["global_batch_size"] // (given["micro_batch_size"] * replicas.full)
         dealt = DealtSampler(loader.batch_sampler, given["dataloader_type"], replicas, count)
-        # A DataLoader refuses the assignment, for fear of running iterators. This one has none yet.
+        # A DataLoader forbids this assignment to protect running iterators. This one has none yet.
         vars(loader)["batch_sampler"] = dealt
     return loader
 
 
 class DealtSampler:
-    """A batch sampler that deals out what Bridge's `sampler` of this `kind` gives to the replicas
-    of the full job, each of which has `count` microbatches in a step."""
+    """A batch sampler that redistributes the full job's microbatches to the remaining replicas.
+
+    `sampler` is Bridge's sampler, and `kind` is its dataloader_type. Each replica of the full job
+    has `count` microbatches per step.
+    """
 
     def __init__(self, sampler: Any, kind: str, replicas: Replicas, count: int) -> None:
         self._sampler, self._kind, self._replicas, self._count = sampler, kind, replicas, count
@@ -139,18 +152,19 @@ class DealtSampler:
         dealt = self._replicas.deal(loaders, repeat(self._count))
         if self._kind != "batch":
             return dealt
-        # This kind of loader collates a replica's whole share of a step, and splits it afterwards.
+        # This kind of loader collates a replica's whole local batch, and splits it afterwards.
         padded = self._replicas.padded_count(self._count)
         return (list(chain.from_iterable(islice(dealt, padded))) for _ in repeat(None))
 
     def _microbatches(self) -> Batches:
-        """The first microbatch of each replica of the full job, then the second, and so on."""
+        """Yield the first microbatch of each replica of the full job, then the second, and so
+        on."""
         full, size = self._replicas.full, self._sampler.micro_batch_size
         if self._kind == "cyclic" and self._sampler.data_sharding:
-            shards = (self._batches(data_parallel_rank=each) for each in range(full))
+            shards = (self._batches(data_parallel_rank=replica) for replica in range(full))
             yield from chain.from_iterable(zip(*shards, strict=True))
             return
-        # A sampler for each replica would hold the whole shuffled data set as many times.
+        # One sampler per replica would each hold a copy of the whole shuffled data set.
         for batch in self._batches(
             data_parallel_rank=0,
             data_parallel_size=1,
@@ -160,12 +174,15 @@ class DealtSampler:
             if self._kind == "single":
                 yield from (batch[first : first + size] for first in range(0, len(batch), size))
                 continue
-            shares = [batch[each::full] for each in range(full)]
-            for first in range(0, len(shares[0]), size):
-                yield from (share[first : first + size] for share in shares)
+            local_batches = [batch[replica::full] for replica in range(full)]
+            for first in range(0, len(local_batches[0]), size):
+                yield from (local[first : first + size] for local in local_batches)
 
     def _batches(self, **changed: int) -> Batches:
-        """Those of a changed copy of the sampler, through all epochs, as a step may span two."""
+        """Return the batches of a modified copy of the sampler, over all epochs.
+
+        The epochs are chained because a step may span two of them.
+        """
         sampler = copy(self._sampler)
         vars(sampler).update(changed)
         return iter(sampler) if self._kind == "single" else chain.from_iterable(repeat(sampler))

@@ -29,7 +29,7 @@ PRIVATE = (
 
 
 class Bridge(library.Library):
-    """`state` is Bridge's GlobalState, once the script has called `pretrain`."""
+    """Access to Megatron Bridge's loop. `state` is its GlobalState, once `pretrain` was called."""
 
     LOOP: ClassVar[str] = "megatron.bridge.training.train"
     ELSEWHERE: ClassVar[dict[str, str]] = {
@@ -53,8 +53,8 @@ class Bridge(library.Library):
         self._arguments: Namespace | None = None
         edit_config(bridge_config.switch_off)
         around(pretrain, "setup", self._set_up)
-        # A rank that has failed or paused must keep its connections: its peers would take their
-        # end for a failure of their own. And everstep shows an error once, for all ranks.
+        # A failed or paused rank must keep its connections open, or its peers would report failures
+        # of their own. Bridge's logger is off because everstep shows an error once for all ranks.
         around(pretrain, "_cleanup_after_pretrain_failure", lambda _: None)
         pretrain.logger.disabled = True
         # Bridge has imported this function before `workarounds` wrapped it.
@@ -94,19 +94,19 @@ class Bridge(library.Library):
 
 
 def install() -> None:
-    """Make Bridge the library of this process, after `workarounds.install`."""
+    """Make Bridge the library of this process. Call this after `workarounds.install`."""
     library.use(Bridge())
 
 
 def bridge() -> Bridge:
-    """The library that `install` has made."""
+    """Return the library that `install` has created."""
     found = library.current()
     assert isinstance(found, Bridge)
     return found
 
 
 def edit_config(edit: Callable[[Any], object]) -> None:
-    """Have `edit` change the script's ConfigContainer, before Bridge validates it."""
+    """Make `edit` change the script's ConfigContainer before Bridge validates it."""
     from megatron.bridge.training import pretrain
 
     def validate(call: Call) -> None:

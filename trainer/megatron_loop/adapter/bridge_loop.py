@@ -1,4 +1,5 @@
-"""Tells a `Listener` where Megatron Bridge's training loop is, and lets it save and exit."""
+"""Reports the events of Megatron Bridge's training loop to a `Listener`, which can save and
+exit."""
 
 from __future__ import annotations
 
@@ -31,22 +32,22 @@ PRIVATE = (
     "megatron.bridge.training.setup:setup_optimizer",
 )
 SAMPLED_ELEMENTS = 256
-"""So many of each parameter tell one base model from another."""
+"""The number of elements of each parameter that go into the checksum of a base model."""
 
 
 class BaseModelChanged(RuntimeError):
-    """The adapters in a snapshot were trained on other frozen weights than Bridge has loaded."""
+    """Raised when a snapshot's adapters were trained on other frozen weights than Bridge loaded."""
 
 
 class BridgeState(TrainingState):
-    """The same with Bridge's TrainState. Of a frozen base model it has only a checksum."""
+    """The training state on Bridge's loop. Of a frozen base model, it stores only a checksum."""
 
     def __init__(self, model: list[Any], optimizer: Any, scheduler: Any) -> None:
         super().__init__(model, optimizer, scheduler)
-        base = (each for chunk in model for each in chunk.parameters() if not each.requires_grad)
-        plain = [each.data for each in base if hasattr(each, IS_RELOADED)]
-        samples = [each.flatten()[:SAMPLED_ELEMENTS] for each in plain if type(each) is Tensor]
-        joined = torch.cat([each.float().cpu() for each in samples] or [torch.zeros(0)])
+        base = (p for chunk in model for p in chunk.parameters() if not p.requires_grad)
+        plain = [p.data for p in base if hasattr(p, IS_RELOADED)]
+        samples = [p.flatten()[:SAMPLED_ELEMENTS] for p in plain if type(p) is Tensor]
+        joined = torch.cat([p.float().cpu() for p in samples] or [torch.zeros(0)])
         self._base = zlib.crc32(joined.numpy().tobytes())
 
     def values(self) -> dict[str, Any]:
@@ -56,14 +57,14 @@ class BridgeState(TrainingState):
         if values["base"] != self._base:
             raise BaseModelChanged(
                 f"checkpoint.pretrained_checkpoint {bridge().arguments().pretrained_checkpoint} "
-                "has other weights than those on which the adapters were trained; give the folder "
-                "of the iteration that the run began with"
+                "has different weights from those on which the adapters were trained. Give the "
+                "directory of the iteration that the run started from."
             )
         super().load(values, tensors)
 
 
 class BridgeLoop(TrainingLoop):
-    """Bridge's loop in this process."""
+    """The hooks into Megatron Bridge's training loop in this process."""
 
     def __init__(self, listener: Listener, job_started: float) -> None:
         from megatron.bridge.training import setup
@@ -73,7 +74,7 @@ class BridgeLoop(TrainingLoop):
         self._manager: Any = None
         self._scheduler: Any = None
         self._uncounted: tuple[int, Logged, float] | None = None
-        """The step that Bridge has just taken, its figures, and the FLOPs of all before it."""
+        """The step that Bridge has just run, its logged values, and the FLOPs of earlier steps."""
         around(setup, "create_checkpoint_manager", self._create_manager)
         around(setup, "_load_checkpoint_from_path", _load_base_model)
         around(setup, "setup_optimizer", self._set_up_optimizer)
@@ -82,14 +83,15 @@ class BridgeLoop(TrainingLoop):
         self._bridge.around("checkpoint_and_decide_exit", self._end_step)
 
     def load_nothing(self) -> None:
-        """Have Bridge read only the base model of adapters, as the state comes from a snapshot."""
+        """Make Bridge load nothing except a PEFT base model, because a snapshot has the state."""
         from megatron.bridge.training import setup
 
         around(setup, "_should_load_checkpoint", lambda _: False)
         around(setup, "maybe_load_dataloader_state", lambda _: None)
 
     def load_checkpoint(self, iteration: int) -> None:
-        """Have Bridge load all of this iteration from checkpoint.save, whatever the script says."""
+        """Make Bridge load the full state of `iteration` from checkpoint.save, whatever the
+        config."""
         from megatron.bridge.training import setup
 
         def edit(config: Any) -> None:
@@ -102,20 +104,23 @@ class BridgeLoop(TrainingLoop):
             with loading_checkpoint():
                 loaded = call()
             if (found := self._bridge.counters().step) != iteration:
-                raise CheckpointUnusable(f"Megatron Bridge found iteration {found} there")
+                raise CheckpointUnusable(f"Megatron Bridge loaded iteration {found} instead")
             return loaded
 
         def should_load(call: Call) -> bool:
-            """Bridge would start anew if the files that name its newest checkpoint were gone."""
+            """Force the load. Bridge would start from scratch if its tracker files were gone."""
             around(self._manager, "load", load)
             return True
 
         edit_config(edit)
         around(setup, "_should_load_checkpoint", should_load)
 
-    def load_as_at_first(self, iteration: int) -> None:
-        """Have Bridge start as the script says, though checkpoint.load is checkpoint.save: the job
-        may have saved there since it first started after this `iteration`."""
+    def load_as_at_job_start(self, iteration: int) -> None:
+        """Make Bridge load what it loaded when the job first started, after `iteration`.
+
+        This is needed if checkpoint.load is checkpoint.save, where the job may have saved since
+        then.
+        """
 
         def edit(config: Any) -> None:
             checkpoint = config.checkpoint
@@ -129,7 +134,8 @@ class BridgeLoop(TrainingLoop):
         edit_config(edit)
 
     def save(self) -> None:
-        """Save a checkpoint of the present state, as save_interval does. All ranks call it."""
+        """Save a checkpoint of the current state, as save_interval does. All ranks must call
+        this."""
         from megatron.bridge.training import train
 
         given = self._train_arguments
@@ -146,7 +152,7 @@ class BridgeLoop(TrainingLoop):
         )
 
     def finish_saving(self) -> None:
-        """Wait for asynchronous saves, before an exit that is not Bridge's. All ranks call it."""
+        """Wait for asynchronous saves before everstep ends the loop. All ranks must call this."""
         self._manager.finalize_async_saves(state=self._bridge.state, blocking=True, terminate=True)
 
     def _create_manager(self, call: Call) -> Any:
@@ -165,14 +171,14 @@ class BridgeLoop(TrainingLoop):
         call()
 
     def _train(self, call: Call) -> Any:
-        # A restart is no new job for the time limit.
+        # A restart does not reset the job's time limit.
         state = self._bridge.state
         state.start_time = min(state.start_time, self._job_started)
         return super()._train(call)
 
     def _train_step(self, call: Call) -> Any:
         losses, is_skipped, _, should_exit, _, grad_norm, *_ = result = super()._train_step(call)
-        # Bridge's own logging may be switched off, so the figures are taken here.
+        # Bridge's own logging may be switched off, so the metrics are taken here.
         if not should_exit:
             logged = self._logged(call.arguments["optimizer"], losses, grad_norm, bool(is_skipped))
             before = self._bridge.counters().floating_point_operations_so_far
@@ -180,7 +186,8 @@ class BridgeLoop(TrainingLoop):
         return result
 
     def _log_step(self) -> None:
-        """Bridge counts the FLOPs of a step after `train_step`, so whatever comes next logs it."""
+        """Log the last step from whichever hook runs next, as Bridge counts FLOPs after the
+        step."""
         if self._uncounted is not None:
             (step, logged, before), self._uncounted = self._uncounted, None
             flops = self._bridge.counters().floating_point_operations_so_far - before
@@ -199,7 +206,9 @@ class BridgeLoop(TrainingLoop):
 
         model, first = self._bridge.state.cfg.model, self._bridge.counters().consumed_train_samples
         samples = range(first, first + get_current_running_global_batch_size())
-        rates = [each["lr"] for each in optimizer.param_groups if not each.get("is_decoupled_lr")]
+        rates = [
+            group["lr"] for group in optimizer.param_groups if not group.get("is_decoupled_lr")
+        ]
         return Logged(
             dict(losses),
             grad_norm,
@@ -227,10 +236,13 @@ class BridgeLoop(TrainingLoop):
 
 
 def _load_base_model(call: Call) -> Any:
-    """With adapters, Bridge reads checkpoint.pretrained_checkpoint at every start. So no snapshot
-    needs the frozen parameters that this writes to. A checkpoint may lack some of the model's."""
-    parameters = [each for chunk in call.arguments["model"] for each in chunk.parameters()]
-    versions = [each._version for each in parameters]
+    """Load the base model, and mark the parameters that the load writes to.
+
+    With PEFT, Bridge reads checkpoint.pretrained_checkpoint at every start, so snapshots can omit
+    those frozen parameters. The checkpoint may lack some of the model's parameters.
+    """
+    parameters = [p for chunk in call.arguments["model"] for p in chunk.parameters()]
+    versions = [p._version for p in parameters]
     loaded = call()
     for parameter, version in zip(parameters, versions, strict=True):
         if parameter._version != version:

@@ -1,7 +1,7 @@
-"""What Megatron Bridge knows of an architecture: its provider, and how its tensors convert.
+"""Megatron Bridge's support for an architecture: its model provider and its weight conversions.
 
 Bridge's own import and export build the whole model with Transformer Engine. Its mappings need no
-model, so here they convert one tensor at a time, on a CPU.
+model, so this module uses them to convert one tensor at a time, on a CPU.
 """
 
 from __future__ import annotations
@@ -26,23 +26,26 @@ _FAST_PATHS: Final = (
     *("cross_entropy_loss_fusion", "gradient_accumulation_fusion", "moe_grouped_gemm"),
     *("moe_permute_fusion", "moe_shared_expert_overlap"),
 )
-"""Bridge turns these on. As for any other model.hf, the job does that with model.megatron."""
+"""The optimizations that Bridge turns on by default. In everstep, model.megatron turns them on."""
 
 
 def without_mtp(config: Mapping[str, Any]) -> dict[str, Any]:
-    """A config.json without multi-token prediction, whose weights everstep does not convert."""
+    """Return a config.json without multi-token prediction, whose weights everstep does not
+    convert."""
     counts = ("num_nextn_predict_layers", "num_mtp_layers", "mtp_num_hidden_layers")
     return {**config, **dict.fromkeys(filter(config.get, counts), 0)}
 
 
 def provider(text: str) -> Any:
-    """Bridge's provider for the model of a config.json. Raises ModelRefused."""
+    """Return Bridge's model provider for the text of a config.json. Raises ModelRefused."""
     return _provider_of(_bridge_of(json.loads(text)))
 
 
 class Mappings:
-    """Bridge's conversions between the tensors of megatron-core and those of a Hugging Face model
-    with this `config`. Raises ModelRefused."""
+    """Bridge's weight conversions between megatron-core and the Hugging Face model with `config`.
+
+    The constructor raises ModelRefused if Bridge is not installed or does not know the model.
+    """
 
     def __init__(self, config: Mapping[str, Any]) -> None:
         auto = _bridge_of(config)
@@ -53,18 +56,21 @@ class Mappings:
             self._registry = self._bridge.mapping_registry()
 
     def known(self, names: Sequence[str]) -> str:
-        """The first that has a mapping, of the names that a tensor has in different layers."""
+        """Return the first of a tensor's alternative `names` for which Bridge has a mapping."""
         with _one_rank():
             for name in names:
                 if self._registry.megatron_to_hf_lookup(name):
                     return name
         raise ModelRefused(
-            f"Megatron Bridge does not convert {names[0]} of a {self._hf_config.model_type}; "
-            "remove from model.megatron what adds this tensor"
+            f"Megatron Bridge does not convert {names[0]} of a {self._hf_config.model_type} model. "
+            "Remove the setting that adds this tensor from model.megatron."
         )
 
     def from_hf(self, name: str, like: Tensor, stored: Mapping[str, Tensor]) -> Tensor:
-        """megatron-core's tensor of this name, from the `stored` ones, whose KeyError it raises."""
+        """Return megatron-core's tensor `name`, converted from the `stored` Hugging Face tensors.
+
+        Raises KeyError if a tensor that is needed is missing from `stored`.
+        """
         with _one_rank():
             (converted,) = self._bridge.stream_weights_hf_to_megatron(
                 self._hf_config, [], [self._task(name, like)], hf_state_dict=stored
@@ -73,13 +79,13 @@ class Mappings:
         return weight
 
     def to_hf(self, tensors: Iterable[tuple[str, Tensor]]) -> dict[str, Tensor]:
-        """What megatron-core's tensors become. All experts of a layer have to come in one call."""
+        """Convert megatron-core's tensors to Hugging Face's. Pass a layer's experts in one call."""
         with _one_rank():
             converted = self._bridge.stream_weights_megatron_to_hf(
                 [SimpleNamespace(config=self._config)],
                 self._hf_config,
                 show_progress=False,
-                conversion_tasks=[self._task(*each) for each in tensors],
+                conversion_tasks=[self._task(*named) for named in tensors],
                 merge_adapter_weights=False,
             )
             return dict(converted)
@@ -90,8 +96,8 @@ class Mappings:
         # A mapping asks the module for its configuration, its weight, and how that is sharded.
         module: Any = nn.Module()
         module.config, module.tensor_model_parallel = self._config, False
-        for each in ("weight", name.rpartition(".")[2].rstrip("0123456789")):
-            setattr(module, each, nn.Parameter(values, requires_grad=False))
+        for attribute in ("weight", name.rpartition(".")[2].rstrip("0123456789")):
+            setattr(module, attribute, nn.Parameter(values, requires_grad=False))
         mapping = self._registry.megatron_to_hf_lookup(name)
         return WeightConversionTask(
             name, name, mapping, megatron_module=module, param_weight=values
@@ -99,7 +105,8 @@ class Mappings:
 
 
 def _one_rank() -> AbstractContextManager[Any]:
-    """In a worker, mappings would shard the tensors over its tensor-parallel group."""
+    """Hide the process groups, over which the mappings would otherwise shard tensors in a
+    worker."""
     return patch("megatron.core.parallel_state.is_initialized", bool)
 
 
@@ -107,17 +114,17 @@ def _bridge_of(config: Mapping[str, Any]) -> Any:
     kind, classes = config.get("model_type"), config.get("architectures") or ()
     if not has_bridge():
         raise ModelRefused(
-            f"Megatron Bridge builds and converts this {kind}, and is not installed here; run this "
-            "command in the environment of the job"
+            f"This {kind} model needs Megatron Bridge, which is not installed here. Run this "
+            "command in the job's environment."
         )
     from megatron.bridge import AutoBridge
     from transformers import CONFIG_MAPPING, PretrainedConfig
 
-    if not any(each in AutoBridge.list_supported_models() for each in classes):
+    if not any(name in AutoBridge.list_supported_models() for name in classes):
         raise ModelRefused(
-            f"model.hf: neither everstep nor the installed Megatron Bridge knows the architecture "
-            f"{kind} (architectures: {list(classes)}); see docs/families.md, or describe the model "
-            "with model.megatron or model.provider"
+            f"model.hf: Neither everstep nor the installed Megatron Bridge knows the architecture "
+            f"{kind} (architectures: {list(classes)}). See docs/families.md, or describe the model "
+            "with model.megatron or model.provider."
         )
     # The code that comes with a model is never run, so its configuration is read as plain keys.
     reader: Any = CONFIG_MAPPING[kind] if kind in CONFIG_MAPPING else PretrainedConfig  # noqa: SIM401

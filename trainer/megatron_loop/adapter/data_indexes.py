@@ -1,8 +1,8 @@
-"""Keeps Megatron's cache of data indexes usable, whenever rank 0 is killed.
+"""Keeps Megatron's cache of data indexes usable, at whatever moment rank 0 is killed.
 
-Megatron trusts an index file as soon as it exists, and writes it in place. Here a file gets its
-name only when it is complete. Files that were cut short under plain torchrun are removed, so that
-Megatron builds them again. The files themselves are stock Megatron's.
+Megatron writes an index file in place, and trusts it as soon as it exists. This module gives a file
+its final name only when the file is complete. It also removes files that were truncated under plain
+torchrun, so that Megatron rebuilds them. The files' format is that of stock Megatron.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ PRIVATE = (
 )
 
 INDEX = re.compile(r"([0-9a-f]{32})-.+_index\.npy(\.[0-9a-f]+\.partial)?")
-"""An index file begins with the MD5 digest of its data set's description."""
+"""The name of an index file, which begins with the MD5 digest of its data set's description."""
 
 
 def install() -> None:
-    """Apply this to the process, before the script runs."""
+    """Install the wrappers in this process. Call this before the script runs."""
     from megatron.core.datasets.blended_dataset import BlendedDataset
     from megatron.core.datasets.gpt_dataset import GPTDataset
     from megatron.core.datasets.masked_dataset import MaskedWordPieceDataset
@@ -57,7 +57,7 @@ def _save(call: Call) -> None:
                 call()
                 file.flush()
                 os.fsync(file.fileno())
-            # Another job with the same cache may have taken the file for a leftover.
+            # Another job with the same cache may have removed the file as a leftover.
             with suppress(FileNotFoundError):
                 partial.replace(given)
                 return
@@ -72,8 +72,8 @@ def _build(call: Call) -> Any:
     is_trusted = config.fast_cache_load or config.defer_npy_index_mmap
     if not is_trusted and (not dist.is_initialized() or dist.get_rank() == 0):
         for path in _files_in(_cache_of(dataset)).pop(dataset.unique_description_hash, ()):
-            if path.suffix == ".partial" or _is_cut_short(path):
-                print(f"everstep: removing the incomplete data index {path}")
+            if path.suffix == ".partial" or _is_truncated(path):
+                print(f"everstep: Removing the incomplete data index {path}.")
                 with suppress(OSError):
                     path.unlink()
     return call()
@@ -88,7 +88,7 @@ def _cache_of(dataset: Any) -> Path | None:
 
 @cache
 def _files_in(folder: Path | None) -> dict[str, list[Path]]:
-    """The index files by digest. A blend may have thousands of data sets, so it is listed once."""
+    """Return a directory's index files by digest. A blend may have thousands, so this is cached."""
     files: defaultdict[str, list[Path]] = defaultdict(list)
     with suppress(OSError):
         for path in folder.iterdir() if folder is not None else ():
@@ -97,8 +97,8 @@ def _files_in(folder: Path | None) -> dict[str, list[Path]]:
     return files
 
 
-def _is_cut_short(path: Path) -> bool:
-    """Reads only the header, which gives the size that the file must have."""
+def _is_truncated(path: Path) -> bool:
+    """Return whether an index file is truncated. This reads only the header, which has its size."""
     try:
         numpy.load(path, mmap_mode="r")
     except (ValueError, EOFError) as error:

@@ -1,4 +1,4 @@
-"""Tells when a rank waits for its data loader. Megatron wraps every loader in the same class."""
+"""Detects a rank's waits for its data loader, in the class that Megatron wraps every loader in."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ PRIVATE = ("megatron.core.rerun_state_machine:RerunDataIterator.__next__",)
 
 
 def install(reading: Callable[[], AbstractContextManager[None]]) -> None:
-    """Put `reading` around each read of a microbatch, in training and in evaluation."""
+    """Enter the context `reading` for each read of a microbatch, in training and in evaluation."""
     from megatron.core.rerun_state_machine import RerunDataIterator
 
     read = RerunDataIterator.__next__

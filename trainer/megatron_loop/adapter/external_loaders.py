@@ -1,9 +1,10 @@
-"""Keeps the position of external data loaders, such as Energon's, in the snapshots.
+"""Stores the positions of external data loaders, such as Energon's, in snapshots.
 
-Megatron's own loaders start at the number of consumed samples. An external one has a state, which
-also accounts for what it has read ahead. Asking for that may wait for its workers, so it is asked
-only every `READS_PER_STATE` microbatches. A recovery restores the last state, and then reads and
-drops the microbatches that followed it. A rerun replays Megatron's own copies, and reads nothing.
+Megatron's own loaders start at the number of consumed samples. An external loader has a state
+instead, which also covers what it has prefetched. Getting that state may wait for the loader's
+workers, so it is fetched only every `READS_PER_STATE` microbatches. A recovery restores the last
+state, and then reads and discards the microbatches that followed it. A rerun replays Megatron's own
+copies of the microbatches, and reads nothing.
 """
 
 from __future__ import annotations
@@ -19,27 +20,27 @@ import torch
 from torch import Tensor
 
 from everstep.trainer.megatron_loop.adapter.plain_loaders import with_position
-from everstep.trainer.megatron_loop.plain_values import put_together, taken_apart
+from everstep.trainer.megatron_loop.plain_values import from_plain, to_plain
 
 PRIVATE = ("megatron.core.rerun_state_machine:RerunDataIterator.iterable",)
 
 READS_PER_STATE: Final = 64
-"""After a restore, Energon's state is wrong until each of its workers has given a microbatch. So
-this must exceed their number."""
+"""The number of microbatches between two saves of a loader's state. It must exceed the number of
+loader workers, because Energon's state is wrong after a restore until each worker has delivered."""
 _METHODS: Final = (
     ("save_state", "restore_state"),
     ("save_state", "load_state"),
     ("state_dict", "load_state_dict"),
 )
 _INNER_METHODS: Final = (("save_state_rank", "restore_state_rank"), _METHODS[-1])
-"""Those of Energon's loader and of torchdata's, which a script must wrap in an iterator."""
+"""The state methods of Energon's and torchdata's loaders, which a script wraps in an iterator."""
 _CONSEQUENCE: Final = (
-    "After a recovery it starts wherever the script puts it, as after a resume under torchrun, so "
-    "samples may be repeated or left out."
+    "After a recovery, the loader starts wherever the script puts it, as after a resume under "
+    "torchrun, so samples may be repeated or skipped."
 )
 
 Position = tuple[Tensor | None, int]
-"""A loader's state as `torch.save` writes it, and the microbatches that it has given since."""
+"""A loader's state as `torch.save` writes it, and the number of microbatches read since then."""
 
 
 class _Methods(NamedTuple):
@@ -56,16 +57,16 @@ class ExternalLoaders:
         self._loaded_ranks = 0
 
     def positions(self) -> dict[str, Any]:
-        """What a snapshot keeps. It costs nothing to ask."""
-        positions = [each.position for each in self._tracked.values()]
+        """Return the loaders' positions for a snapshot. This does not call the loaders."""
+        positions = [loader.position for loader in self._tracked.values()]
         return {"ranks": torch.distributed.get_world_size(), "positions": positions}
 
     def load(self, saved: dict[str, Any]) -> None:
-        """Have the loaders that are built next continue at these `positions`."""
+        """Make the loaders that are built next continue at the `saved` positions."""
         self._loaded, self._loaded_ranks = list(saved["positions"]), saved["ranks"]
 
     def track(self, iterators: Any, *, is_external: bool) -> None:
-        """Follow Megatron's training, validation and test `iterators`, which are not yet read."""
+        """Track Megatron's training, validation and test `iterators`, before their first read."""
         for iterator in _flat(iterators):
             iterable = iterator.iterable
             own = with_position(iterable) if is_external else iterable
@@ -74,12 +75,12 @@ class ExternalLoaders:
                 if self._loaded:
                     self._restore(tracked, self._loaded.pop(0))
             iterator.iterable = self._tracked.get(id(iterable), iterable)
-        has_state = all(isinstance(each.iterable, _Tracked) for each in _flat(iterators[0]))
+        has_state = all(isinstance(train.iterable, _Tracked) for train in _flat(iterators[0]))
         # The modules of a MIMO model have loaders of their own, on the first and the last ranks.
         speaks = torch.distributed.get_rank() in (0, torch.distributed.get_world_size() - 1)
         if is_external and not has_state and speaks:
             _warn(
-                "the external data loader has no state that everstep can restore; give its "
+                "The external data loader has no state that everstep can restore. Give its "
                 f"iterator the methods save_state() and restore_state(state). {_CONSEQUENCE}"
             )
 
@@ -88,20 +89,23 @@ class ExternalLoaders:
         if is_own or getattr(tracked, "is_save_state_rank_independent", False):
             tracked.restore(*position)
         else:
-            _warn(f"the data loader's state is that of {self._loaded_ranks} ranks. {_CONSEQUENCE}")
+            _warn(
+                f"The data loader's state was saved with {self._loaded_ranks} ranks, and does not "
+                f"fit the current number of ranks. {_CONSEQUENCE}"
+            )
 
 
 def warn_of_checkpoint(iteration: int) -> None:
-    """Say that a job with an external loader has loaded a checkpoint without the loader's state."""
+    """Warn that the loaded checkpoint lacks the state of the job's external data loader."""
     if torch.distributed.get_rank() == 0:
         _warn(
-            f"the checkpoint of iteration {iteration} has no position of the external data loader, "
-            f"unless the script saves that itself; see --dataloader-save. {_CONSEQUENCE}"
+            f"The checkpoint of iteration {iteration} has no position of the external data loader, "
+            f"unless the script saves that itself (see --dataloader-save). {_CONSEQUENCE}"
         )
 
 
 class _Tracked:
-    """Takes the place of a script's iterator, and counts what it gives."""
+    """A proxy for a script's data iterator, which counts its microbatches and saves its state."""
 
     def __init__(self, iterable: Any, methods: _Methods) -> None:
         self.__wrapped__ = iterable
@@ -127,9 +131,9 @@ class _Tracked:
         if state is None or self._methods is None:
             return
         saved = torch.load(io.BytesIO(state.numpy().tobytes()), weights_only=True)
-        own, python, numpy, of_torch = put_together(saved)
+        own, python, numpy, of_torch = from_plain(saved)
         if self._methods.restore(own) is False:
-            _warn(f"the data loader does not begin with the same batch as before. {_CONSEQUENCE}")
+            _warn(f"The data loader does not begin with the same batch as before. {_CONSEQUENCE}")
             return
         # A loader without workers may shuffle with the generators of the process.
         random.setstate(python)
@@ -143,12 +147,10 @@ class _Tracked:
         try:
             if self._methods is None or (own := self._methods.save()) is None:
                 return None
-            plain = taken_apart(
-                [own, random.getstate(), np.random.get_state(), torch.get_rng_state()]
-            )
-        # Under torchrun nobody would have asked, and the job would train.
+            plain = to_plain([own, random.getstate(), np.random.get_state(), torch.get_rng_state()])
+        # torchrun never asks for this state, so an error here must not stop the job.
         except Exception as error:
-            _warn(f"the data loader's state cannot be saved: {error!r}. {_CONSEQUENCE}")
+            _warn(f"The data loader's state cannot be saved: {error!r}. {_CONSEQUENCE}")
             self._methods = None
             return None
         torch.save(plain, file := io.BytesIO())
@@ -156,7 +158,10 @@ class _Tracked:
 
 
 def _methods_of(iterable: Any) -> _Methods | None:
-    """Megatron defines only `save_state`. Its scripts restore the loader in `_dataloader`."""
+    """Return the methods that save and restore an iterator's state, or None.
+
+    Megatron defines only `save_state`. Its scripts restore the inner loader in `_dataloader`.
+    """
     for save, restore in _METHODS:
         if hasattr(iterable, save) and hasattr(iterable, restore):
             return _Methods(getattr(iterable, save), getattr(iterable, restore))
@@ -174,13 +179,13 @@ def _methods_of(iterable: Any) -> _Methods | None:
 
 
 def _has_started(loader: Any) -> bool:
-    """Energon and torchdata restore only the iterators that are made afterwards."""
+    """Return whether a loader has an iterator. Energon and torchdata restore only later ones."""
     return getattr(loader, "_has_workers", False) or getattr(loader, "_iterator", None) is not None
 
 
 def _flat(iterators: Any) -> Iterator[Any]:
     if isinstance(iterators, list | tuple):
-        yield from (iterator for each in iterators for iterator in _flat(each))
+        yield from (iterator for nested in iterators for iterator in _flat(nested))
     elif iterators is not None:
         yield iterators
 

@@ -1,6 +1,6 @@
-"""The places in Megatron's loop at which an injected fault can strike.
+"""The points in Megatron's loop at which an injected fault can fire.
 
-While no fault is due, nothing here touches the GPU or the model.
+While no fault is due, this module touches neither the GPU nor the model.
 """
 
 from __future__ import annotations
@@ -27,35 +27,40 @@ PRIVATE = (
 
 
 class FaultInjector(Protocol):
-    """What carries out the faults. `run` counts the runs of a step in this process, from 1."""
+    """The object that fires the faults. `run` counts the runs of a step in this process, from 1."""
 
     @property
     def is_idle(self) -> bool:
-        """Whether no fault waits, and none lasts."""
+        """Whether no fault is pending and no fault has a lasting effect."""
 
     def is_due(self, phase: FaultPhase, step: int, run: int = 1) -> bool:
-        """Whether `strike` would do something."""
+        """Return whether `fire` would fire a fault in this phase of the step."""
 
-    def strike(
+    def fire(
         self, phase: FaultPhase, step: int, run: int = 1, moment: SaveMoment = SaveMoment.STAGING
     ) -> None:
-        """Carry out the fault that is due, if any."""
+        """Fire the fault that is due, if there is one."""
 
     def slowed(self, step: int, work: Callable[[], Any]) -> Any:
-        """Do `work`, as slowly as this GPU is meant to be."""
+        """Run `work`, with the slowdown that is injected into this GPU."""
 
-    def wrong_factor(self, step: int) -> float:
-        """What this GPU multiplies the output of its next forward pass by."""
+    def output_factor(self, step: int) -> float:
+        """Return the factor by which an injected fault multiplies the next forward pass's
+        output."""
 
     def flip_bit(self, step: int, weights: Callable[[], Tensor]) -> None:
-        """Change a bit of the master `weights`, if that is due."""
+        """Flip a bit of the master `weights`, if a bitflip fault is due."""
 
 
 class FaultPoints:
-    """Make it after everstep's other wrappers, so that a step ends with its snapshot under way."""
+    """The wrappers of Megatron's functions that fire faults.
 
-    def __init__(self, striker: FaultInjector, first_step: int) -> None:
-        self._striker, self._step, self._run = striker, first_step, 0
+    Create them after everstep's other wrappers, so that a step's snapshot has started when a fault
+    fires at the end of the step.
+    """
+
+    def __init__(self, injector: FaultInjector, first_step: int) -> None:
+        self._injector, self._step, self._run = injector, first_step, 0
         self._unfinalized: int | None = None
         self._loop = loop = library.current()
         loop.around("setup_model_and_optimizer", self._set_up)
@@ -66,61 +71,61 @@ class FaultPoints:
         loop.around("checkpoint_and_decide_exit", self._end_step)
 
     def in_schedule(self, schedule: Callable[..., Any], step: int) -> Callable[..., Any]:
-        """The forward and backward passes of `step`, with the faults that strike in them."""
+        """Return `schedule`, wrapped to fire the faults of `step`'s forward and backward passes."""
         self._step, self._run = step, 0
-        return schedule if self._striker.is_idle else partial(self._passes, schedule)
+        return schedule if self._injector.is_idle else partial(self._passes, schedule)
 
-    def _strike(self, phase: FaultPhase) -> None:
-        self._striker.strike(phase, self._step, max(1, self._run))
+    def _fire(self, phase: FaultPhase) -> None:
+        self._injector.fire(phase, self._step, max(1, self._run))
 
     def _set_up(self, call: Call) -> Any:
-        self._strike(FaultPhase.REBUILD)
+        self._fire(FaultPhase.REBUILD)
         return call()
 
     def _train_step(self, call: Call) -> Any:
         given = call.arguments
         passes = self.in_schedule(given["forward_backward_func"], self._loop.iteration(call))
-        if self._striker.is_idle:
+        if self._injector.is_idle:
             return call()
-        self._striker.flip_bit(self._step, partial(_master_weights, given["optimizer"]))
+        self._injector.flip_bit(self._step, partial(_master_weights, given["optimizer"]))
         given["forward_backward_func"] = passes
         result = call()
         self._run = 0
-        self._strike(FaultPhase.OPTIMIZER)
+        self._fire(FaultPhase.OPTIMIZER)
         return result
 
     def _passes(self, schedule: Callable[..., Any], *given: Any, **named: Any) -> Any:
         self._run += 1
         named["forward_step_func"] = self._with_faults(named["forward_step_func"])
-        if self._striker.is_due(FaultPhase.BACKWARD, self._step, self._run):
+        if self._injector.is_due(FaultPhase.BACKWARD, self._step, self._run):
             self._hook_backward(named["model"][0], named["num_microbatches"])
         losses = schedule(*given, **named)
-        # The first two have struck by now, unless a CUDA graph has replayed the passes.
+        # The first two have fired by now, unless a CUDA graph has replayed the passes.
         for phase in FaultPhase.FORWARD, FaultPhase.BACKWARD, FaultPhase.GRAD_SYNC:
-            self._strike(phase)
+            self._fire(phase)
         return losses
 
     def _with_faults(self, forward: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(forward)
         def faulty(*given: Any, **named: Any) -> Any:
-            self._strike(FaultPhase.FORWARD)
-            output, loss = self._striker.slowed(self._step, partial(forward, *given, **named))
-            # Before the script's loss function, in which Megatron's checks of the loss are.
-            factor = self._striker.wrong_factor(self._step) if isinstance(output, Tensor) else 1.0
+            self._fire(FaultPhase.FORWARD)
+            output, loss = self._injector.slowed(self._step, partial(forward, *given, **named))
+            # This precedes the script's loss function, which has Megatron's checks of the loss.
+            factor = self._injector.output_factor(self._step) if isinstance(output, Tensor) else 1.0
             return output if factor == 1.0 else output * factor, loss
 
         return faulty
 
     def _hook_backward(self, chunk: nn.Module, microbatches: int) -> None:
-        """Strike halfway through the last backward pass, which reduces the gradient buckets."""
-        trained = [each for each in chunk.parameters() if each.requires_grad]
+        """Fire halfway through the last backward pass, which reduces the gradient buckets."""
+        trained = [p for p in chunk.parameters() if p.requires_grad]
         # Autograd never sees the gradient of a matrix if its accumulation is fused.
-        vectors = [each for each in trained if each.dim() == 1] or trained
+        vectors = [p for p in trained if p.dim() == 1] or trained
         passes = count(1)
 
         def arrived(_: Tensor) -> None:
             if next(passes) == microbatches:
-                self._strike(FaultPhase.BACKWARD)
+                self._fire(FaultPhase.BACKWARD)
 
         if vectors:
             vectors[len(vectors) // 2].register_hook(arrived)
@@ -130,7 +135,7 @@ class FaultPoints:
 
         @wraps(forward)
         def faulty(*given: Any, **named: Any) -> Any:
-            self._strike(FaultPhase.EVALUATION)
+            self._fire(FaultPhase.EVALUATION)
             return forward(*given, **named)
 
         call.arguments["forward_step_func"] = faulty
@@ -138,36 +143,36 @@ class FaultPoints:
 
     def _save(self, call: Call) -> Any:
         self._unfinalized = self._loop.iteration(call) - 1
-        self._strike_in_save(SaveMoment.STAGING)
+        self._fire_in_save(SaveMoment.STAGING)
         result = call()
         if self._loop.is_saving():
-            self._strike_in_save(SaveMoment.WRITING, SaveMoment.FINALIZING)
-        self._strike_if_finalized()
+            self._fire_in_save(SaveMoment.WRITING, SaveMoment.FINALIZING)
+        self._fire_if_finalized()
         return result
 
     def _before_tracker(self, call: Call) -> Any:
         if not self._loop.arguments().async_save:
-            self._strike_in_save(SaveMoment.WRITING, SaveMoment.FINALIZING)
+            self._fire_in_save(SaveMoment.WRITING, SaveMoment.FINALIZING)
         return call()
 
     def _end_step(self, call: Call) -> Any:
         should_exit = call()
-        self._strike_if_finalized()
-        self._strike(FaultPhase.VOTE)
+        self._fire_if_finalized()
+        self._fire(FaultPhase.VOTE)
         return should_exit
 
-    def _strike_if_finalized(self) -> None:
+    def _fire_if_finalized(self) -> None:
         if self._unfinalized is not None and not self._loop.is_saving():
-            self._strike_in_save(SaveMoment.FINALIZED)
+            self._fire_in_save(SaveMoment.FINALIZED)
             self._unfinalized = None
 
-    def _strike_in_save(self, *moments: SaveMoment) -> None:
+    def _fire_in_save(self, *moments: SaveMoment) -> None:
         if self._unfinalized is not None:
             for moment in moments:
-                self._striker.strike(FaultPhase.CHECKPOINT, self._unfinalized, moment=moment)
+                self._injector.fire(FaultPhase.CHECKPOINT, self._unfinalized, moment=moment)
 
 
 def _master_weights(optimizer: Any) -> Tensor:
-    """The first of the tensors that the optimizer updates on this rank."""
-    weights: Tensor = next(each for group in optimizer.param_groups for each in group["params"])
+    """Return the first tensor that the optimizer updates on this rank."""
+    weights: Tensor = next(p for group in optimizer.param_groups for p in group["params"])
     return weights

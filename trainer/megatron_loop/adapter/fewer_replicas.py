@@ -1,11 +1,12 @@
-"""Megatron's own loop on fewer data-parallel replicas, with the same global batch and samples.
+"""Runs Megatron's loop on fewer data-parallel replicas, with the same global batch and samples.
 
-A job that has grown beyond its first size runs on more replicas in the same way.
+A job that has grown beyond its initial size runs on more replicas in the same way.
 
-Process groups, optimizer shards and checkpoints are those of the real world. Whatever
-counts samples sees the data-parallel size of the full job, which the script's flags describe. So
-batch sizes, the learning rate schedule and all counters are the full job's. The difference is made
-up in the data loaders (fewer_replicas_data.py) and in the schedule (fewer_replicas_padding.py).
+Process groups, optimizer shards and checkpoints follow the actual world size. All code that counts
+samples sees the data-parallel size of the *full job*, which the script's flags describe. Batch
+sizes, the learning rate schedule and all counters are therefore those of the full job. The data
+loaders (fewer_replicas_data.py) and the schedule (fewer_replicas_padding.py) make up the
+difference.
 """
 
 from __future__ import annotations
@@ -30,17 +31,19 @@ PRIVATE = (
 )
 
 _SIZES = ("data_parallel_size", "batch_parallel_size")
-"""The arguments by which Megatron counts samples. 0.19 has only the first."""
+"""The arguments by which Megatron counts samples. Version 0.19 has only the first."""
 
 
 def install(
     full_world_size: int, guests: Guests | None = None, degree: Fraction = Fraction(1)
 ) -> Callable[[], Replicas]:
-    """Make the script train as it would on `full_world_size` ranks, on the WORLD_SIZE that it has.
-    Call this before the script is imported, and only for jobs without a `why_not`.
+    """Make the script train on its actual WORLD_SIZE as it would on `full_world_size` ranks.
 
-    `degree` is a guest's share of the tensor-parallel size. Returns what says which microbatches
-    this rank takes, once Megatron has made its groups.
+    Call this before the script is imported, and only if `why_not` finds no obstacle. `degree` is a
+    guest's TP degree as a fraction of the full job's.
+
+    Returns a function that tells which microbatches this rank runs. Call that function only after
+    Megatron has created its process groups.
     """
     from megatron.core import parallel_state
     from megatron.training import arguments, training
@@ -63,7 +66,7 @@ def install(
 
 @dataclass(frozen=True)
 class _World:
-    """The number of ranks in the full job, and in this rank's world; see `install`."""
+    """The world sizes of the full job and of this rank. `install` describes the other fields."""
 
     full: int
     real: int
@@ -74,7 +77,7 @@ class _World:
         return replicas * self.full * self.degree // self.real
 
     def validate(self, call: Call) -> Any:
-        """Megatron checks the batch sizes, and derives their defaults, from the world size."""
+        """Validate the flags with the full job's world size, from which batch sizes are derived."""
         args = call.arguments["args"]
         args.world_size = self.full
         validated = call()
@@ -88,8 +91,11 @@ class _World:
         return validated
 
     def with_real_sizes(self, call: Call) -> Any:
-        """A checkpoint's arguments say how many replicas wrote it. Megatron compares that with the
-        job that loads it, to decide whether the state of each rank can be used."""
+        """Save or load a checkpoint with the actual data-parallel size in the arguments.
+
+        Megatron compares the size in a checkpoint with that of the loading job, to decide whether
+        it can use the per-rank state.
+        """
         from megatron.training import get_args
 
         args = vars(get_args())
@@ -121,8 +127,10 @@ class _World:
 
 
 class _FullParallelState:
-    """`parallel_state` for Megatron's training loop, which asks it for the data-parallel size only
-    to count the samples of a step."""
+    """A proxy of `parallel_state` that reports the full job's data-parallel size.
+
+    Megatron's training loop uses that size only to count the samples of a step.
+    """
 
     def __init__(self, parallel_state: Any, world: _World) -> None:
         self._parallel_state, self._world = parallel_state, world
@@ -135,15 +143,19 @@ class _FullParallelState:
 
 
 def _has_run_config() -> bool:
-    """From 0.21 on, Megatron's loop reads its sizes from the run config, not from the arguments."""
+    """Return whether Megatron's loop reads its sizes from the run config, as it does from 0.21
+    on."""
     from megatron.training.config.container import PretrainConfigContainer
 
     return hasattr(PretrainConfigContainer, "get_batch_parallel_size")
 
 
 def pin_bucket_size(args: Namespace) -> None:
-    """Megatron's default grows with the replicas, and the distributed optimizer can only load a
-    checkpoint that has the same buckets."""
+    """Fix the gradient bucket size at the full job's default.
+
+    Megatron's default grows with the number of replicas, and the distributed optimizer can only
+    load a checkpoint that has the same buckets.
+    """
     if args.overlap_grad_reduce and args.ddp_bucket_size is None and args.ddp_num_buckets is None:
         ranks = args.data_parallel_size * args.context_parallel_size
         args.ddp_bucket_size = max(40_000_000, 1_000_000 * ranks)

@@ -1,8 +1,9 @@
-"""Which samples a replica takes when fewer replicas share the full job's global batch. Pure.
+"""Assigns the samples of the full job's global batch to fewer replicas. This module does no I/O.
 
-The *full job* is the one that the script's flags describe. Its replicas each draw a microbatch at a
-time. The remaining replicas deal those microbatches out among themselves, and keep each one whole,
-so that whatever is computed per microbatch stays the same. Guests take the last ones of a step.
+The *full job* is the job that the script's flags describe. Each of its replicas draws one
+microbatch at a time. The remaining replicas divide those microbatches among themselves without
+splitting any, so that all per-microbatch computations stay the same. Guests run the last
+microbatches of a step.
 """
 
 from __future__ import annotations
@@ -18,16 +19,18 @@ Microbatch = TypeVar("Microbatch")
 
 @dataclass(frozen=True, slots=True)
 class Guests:
-    """The `shares` of a job's guests in a step of `planned` microbatches: the data-parallel size of
-    each, and the microbatches of each of its replicas. This rank is in guest number `own`, if any.
-    """
+    """The part of each step that a job's guests compute."""
 
     shares: tuple[tuple[int, int], ...] = ()
+    """For each guest: its data-parallel size, and the microbatches of each of its replicas."""
     planned: int = 1
+    """The total number of microbatches in the step for which `shares` was planned."""
     own: int | None = None
+    """The number of this rank's guest, or None if the rank is in a full replica."""
 
     def share(self, microbatches: int) -> range:
-        """Which of a step's microbatches this rank's guest takes, or else the whole replicas."""
+        """Return the microbatches of a step that this rank's guest runs, or else the full
+        replicas."""
         taken = [size * (count * microbatches // self.planned) for size, count in self.shares]
         first = microbatches - sum(taken[self.own or 0 :])
         return range(first) if self.own is None else range(first, first + taken[self.own])
@@ -35,35 +38,41 @@ class Guests:
 
 @dataclass(frozen=True, slots=True)
 class Replicas:
-    """The data-parallel sizes of the full job and of this rank's world, and this rank's replica.
+    """The division of a step's microbatches among the replicas of this rank's world.
 
-    `interleaved` is the number of microbatches that a virtual pipeline stage runs in a row, and is
-    0 without virtual stages. Each method takes the microbatches per replica of the full job.
+    In all methods, `full_count` is the number of microbatches per replica in the full job.
     """
 
     full: int
+    """The data-parallel size of the full job."""
     remaining: int
+    """The data-parallel size of this rank's world."""
     own: int
+    """The data-parallel rank of this process."""
     stages: int = 1
     interleaved: int = 0
+    """The microbatches that a virtual pipeline stage runs in a row, or 0 without virtual stages."""
     guests: Guests = Guests()
 
     @property
     def evaluating(self) -> Replicas:
-        """The same in an evaluation, which guests sit out."""
+        """The division for an evaluation, in which guests take no part."""
         return replace(self, guests=Guests())
 
     def share(self, full_count: int) -> range:
-        """Which of a step's microbatches the replicas of this rank's world take."""
+        """Return the microbatches of a step that the replicas of this rank's world run."""
         return self.guests.share(full_count * self.full)
 
     def own_count(self, full_count: int) -> int:
-        """How many of a step's microbatches this replica takes."""
+        """Return the number of real microbatches that this replica runs in a step."""
         return len(self.share(full_count)[self.own :: self.remaining])
 
     def padded_count(self, full_count: int) -> int:
-        """How many microbatches every replica runs. Replicas take part in each other's collectives,
-        so those with fewer of their own run padding after them."""
+        """Return the number of microbatches that every replica runs, including dummy microbatches.
+
+        Replicas take part in each other's collectives, so a replica with fewer real microbatches
+        runs dummy microbatches after them.
+        """
         needed = max(1, self.interleaved, -(-len(self.share(full_count)) // self.remaining))
         # Megatron's interleaved schedule refuses a last group that is shorter than the pipeline.
         if self.interleaved and 0 < (last := needed % self.interleaved) < self.stages:
@@ -73,22 +82,26 @@ class Replicas:
     def deal(
         self, loaders: Sequence[Iterator[Microbatch]], full_counts: Iterable[int]
     ) -> Iterator[Microbatch]:
-        """This replica's microbatches, step after step, from the `loaders` of the full job's.
+        """Yield this replica's microbatches, step by step, from the `loaders` of the full job.
 
-        Padding repeats a microbatch of the same step, so it overflows only if the step does.
+        A dummy microbatch repeats a microbatch of the same step, so it overflows only if the step
+        does.
         """
         for full_count in full_counts:
             try:
                 step = [next(loader) for _ in range(full_count) for loader in loaders]
             except StopIteration:
                 return
-            own = [step[each] for each in self.share(full_count)[self.own :: self.remaining]]
+            own = [step[index] for index in self.share(full_count)[self.own :: self.remaining]]
             yield from own
             yield from (own or step)[-1:] * (self.padded_count(full_count) - len(own))
 
 
 class Shuffled(NamedTuple):
-    """The samples `first + permutation[position]`, with the epoch's permutation of `size`."""
+    """A shuffled microbatch: the samples `first + permutation[position]` for all `positions`.
+
+    The permutation is that of `epoch`, and has `size` elements.
+    """
 
     positions: range
     epoch: int
@@ -98,10 +111,11 @@ class Shuffled(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class SampleOrder:
-    """What Megatron's samplers give each replica of the full job.
+    """The samples that Megatron's samplers give each replica of the full job.
 
-    One of Megatron's own samplers for each replica would hold the shuffled data set once per
-    replica, on every rank. These share the permutation, and only taken microbatches look into it.
+    With one of Megatron's samplers per replica, every rank would hold the shuffled data set once
+    per replica. Here all replicas share one permutation, which is read only for the microbatches
+    that run.
     """
 
     total: int

@@ -1,4 +1,4 @@
-"""Gives Megatron's data loaders the samples of the full job, dealt out to fewer replicas."""
+"""Makes Megatron's data loaders divide the samples of the full job among fewer replicas."""
 
 from __future__ import annotations
 
@@ -24,7 +24,10 @@ PRIVATE = (
 
 
 def install(replicas: Callable[[], Replicas], evaluation_count: Callable[[], int]) -> None:
-    """`evaluation_count` gives the full job's microbatches per replica in an evaluation step."""
+    """Replace the samplers of the data loaders that Megatron builds.
+
+    `evaluation_count` returns the full job's microbatches per replica in an evaluation step.
+    """
     from megatron.training import training
 
     def build_loaders(call: Call) -> Any:
@@ -39,7 +42,7 @@ def install(replicas: Callable[[], Replicas], evaluation_count: Callable[[], int
         return loaders
 
     def skip_iteration(call: Call) -> Any:
-        """For --iterations-to-skip, Megatron draws a step's microbatches and drops them."""
+        """Make --iterations-to-skip discard as many microbatches as this replica runs in a step."""
         full_count = training.get_num_microbatches
         training.get_num_microbatches = lambda: replicas().padded_count(full_count())
         try:
@@ -52,7 +55,7 @@ def install(replicas: Callable[[], Replicas], evaluation_count: Callable[[], int
 
 
 StepCounts = Callable[[SampleOrder], Iterator[int]]
-"""Gives the full job's microbatches per replica in each step, from where a loader starts."""
+"""A function that yields the full job's microbatches per replica for each step of a loader."""
 
 
 class DealtSampler:
@@ -83,13 +86,13 @@ class DealtSampler:
         return self._samples()
 
     def _single(self) -> Iterator[list[int]]:
-        loaders = [self._order.single(each) for each in range(self._replicas.full)]
+        loaders = [self._order.single(replica) for replica in range(self._replicas.full)]
         return map(list, self._replicas.deal(loaders, self._step_counts(self._order)))
 
     def _cyclic(self, data_sharding: bool) -> Iterator[list[int]]:
-        """This never ends, since a step may span two epochs."""
+        """Yield shuffled microbatches without end, because a step may span two epochs."""
         cyclic = partial(self._order.cyclic, data_sharding=data_sharding)
-        loaders = [cyclic(each) for each in range(self._replicas.full)]
+        loaders = [cyclic(replica) for replica in range(self._replicas.full)]
         permutation = lru_cache(maxsize=2)(_permutation)
         for taken in self._replicas.deal(loaders, self._step_counts(self._order)):
             samples = permutation(taken.size, taken.epoch)[list(taken.positions)]
@@ -101,12 +104,15 @@ def _permutation(size: int, epoch: int) -> torch.Tensor:
 
 
 def _replace_sampler(loader: Any, replicas: Replicas, step_counts: StepCounts) -> None:
-    # A DataLoader refuses the assignment, for fear of running iterators. This one has none yet.
+    # A DataLoader forbids this assignment to protect running iterators. This one has none yet.
     vars(loader)["batch_sampler"] = DealtSampler(loader.batch_sampler, replicas, step_counts)
 
 
 def _training_counts(order: SampleOrder) -> Iterator[int]:
-    """A loader reads ahead of training, so it follows the batch-size schedule on its own copy."""
+    """Yield the full job's microbatches per replica for each training step.
+
+    A loader reads ahead of training, so it follows its own copy of the batch size schedule.
+    """
     from megatron.core import num_microbatches_calculator
 
     calculator = deepcopy(num_microbatches_calculator._GLOBAL_NUM_MICROBATCHES_CALCULATOR)

@@ -1,4 +1,4 @@
-"""Which jobs cannot run on fewer data-parallel replicas. This file only reads Megatron's flags."""
+"""Finds the flags with which a job cannot run on fewer data-parallel replicas."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from typing import Any
 PRIVATE: tuple[str, ...] = ()
 
 _PACKS = "distributes sequences by the number of replicas"
-_SHARDS = "shards the model in a way that only as many replicas can load"
-_PADDING = "would count the microbatches that pad a step"
+_SHARDS = "shards the model so that only the same number of replicas can load it"
+_PADDING = "would count the dummy microbatches that pad a step"
 _RANKS = "writes files that only the same number of ranks can read"
 
-# An argument that stands in the way whenever it is set, and why. Not every version has them all.
+# The arguments that forbid fewer replicas, with the reasons. Not every version has all of them.
 _FLAGS = {
     "yaml_cfg": "bypasses the arguments in which the data-parallel size is kept",
     "perform_rl_step": "distributes its rollouts by the number of replicas",
@@ -39,18 +39,20 @@ _SCALED = {"fp16": "fp16", "torch.float16": "fp16", "fp8": "fp8", "torch.uint8":
 
 
 def why_not(args: Namespace) -> str:
-    """Why the job with Megatron's validated `args` cannot run on fewer replicas, as a clause for a
-    message. It is empty if the job can."""
+    """Return a clause that says why the job cannot run on fewer replicas, or "" if it can.
+
+    `args` are Megatron's validated arguments.
+    """
     return next(_obstacles(vars(args)), "")
 
 
 def given_flags(args: dict[str, Any], reasons: dict[str, str]) -> Iterator[str]:
-    """The arguments among `reasons` that are set, each as its flag with its reason."""
+    """Yield "--flag reason" for each argument in `reasons` that is set in `args`."""
     return (f"--{name.replace('_', '-')} {why}" for name, why in reasons.items() if args.get(name))
 
 
 def _obstacles(args: dict[str, Any]) -> Iterator[str]:
-    if args.get("why_not_fewer"):  # Megatron Bridge has settings that are no flags.
+    if args.get("why_not_fewer"):  # Megatron Bridge has settings without a flag.
         yield args["why_not_fewer"]
     yield from given_flags(args, _FLAGS)
     for use in "save", "load":
@@ -65,7 +67,7 @@ def _obstacles(args: dict[str, Any]) -> Iterator[str]:
     if args.get("use_megatron_fsdp") and (args.get("megatron_fsdp_version") or 1) > 1:
         yield f"--megatron-fsdp-version {args['megatron_fsdp_version']} {_SHARDS}"
     if args.get("llm_dp") or args.get("mimo_llm_world_size"):
-        yield "the parts of a MIMO model have data-parallel sizes of their own"
+        yield "the modules of a MIMO model have their own data-parallel sizes"
     for state in "main_params", "exp_avg", "exp_avg_sq":
         if scaled := _SCALED.get(str(args.get(f"{state}_dtype"))):
             yield f"--{state.replace('_', '-')}-dtype {scaled} has a scale for each optimizer shard"
@@ -85,8 +87,8 @@ def _router_obstacles(balancing: str | list[str]) -> Iterator[str]:
     # the same time. Fewer replicas have not yet run some of those when its gradient is needed.
     if "global_aux_loss" in kinds:
         yield (
-            "--moe-router-load-balancing-type global_aux_loss gives other gradients with another "
-            "number of replicas"
+            "--moe-router-load-balancing-type global_aux_loss gives different gradients with a "
+            "different number of replicas"
         )
     if "quantile_balancing" in kinds:
         yield f"--moe-router-load-balancing-type quantile_balancing {_PADDING}"

@@ -1,8 +1,9 @@
-"""Runs a step of the full job on fewer replicas, with padding microbatches that count nowhere.
+"""Runs a step of the full job on fewer replicas, padded with dummy microbatches of zero weight.
 
-A microbatch is weighted exactly as in the full job, so its backward pass has the same values, and
-rounds and overflows alike. Megatron then averages over the remaining replicas where the full job
-averages over all. The gradient and the logged losses are corrected by that ratio.
+A real microbatch is weighted exactly as in the full job, so its backward pass has the same values,
+rounding and overflows. Megatron then averages over the remaining replicas, whereas the full job
+averages over all replicas. The gradient and the logged losses are corrected by the ratio of the
+two.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ PRIVATE = (
 )
 
 _MARK = "everstep_is_padding"
-"""An attribute of what a forward pass of padding leaves for its backward pass."""
+"""The attribute that marks the outputs of a dummy microbatch for its backward pass."""
 
 
 @dataclass
@@ -46,10 +47,11 @@ class _Step:
     replicas: Replicas
     full_count: int
     is_padding: bool = False
-    """Whether the pass that runs now belongs to padding. That includes backward passes, since with
-    recomputation the router adds its losses and counts its tokens only there."""
+    """Whether the current forward or backward pass belongs to a dummy microbatch. Backward passes
+    matter because, with recomputation, the router adds its losses and counts its tokens only there.
+    """
     started: Counter[int] = field(default_factory=Counter)
-    """The forward passes of each model chunk so far."""
+    """The number of forward passes that each model chunk has started."""
 
     @property
     def ratio(self) -> float:
@@ -57,25 +59,27 @@ class _Step:
 
     @property
     def logged_ratio(self) -> float:
-        """The same for values that are logged as means, to which guests add nothing here."""
+        """The correction factor for values that are logged as means, excluding the guests'
+        values."""
         share = max(1, len(self.replicas.share(self.full_count)))
         return self.replicas.remaining * self.full_count / share
 
     @property
     def padded_ratio(self) -> float:
-        """The same for means over all microbatches that run, in which padding counts as 0."""
+        """The correction factor for means over all microbatches, in which dummy ones count as 0."""
         return self.logged_ratio * self.replicas.padded_count(self.full_count) / self.full_count
 
 
 class Padding:
-    """The wrappers of Megatron's functions. Outside a step they change nothing."""
+    """The wrappers that add dummy microbatches to Megatron's steps. They do nothing outside a
+    step."""
 
     def __init__(self, replicas: Callable[[], Replicas]) -> None:
         self._replicas = replicas
         self._step: _Step | None = None
 
     def install(self, *loops: object) -> None:
-        """`loops` are the modules that call the schedule, if not Megatron-LM's `training`."""
+        """Wrap the schedule in the modules `loops`, or by default in Megatron-LM's `training`."""
         from megatron.core.pipeline_parallel import schedules
         from megatron.core.transformer import multi_token_prediction as mtp
         from megatron.core.transformer.moe import moe_logging, moe_utils, router
@@ -132,7 +136,11 @@ class Padding:
 def _forward(
     step: _Step, script: Callable[..., Any], iterator: Any, model: Any, *given: Any, **named: Any
 ) -> tuple[Any, Any]:
-    """Every schedule gives each model chunk its microbatches in order, and padding comes last."""
+    """Run the script's forward step, with a zero loss for a dummy microbatch.
+
+    Every schedule gives each model chunk its microbatches in order, and dummy microbatches come
+    last.
+    """
     step.is_padding = step.started[id(model)] >= step.replicas.own_count(step.full_count)
     step.started[id(model)] += 1
     output, loss_function = script(iterator, model, *given, **named)
@@ -140,17 +148,20 @@ def _forward(
 
 
 def _padding_loss(loss_function: Callable[..., Any], output: Any, **named: Any) -> Any:
-    """The backward pass still runs, since collectives and the gradient buckets wait for it."""
+    """Return a zero loss. The backward pass must still run, because collectives wait for it."""
     if named.get("non_loss_data"):
         return loss_function(output, **named)
     *loss_and_tokens, report = loss_function(output, **named)
     # Megatron sums pairs of a loss and its tokens. For single values, see `_average_losses`.
     sums = [name for name, value in report.items() if name == "_samples_seen" or value.numel() == 2]
-    return *(each * 0 for each in loss_and_tokens), report | {key: report[key] * 0 for key in sums}
+    return *(term * 0 for term in loss_and_tokens), report | {key: report[key] * 0 for key in sums}
 
 
 def _evaluates_means_of_microbatches() -> bool:
-    """With --sft, older versions do that. Newer ones divide sums, to which padding adds nothing."""
+    """Return whether evaluation averages per-microbatch means, as older versions do with --sft.
+
+    Newer versions divide sums, to which dummy microbatches add nothing.
+    """
     from megatron.training import global_vars
 
     args = global_vars._GLOBAL_ARGS
@@ -158,7 +169,7 @@ def _evaluates_means_of_microbatches() -> bool:
 
 
 def _weighted(report: dict[str, Any], weight: float) -> dict[str, Any]:
-    """The report with each loss times `weight`, if it is a pair of a loss and its tokens."""
+    """Return the report with each loss that is paired with a token count multiplied by `weight`."""
     pairs = {name: value.view(-1) for name, value in report.items() if value.numel() == 2}
     return report | {name: torch.stack([it[0] * weight, it[1]]) for name, it in pairs.items()}
 
@@ -199,8 +210,11 @@ def _attach_loss(step: _Step, call: Call) -> Any:
 
 
 def _auxiliary_gradient(_: _Step, call: Call) -> Any:
-    """An auxiliary loss gets its gradient here, whatever the main loss is. The step cannot say to
-    which microbatch it belongs: one schedule mixes the layers of a forward and a backward pass."""
+    """Zero the gradient of a dummy microbatch's auxiliary loss, which ignores the main loss.
+
+    `_Step` cannot tell which microbatch the loss belongs to, because one schedule interleaves the
+    layers of a forward and a backward pass.
+    """
     passed_on, gradient = call()
     return passed_on, gradient * 0 if hasattr(call.arguments["ctx"], _MARK) else gradient
 
@@ -225,8 +239,10 @@ def _log_mtp_loss(step: _Step, call: Call) -> Any:
 
 
 def _average_losses(step: _Step, call: Call) -> Any:
-    """Scripts such as BERT's report this average for each microbatch. Megatron logs the mean of
-    those reports, in which each replica's padding has a share."""
+    """Weight the losses that scripts such as BERT's average over the replicas for each microbatch.
+
+    Megatron logs the mean of those averages, which would include each replica's dummy microbatches.
+    """
     weight = 0 if step.is_padding else step.padded_ratio
     call.arguments["losses"] = [loss.detach().float() * weight for loss in call.arguments["losses"]]
     return call()

@@ -1,7 +1,8 @@
-"""Where the shards of Megatron-FSDP lie within their whole parameters.
+"""Locates the shards of Megatron-FSDP within their unsharded parameters.
 
-Its optimizer updates DTensors that are cut where a flat bucket is cut, so their shapes do not say
-which elements a rank has. With these offsets, any number of replicas can load a snapshot.
+Megatron-FSDP's optimizer updates DTensors that are split where a flat bucket is split, so their
+shapes do not tell which elements a rank has. With the offsets found here, any number of replicas
+can load a snapshot.
 """
 
 from __future__ import annotations
@@ -16,27 +17,28 @@ PRIVATE = (
 
 
 class FsdpShard(NamedTuple):
-    """The DTensor `weight` is a shard of parameter `name`. Its `place` is its first element there,
-    which copy of these elements it is, and how many copies exist: several with HSDP."""
+    """A shard of the parameter `name`, stored in the DTensor `weight`."""
 
     name: str
     weight: Any
     is_expert: bool
     place: tuple[int, int, int]
+    """The shard's first element in the parameter, the number of this copy of the shard, and the
+    number of copies. There are several copies with HSDP."""
 
 
 def is_megatron_fsdp(chunk: Any) -> bool:
-    """Whether version 1 of Megatron-FSDP wraps this model chunk."""
+    """Return whether version 1 of Megatron-FSDP wraps this model chunk."""
     return hasattr(getattr(chunk, "param_and_grad_buffer", None), "optimizer_named_parameters")
 
 
 def is_sharded_otherwise(chunk: Any) -> bool:
-    """Whether another FSDP does, whose shards only a job of the same size can load."""
+    """Return whether another FSDP wraps the chunk. Only a job of equal size can load its shards."""
     return "FullySharded" in type(chunk).__name__ and not is_megatron_fsdp(chunk)
 
 
 def fsdp_shards(chunk: Any) -> Iterator[FsdpShard]:
-    """This rank's shard of each parameter. The modules have these only between steps."""
+    """Yield this rank's shard of each parameter. The modules hold the shards only between steps."""
     buffers = chunk.param_and_grad_buffer
     for name, weight in buffers.optimizer_named_parameters:
         whole = weight.orig_param

@@ -1,7 +1,7 @@
-"""Finds where a rank's weights and gradients lie in the undivided model.
+"""Locates a rank's weights and gradients in the unsharded model.
 
-Megatron's distributed checkpoints say where each parameter lies, and its DDP says which elements of
-it this rank reduces and updates. That is the same for a whole replica and for a guest.
+Megatron's sharded state dict gives the location of each parameter, and Megatron's DDP gives the
+elements that this rank reduces and updates. This works alike for full replicas and for guests.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ PRIVATE = (
 
 
 class _Rows(NamedTuple):
-    """The rows of a parameter from `first` on are this `block`."""
+    """The `block` of the unsharded model that a parameter holds from row `first` on."""
 
     first: int
     block: Block
@@ -34,9 +34,11 @@ class _Rows(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _Shard:
-    """The `elements` of a parameter whose gradient this rank has after the reduction. It is number
-    `copy` of so many `copies` among the data-parallel ranks. `is_main`: no tensor-parallel rank
-    before this one has them too."""
+    """The `elements` of a parameter whose gradient this rank has after the gradient reduction.
+
+    The data-parallel ranks have `copies` copies of these elements, and this one is number `copy`.
+    `is_main` is true if no lower tensor-parallel rank has the same elements.
+    """
 
     parameter: nn.Parameter
     rows: list[_Rows]
@@ -59,28 +61,30 @@ class _Shard:
 
 
 class Shards:
-    """This rank's shards of the `model`. A guest has `key_copies` of each query group's keys."""
+    """This rank's shards of the `model`. A guest has `key_copies` copies of each KV group."""
 
     def __init__(self, model: Sequence[Any], key_copies: int = 1) -> None:
         self._shards = [s for n, chunk in enumerate(model) for s in _shards(n, chunk, key_copies)]
 
     def taken(self, *, trained: bool = True, of_gradient: bool = False) -> list[Held]:
-        """All that this rank holds, of the parameters that are `trained` or of the frozen ones."""
-        shards = (each for each in self._shards if each.parameter.requires_grad == trained)
-        return [held for each in shards for held in each.held(each.elements, of_gradient)]
+        """Return all blocks that this rank holds of the `trained` parameters, or of the frozen
+        ones.
+        """
+        shards = (shard for shard in self._shards if shard.parameter.requires_grad == trained)
+        return [held for shard in shards for held in shard.held(shard.elements, of_gradient)]
 
     def given(self, *, trained: bool = True, of_gradient: bool = False) -> list[Held]:
-        """Its share of that: what several ranks have is divided among them."""
+        """Return the blocks that this rank sends. Ranks with equal copies divide them up."""
         alike: defaultdict[tuple[bool, int, int], list[_Shard]] = defaultdict(list)
-        for each in self._shards:
-            if each.is_main and each.parameter.requires_grad == trained:
-                alike[_is_expert(each.parameter), each.copy, each.copies].append(each)
+        for shard in self._shards:
+            if shard.is_main and shard.parameter.requires_grad == trained:
+                alike[_is_expert(shard.parameter), shard.copy, shard.copies].append(shard)
         found: list[Held] = []
         for (_, copy, copies), shards in alike.items():
-            shares = divide([len(each.elements) for each in shards], copy, copies)
-            for each, own in zip(shards, shares, strict=True):
+            ranges = divide([len(shard.elements) for shard in shards], copy, copies)
+            for shard, own in zip(shards, ranges, strict=True):
                 if own:
-                    found += each.held(each.elements[own.start : own.stop], of_gradient)
+                    found += shard.held(shard.elements[own.start : own.stop], of_gradient)
         return found
 
 
@@ -100,7 +104,7 @@ def _shards(number: int, chunk: Any, key_copies: int) -> Iterator[_Shard]:
     for name, parameter in model.named_parameters():
         entry = saved.get(parameter.data_ptr())
         if entry is None or entry.data.shape != parameter.shape or not parameter.ndim:
-            raise GuestUnfit(f"the model's sharded_state_dict does not say where {name} lies")
+            raise GuestUnfit(f"the model's sharded_state_dict does not say how {name} is sharded")
         rows = list(_saved_rows(number, entry))
         if key_copies > 1 and name.endswith(("linear_qkv.weight", "linear_qkv.bias")):
             rows = list(_copied_groups(rows[0].block, model.config, key_copies))
@@ -111,8 +115,10 @@ def _shards(number: int, chunk: Any, key_copies: int) -> Iterator[_Shard]:
 
 
 def _optimizer_shards(chunk: Any) -> Iterator[tuple[Tensor, tuple[range, int]]]:
-    """With the distributed optimizer, this rank's elements of each parameter, and the number of
-    ranks among which they are divided."""
+    """Yield each parameter with this rank's elements of it, and the number of ranks that shard it.
+
+    Yields nothing without the distributed optimizer.
+    """
     if not chunk.ddp_config.use_distributed_optimizer:
         return
     for buffer in (*chunk.buffers, *chunk.expert_parallel_buffers):
@@ -136,8 +142,9 @@ def _saved_rows(chunk: int, entry: Any) -> Iterator[_Rows]:
 
 
 def _copied_groups(block: Block, config: Any, copies: int) -> Iterator[_Rows]:
-    """The rows of a guest's projection to queries, keys and values, where the whole replicas have
-    them. A group has its queries, then as many gates if attention is gated, then a key and a value.
+    """Map the rows of a guest's QKV projection to their positions in a full replica.
+
+    A query group has its queries, then as many gates if attention is gated, then a key and a value.
     """
     queries = config.num_attention_heads // config.num_query_groups * config.kv_channels
     kinds, shared = 1 + bool(config.attention_output_gate), 2 * config.kv_channels

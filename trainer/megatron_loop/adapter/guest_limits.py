@@ -1,7 +1,7 @@
-"""Which jobs can run a damaged replica as a guest, and at which degrees. This reads only flags.
+"""Finds from a job's flags whether it can have guests, and at which TP degrees.
 
-A guest has padded sizes, has no optimizer, and takes part in no collective of the whole job. The
-flags with which it would then compute something else must be listed here, as nothing else notices.
+A guest has padded sizes and no optimizer, and takes part in no job-wide collective. Every flag with
+which a guest would compute a different result must be listed here, because no other check finds it.
 """
 
 from __future__ import annotations
@@ -15,33 +15,33 @@ from everstep.trainer.megatron_loop.adapter.fewer_replicas_limits import given_f
 
 PRIVATE: tuple[str, ...] = ()
 
-_QUANTIZED = "keeps weights in a form that cannot be cut anew"
-_INTERLEAVED = "interleaves the columns of an MLP, which a guest would divide wrongly"
+_QUANTIZED = "keeps weights in a form that cannot be resharded"
+_INTERLEAVED = "interleaves the columns of an MLP, which a guest would shard incorrectly"
 
-# An argument that stands in the way whenever it is set, and why. Not every version has them all.
+# The arguments that forbid guests, with the reasons. Not every version has all of them.
 _FLAGS = {
-    "hybrid_layer_pattern": "makes a model that is no GPTModel",
-    "decoder_seq_length": "is for T5 and vision-language models, which are no GPTModel",
+    "hybrid_layer_pattern": "builds a model that is not a GPTModel",
+    "decoder_seq_length": "is for T5 and vision-language models, which are not GPTModels",
     "sft": "pads conversations by the parallel sizes, so a guest might get other samples",
-    "use_megatron_fsdp": "leaves no rank with whole weights to send to a guest",
+    "use_megatron_fsdp": "leaves no rank with unsharded weights to send to a guest",
     "fp8_param_gather": _QUANTIZED,
     "fp4_param_gather": _QUANTIZED,
     "qk_clip": "would miss the attention logits of a guest's samples",
     "save_wgrads_interval": "would save gradients that lack a guest's part",
     "export_kd_teacher_load": "loads a teacher, which a guest would lack",
     "export_quant_cfg": "has quantizers whose state a guest would lack",
-    "moe_pad_expert_input_to_capacity": "sizes its buffers by the experts of a whole group",
-    "moe_virtual_expert_load_balance": "moves experts between the ranks of a whole group",
-    "moe_megakernel_backend": "runs the experts of a whole group in one kernel",
+    "moe_pad_expert_input_to_capacity": "sizes its buffers by the experts of a full EP group",
+    "moe_virtual_expert_load_balance": "moves experts between the ranks of a full EP group",
+    "moe_megakernel_backend": "runs the experts of a full EP group in one kernel",
 }
-# The same for arguments that only forbid a lower tensor-parallel degree.
+# The arguments that only forbid a lower TP degree.
 _FLAGS_OF_DEGREE = {
     "moe_expert_capacity_factor": "drops tokens by how many each rank has",
     "moe_mlp_glu_interleave_size": _INTERLEAVED,
     "moe_shared_expert_glu_interleave_size": _INTERLEAVED,
 }
 _UNPADDED = "has layers that cannot be padded"
-# The same for those that only forbid a degree which does not divide the job's.
+# The arguments that only forbid a TP degree that does not divide the job's.
 _FLAGS_OF_PADDING = {
     "experimental_attention_variant": _UNPADDED,
     "heterogeneous_layers_config_path": _UNPADDED,
@@ -52,7 +52,7 @@ _FLAGS_OF_PADDING = {
 
 
 def sizes_of(args: Namespace) -> Sizes:
-    """The sizes of the job with Megatron's validated `args`."""
+    """Return the model sizes and parallel sizes in Megatron's validated `args`."""
     has_groups = args.group_query_attention and not args.multi_latent_attention
     tensor = args.tensor_model_parallel_size
     return Sizes(
@@ -70,23 +70,23 @@ def sizes_of(args: Namespace) -> Sizes:
 
 
 def why_no_guests(args: Namespace) -> str:
-    """Why a damaged replica of this job must be dropped, as a clause; empty if it need not be."""
+    """Return a clause that says why the job cannot have guests, or "" if it can."""
     flags = vars(args)
     if flags.get("bridge"):
-        return "a guest runs a step of Megatron-LM's loop, and this job has Megatron Bridge's"
+        return "guests need Megatron-LM's loop, and this job runs Megatron Bridge's"
     found = why_not(args) or next(given_flags(flags, _FLAGS), "")
     if not found and (tokenizer := flags.get("tokenizer_type") or "").startswith("Bert"):
-        return f"--tokenizer-type {tokenizer} is for BERT and T5, which are no GPTModel"
+        return f"--tokenizer-type {tokenizer} is for BERT and T5, which are not GPTModels"
     if not found and _is_layer_wise(flags):
         return "the layer-wise distributed optimizer has no shards for a guest's gradients"
     if not found and flags.get("fp8") and flags.get("fp8_recipe") == "delayed":
-        # It would begin with scales of 1, at which small gradients become zero.
+        # A guest would begin with scales of 1, at which small gradients become zero.
         return "--fp8-recipe delayed scales by a history of all replicas, which a guest would lack"
     return found
 
 
 def _is_layer_wise(flags: dict[str, Any]) -> bool:
-    """0.21 no longer says so in its arguments."""
+    """Return whether the optimizer is layer-wise. Version 0.21 has no argument that says so."""
     optimizer = flags.get("optimizer", "adam")
     return bool(
         flags.get("use_layer_wise_distributed_optimizer")
@@ -96,7 +96,7 @@ def _is_layer_wise(flags: dict[str, Any]) -> bool:
 
 
 def degrees_of(args: Namespace) -> tuple[list[int], str]:
-    """The tensor-parallel degrees that a guest may have, and why it may have no others."""
+    """Return the TP degrees that a guest may have, and the reason why it may have no others."""
     sizes = sizes_of(args)
     obstacles = {
         degree: next(_obstacles(vars(args), sizes, degree), "")
@@ -107,7 +107,7 @@ def degrees_of(args: Namespace) -> tuple[list[int], str]:
 
 
 def _obstacles(args: dict[str, Any], whole: Sizes, degree: int) -> Iterator[str]:
-    """Why a guest cannot have this tensor-parallel degree."""
+    """Yield the reasons why a guest cannot have this TP degree."""
     if degree == whole.tensor:
         return
     yield from given_flags(args, _FLAGS_OF_DEGREE)
@@ -127,16 +127,18 @@ def _obstacles(args: dict[str, Any], whole: Sizes, degree: int) -> Iterator[str]
 
 
 def _router_obstacles(args: dict[str, Any]) -> Iterator[str]:
-    """Why routers would compute something else if the sequence were padded. The last rank then has
-    fewer real tokens than the others."""
+    """Yield the reasons why MoE routers would compute different results on a padded sequence.
+
+    With padding, the last TP rank has fewer real tokens than the other ranks.
+    """
     from megatron.core import package_info
 
     version = package_info.MAJOR, package_info.MINOR
     if version < (0, 20):
         yield "before megatron-core 0.20, routers count the tokens that pad a sequence"
     if args.get("dataloader_inter_document_masking"):
-        yield "routers would take the padding of packed sequences for a sample"
+        yield "routers would treat the padding of packed sequences as a sample"
     coefficients = args["moe_aux_loss_coeff"]
     has_aux_loss = any(coefficients) if isinstance(coefficients, list) else coefficients
     if has_aux_loss and args["calculate_per_token_loss"] and version < (0, 21):
-        yield "before megatron-core 0.21, a per-token auxiliary loss needs equal shares of tokens"
+        yield "before megatron-core 0.21, a per-token auxiliary loss needs equal tokens per rank"

@@ -1,7 +1,7 @@
-"""Megatron's `pretrain` in a guest: it builds model and data, and then only computes gradients.
+"""Runs Megatron's `pretrain` in a guest, which builds model and data and only computes gradients.
 
-There is no optimizer, and nothing is loaded, saved, evaluated or logged. The weights of each step
-come from the whole replicas.
+A guest has no optimizer, and never loads, saves, evaluates or logs. It receives the weights of each
+step from the full replicas.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ PRIVATE = (
 )
 
 _CHANGED: Final[dict[str, Any]] = {
-    # Checkpoints and logs are those of the whole replicas.
+    # Only the full replicas write checkpoints and logs.
     "load": None,
     "pretrained_checkpoint": None,
     "save": None,
@@ -51,31 +51,31 @@ _CHANGED: Final[dict[str, Any]] = {
     "expert_num_distributed_optimizer_instances": None,
     "nccl_ub": False,
     "use_sharp": False,
-    # These need the sizes of the whole replicas, or bypass the model's forward method.
+    # These need the sizes of the full replicas, or bypass the model's forward method.
     "tp_comm_overlap": False,
     "defer_embedding_wgrad_compute": False,
     "overlap_moe_expert_parallel_comm": False,
     "delay_wgrad_compute": False,
     "moe_enable_deepep": False,
 }
-"""The arguments that a guest has in the place of the script's. Not every version has them all.
-Those that it can neither follow nor replace are in guest_limits.py."""
+"""The arguments that override the script's in a guest. Not every version has all of them.
+guest_limits.py lists the arguments that a guest can neither support nor override."""
 _SEED_STRIDE: Final = 1_000_003
-"""It exceeds all offsets that Megatron adds to a seed for a rank."""
+"""The distance between seeds, which exceeds all per-rank offsets that Megatron adds to a seed."""
 
 
 class Listener(Protocol):
-    """What happens in a guest's `pretrain`, in this order."""
+    """The receiver of the events in a guest's `pretrain`, which occur in this order."""
 
     def model_built(self, model: list[Any]) -> Progress:
-        """Returns where the data loaders are to start."""
+        """Handle the newly built model, and return the progress at which the data loaders start."""
 
     def train(self) -> NoReturn:
-        """Takes the place of Megatron's loop."""
+        """Run the guest's steps, in place of Megatron's training loop."""
 
 
 class GuestLoop:
-    """Megatron's functions in a guest's process. Make it before the script runs.
+    """The wrappers of Megatron's functions in a guest's process. Create it before the script runs.
 
     `wrap` is applied to Megatron's schedule.
     """
@@ -92,15 +92,17 @@ class GuestLoop:
         around(training, "train", self._train)
 
     def advance_to(self, progress: Progress, guest: int) -> int:
-        """Prepare the step that begins at `progress`; returns its microbatches per replica in the
-        full job. Dropout gets other masks in each step and `guest`."""
+        """Prepare the step at `progress`, and return its microbatches per replica in the full job.
+
+        Dropout gets different masks in each step and in each `guest`.
+        """
         from megatron.core import num_microbatches_calculator as batches
         from megatron.core.tensor_parallel import model_parallel_cuda_manual_seed
         from megatron.training import get_args
 
         consumed = counters().consumed_train_samples
         while consumed < progress.counters["consumed_train_samples"]:
-            # The whole replicas have skipped a step for --iterations-to-skip.
+            # The full replicas have skipped a step because of --iterations-to-skip.
             batches.update_num_microbatches(consumed, consistency_check=False)
             self._training.dummy_train_step(self._given["train_data_iterator"])
             consumed += batches.get_current_global_batch_size()
@@ -113,8 +115,11 @@ class GuestLoop:
     def compute(
         self, loss_scale: Tensor, added_tokens: int, keep_counts: Callable[[Tensor | None], None]
     ) -> Reports:
-        """Run the step's microbatches, and finish the gradients. With a per-token loss they stay
-        sums, as only the whole replicas learn the tokens of the step. Those go to `keep_counts`."""
+        """Run the step's microbatches, and finalize the gradients.
+
+        With a per-token loss the gradients stay sums, because only the full replicas learn the
+        step's total token count. The guest's own count is passed to `keep_counts`.
+        """
         from megatron.core import num_microbatches_calculator as batches
         from megatron.training import get_args
 
@@ -144,14 +149,14 @@ class GuestLoop:
         return reports
 
     def _without_scheduler(self, _: Call) -> None:
-        """Up to 0.20, it is the scheduler that turns --train-samples into iterations."""
+        """Skip the scheduler, but convert --train-samples to iterations, as it does up to 0.20."""
         if hasattr(self._training, "update_train_iters"):
             self._training.update_train_iters(self._training.get_args())
 
     def _set_up(self, call: Call) -> Any:
         built = call()
         with torch.no_grad():
-            for parameter in (each for chunk in built[0] for each in chunk.parameters()):
+            for parameter in (p for chunk in built[0] for p in chunk.parameters()):
                 parameter.zero_()
         set_progress(self._listener.model_built(built[0]))
         return built
@@ -168,7 +173,7 @@ class GuestLoop:
 
 
 def set_progress(progress: Progress) -> None:
-    """Give this process the counters of the whole replicas."""
+    """Set this process's counters to those of the full replicas."""
     from megatron.core.num_microbatches_calculator import update_num_microbatches
     from megatron.training import get_args
 
@@ -181,6 +186,6 @@ def _change_arguments(call: Call) -> Any:
     validated, args = call(), vars(call.arguments["args"])
     args.update({name: value for name, value in _CHANGED.items() if name in args})
     if args["moe_token_dispatcher_type"] == "flex":
-        # Its kernels exist only for some numbers of ranks.
+        # The flex dispatcher has kernels only for some numbers of ranks.
         args["moe_token_dispatcher_type"] = "alltoall"
     return validated

@@ -1,7 +1,7 @@
-"""The small tensors that travel between the whole replicas and a guest in every step.
+"""The small tensors that full replicas and guests exchange in every step.
 
-A guest needs the buffers of the model and the loss scale. The whole replicas need what Megatron
-sums over all replicas besides gradients: the tokens, the tokens of each expert, the lengths of
+A guest needs the model's buffers and the loss scale. The full replicas need everything besides
+gradients that Megatron sums over all replicas: token counts, tokens per expert, the lengths of
 packed sequences, and the losses.
 """
 
@@ -23,11 +23,11 @@ PRIVATE = (
     "megatron.training.training:_seqlen_stats_in_iteration",
 )
 MOST_REPORTED: Final = 256
-"""So many values may a loss function report."""
+"""The maximum number of values that a loss function may report."""
 
 Reports = list[dict[str, Tensor]]
-"""What the loss function has reported of each microbatch: single values, or pairs of a sum and a
-count. Only the last pipeline stage has any."""
+"""The loss function's report for each microbatch: single values, or pairs of a sum and a count.
+Only the last pipeline stage has reports."""
 
 
 class Buffers:
@@ -47,11 +47,12 @@ class Buffers:
         self.held = _vector("loss scale and buffers", sum(self._sizes))
 
     def given(self) -> list[Held]:
-        """Those of a whole rank. All ranks of a stage have the same, so the first one gives."""
+        """Return the blocks that a full replica's rank sends. Only a stage's first rank sends
+        any."""
         return [self.held] if self._is_giver else []
 
     def collect(self, loss_scale: Tensor) -> None:
-        """On a whole rank, before they are sent."""
+        """Copy the loss scale and the buffers into the block that a full replica's rank sends."""
         if not self._is_giver:
             return
         tensors = [loss_scale, *(holder[key] for holder, key in self._places)]
@@ -59,7 +60,7 @@ class Buffers:
             part.copy_(tensor.reshape(-1))
 
     def distribute(self) -> Tensor:
-        """On a guest's rank, when they have arrived; returns the loss scale."""
+        """Copy the received buffers into a guest's model, and return the loss scale."""
         for router in self._routers:
             router._maintain_float32_expert_bias()
         _, *parts = self.held.values.split(self._sizes)
@@ -69,10 +70,10 @@ class Buffers:
 
 
 class Sums:
-    """What the ranks of guests have counted in a step. Each block is the sum of all that give it.
+    """The counts and losses of the guests in a step. Each block is summed over all its senders.
 
-    It goes to the last data-parallel rank, which is the one that logs. From there Megatron's own
-    all-reduces take it to the others.
+    The sums go to the last data-parallel rank, which is the rank that logs. Megatron's own
+    all-reduces then pass them to the other ranks.
     """
 
     def __init__(self, model: Sequence[nn.Module]) -> None:
@@ -84,23 +85,24 @@ class Sums:
         self._tokens, self._reported = tokens[0], reported.view(-1, 2)
 
     def given(self) -> list[Held]:
-        """Those of a guest's rank. Tensor-parallel ranks have equal losses, but other experts."""
+        """Return the blocks that a guest's rank sends. TP ranks differ only in tokens per
+        expert."""
         tensor, data, _ = _ranks()
         blocks = [(self._experts, tensor or data), *[(self._losses, data)] * (tensor == 0)]
         return [Held(it.block._replace(is_further=bool(rank)), it.values) for it, rank in blocks]
 
     def taken(self) -> list[Held]:
-        """Those of a whole rank."""
+        """Return the blocks that a full replica's rank receives."""
         tensor, data, replicas = _ranks()
         return [self._losses, *[self._experts] * (tensor == 0)] if data == replicas - 1 else []
 
     def clear(self) -> None:
-        """Begin a step."""
+        """Reset the sums for a new step."""
         self._experts.values.zero_()
         self._losses.values.zero_()
 
     def keep_counts(self, tokens: Tensor | None) -> None:
-        """On a guest's rank, before Megatron finalizes the gradients and resets the counts."""
+        """Store a guest's counts, before Megatron finalizes the gradients and resets the counts."""
         if tokens is not None:
             self._tokens.copy_(tokens)
         if (lengths := _lengths_of_documents()) is not None:
@@ -112,7 +114,8 @@ class Sums:
             part.copy_(router.local_tokens_per_expert)
 
     def add_counts(self, tokens: Tensor | None) -> None:
-        """On a whole rank, before Megatron sums them over its replicas."""
+        """Add the guests' counts to a full replica's, before Megatron sums them over the
+        replicas."""
         if tokens is not None:
             tokens += self._tokens.to(tokens.dtype)
         if (lengths := _lengths_of_documents()) is not None:
@@ -123,7 +126,7 @@ class Sums:
             router.local_tokens_per_expert += part.to(router.local_tokens_per_expert.dtype)
 
     def keep_losses(self, reports: Reports, microbatches: int) -> None:
-        """On a guest's rank. Single values are means over the guest's `microbatches`."""
+        """Store a guest's losses. Single values are means over the guest's `microbatches`."""
         for name, sums in self._by_name(reports):
             values = torch.stack([report[name].reshape(-1) for report in reports]).double()
             if values.shape[1] == 2:
@@ -132,7 +135,9 @@ class Sums:
                 sums[0] = values.mean() * microbatches / _ranks()[2]
 
     def add_losses(self, reports: Reports, own: int, microbatches: int) -> None:
-        """On a whole rank, whose world has computed so many of the step's `microbatches`."""
+        """Add the guests' losses to `reports`. Full replicas ran `own` of the step's
+        `microbatches`.
+        """
         for name, sums in self._by_name(reports) if self.taken() else ():
             if (first := reports[0][name]).numel() == 2:
                 reports[0][name] = first + sums.to(first.dtype)
@@ -156,7 +161,7 @@ def _vector(name: str, size: int) -> Held:
 
 
 def _lengths_of_documents() -> Tensor | None:
-    """Their sum and that of their squares, by which Megatron counts the FLOPs of a step."""
+    """Return the sum of document lengths and of their squares, from which Megatron counts FLOPs."""
     from megatron.training import training
 
     lengths: Tensor | None = training._seqlen_stats_in_iteration
@@ -165,11 +170,11 @@ def _lengths_of_documents() -> Tensor | None:
 
 def _counting_routers(model: Sequence[nn.Module]) -> list[Any]:
     modules = (module for chunk in model for module in chunk.modules())
-    return [each for each in modules if getattr(each, "local_tokens_per_expert", None) is not None]
+    return [m for m in modules if getattr(m, "local_tokens_per_expert", None) is not None]
 
 
 def _ranks() -> tuple[int, int, int]:
-    """This tensor-parallel rank, this data-parallel rank, and the number of the latter."""
+    """Return the tensor-parallel rank, the data-parallel rank, and the data-parallel size."""
     from megatron.core import parallel_state
 
     replicas = parallel_state.get_data_parallel_group(with_context_parallel=True)

@@ -1,11 +1,11 @@
-"""Has the script build Megatron's own model with a guest's padded sizes (`ntp.layout.padding`).
+"""Makes the script build Megatron's own model with a guest's padded sizes (`ntp.layout.padding`).
 
-Heads and columns that pad the model need nothing but weights of zero. Three things need more:
+Padding heads and columns only need zero weights. Three other things need special handling:
 
 - Logits beyond the vocabulary are masked.
-- Routers keep the real number of experts, so no token reaches one that pads.
+- Routers keep the real number of experts, so no token is routed to a padding expert.
 - With sequence parallelism, a sequence is padded at its end as it enters the model. Attention is
-  causal, so no token sees that, and routers and losses leave it out.
+  causal, so no real token sees the padding, and routers and losses exclude it.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ PRIVATE = (
 )
 
 _KNOWN_LAYERS: Final = ("megatron.core.", "transformer_engine.", "torch.nn.")
-"""The packages whose modules compute the same when they are padded with zeros."""
+"""The packages whose modules compute the same results when they are padded with zeros."""
 _PER_TOKEN: Final = {
     "input_ids": 0,
     "position_ids": 0,
@@ -41,11 +41,11 @@ _PER_TOKEN: Final = {
     "mtp_input_mask": 0,
     "padding_mask": True,
 }
-"""The arguments of GPTModel whose last dimension is the sequence, and what pads each."""
+"""The arguments of GPTModel whose last dimension is the sequence, with their padding values."""
 
 
 def why_not_padded(model: Sequence[Any]) -> str:
-    """Why the model that a whole rank has built cannot run as a guest; empty if it can."""
+    """Return why the model that a full replica has built cannot run as a guest, or "" if it can."""
     from megatron.core.utils import unwrap_model
 
     return next((why for chunk in unwrap_model(list(model)) for why in _obstacles(chunk)), "")
@@ -59,10 +59,10 @@ def _obstacles(chunk: Any) -> Iterator[str]:
         yield f"the model is a {type(chunk).__name__}, and everstep can pad only a GPTModel"
     for name, module in chunk.named_modules():
         if not type(module).__module__.startswith(_KNOWN_LAYERS):
-            yield f"{name} is a {type(module).__name__}, which padding with zeros might change"
+            yield f"{name} is a {type(module).__name__}, whose results zero padding might change"
         mask = getattr(module, "attn_mask_type", None) if name.endswith(".self_attention") else None
         if mask is not None and "causal" not in mask.name and chunk.config.sequence_parallel:
-            yield f"{name} is not causal, so its tokens would see those that pad a sequence"
+            yield f"{name} is not causal, so its tokens would attend to the padding of a sequence"
     for flag, size in _flags_of(sizes_of(get_args())).items():
         built = getattr(chunk.config, flag.replace("num_experts", "num_moe_experts"))
         if built != size and (size or built):
@@ -86,9 +86,10 @@ def _flags_of(sizes: Sizes) -> dict[str, int | None]:
 
 
 class PaddedModel:
-    """The model of a guest whose `replicas` have this `degree`. Make it before the script runs.
+    """The padding of a guest's model, for `replicas` of TP `degree`. Create it before the script
+    runs.
 
-    `vocabulary` returns the size of the whole replicas' vocabulary, with Megatron's own padding.
+    `vocabulary` returns the vocabulary size of the full replicas, including Megatron's own padding.
     """
 
     def __init__(self, degree: int, replicas: int, vocabulary: Callable[[], int]) -> None:
@@ -97,7 +98,7 @@ class PaddedModel:
         from megatron.training import arguments
 
         self._degree, self._replicas, self._get_vocabulary = degree, replicas, vocabulary
-        self._whole: Sizes
+        self._full: Sizes
         self._own: Sizes
         self._args: Namespace
         self._vocabulary = 0
@@ -110,23 +111,24 @@ class PaddedModel:
 
     @property
     def key_copies(self) -> int:
-        """How many copies it has of the keys and values of each query group."""
-        return key_copies(self._whole, self._degree)
+        """The number of copies that the guest has of the keys and values of each query group."""
+        return key_copies(self._full, self._degree)
 
     @property
     def added_tokens(self) -> int:
-        """How many tokens pad each sequence."""
-        return self._own.sequence - self._whole.sequence
+        """The number of padding tokens in each sequence."""
+        return self._own.sequence - self._full.sequence
 
     def _resize(self, call: Call) -> Any:
-        """Megatron first derives its defaults from the sizes of the whole replicas."""
+        """Switch to the guest's sizes, after Megatron has derived its defaults from the full
+        sizes."""
         validated, args = call(), call.arguments["args"]
         # A job file may have been written for other flags, or for another version of Megatron.
         degrees, why_not_others = degrees_of(args)
         if why := why_no_guests(args) or ("" if self._degree in degrees else why_not_others):
             raise GuestUnfit(why)
-        self._args, self._whole = args, sizes_of(args)
-        self._own = own = padded(self._whole, self._degree, self._replicas)
+        self._args, self._full = args, sizes_of(args)
+        self._own = own = padded(self._full, self._degree, self._replicas)
         vars(args).update(_flags_of(own))
         args.group_query_attention = own.query_groups != own.heads
         args.sequence_parallel &= own.tensor > 1
@@ -140,7 +142,7 @@ class PaddedModel:
 
     def _build(self, call: Call) -> None:
         self._vocabulary = self._get_vocabulary()
-        rows = padded_vocabulary(self._vocabulary, self._whole.tensor, self._degree)
+        rows = padded_vocabulary(self._vocabulary, self._full.tensor, self._degree)
         call.arguments["vocab_size"] = rows
         call()
 
@@ -155,10 +157,13 @@ class PaddedModel:
         return output if given.get("labels") is not None else self._masked(model, output)
 
     def _pad_inputs(self, given: dict[str, Any]) -> int:
-        """Returns the number of added tokens. Packed sequences come as one, for the microbatch."""
+        """Pad the model's inputs, and return the number of added tokens.
+
+        With packed sequences, the whole microbatch is one sequence.
+        """
         packed = given.get("packed_seq_params")
         samples = 1 if packed is None else self._args.micro_batch_size
-        length, added = samples * self._whole.sequence, samples * self.added_tokens
+        length, added = samples * self._full.sequence, samples * self.added_tokens
         if given.get("labels") is not None and given.get("loss_mask") is None:
             # Multi-token prediction would count all positions.
             given["loss_mask"] = torch.ones_like(given["labels"])
@@ -166,7 +171,7 @@ class PaddedModel:
             if (tensor := given.get(name)) is None:
                 continue
             if tensor.shape[-1] != length:
-                raise GuestUnfit(f"the script gives {tensor.shape[-1]} {name}, and not {length}")
+                raise GuestUnfit(f"the script passes {tensor.shape[-1]} {name} instead of {length}")
             given[name] = pad(tensor, (0, added), value=value)
         if (mask := given.get("attention_mask")) is not None:
             queries = added * (mask.shape[-2] == length)
@@ -180,7 +185,8 @@ class PaddedModel:
         return call()
 
     def _masked(self, model: Any, logits: Tensor) -> Tensor:
-        """The logits are this rank's, unless they were gathered."""
+        """Mask the logits beyond the vocabulary. `logits` are this rank's shard, or all
+        gathered."""
         columns = logits.shape[-1]
         first = 0 if columns == model.vocab_size else model.pg_collection.tp.rank() * columns
         if first + columns <= self._vocabulary:
@@ -191,10 +197,10 @@ class PaddedModel:
 
     def _build_router(self, call: Call) -> None:
         config = call.arguments["config"] = copy(call.arguments["config"])
-        config.num_moe_experts = self._whole.experts
+        config.num_moe_experts = self._full.experts
         if self.added_tokens and config.moe_z_loss_coeff and not config.calculate_per_token_loss:
-            # The z loss is a mean over the ranks' means, which now are of unequal counts.
-            config.moe_z_loss_coeff *= self._real_tokens() * self._degree / self._whole.sequence
+            # The z loss is a mean of the ranks' means, which cover unequal numbers of real tokens.
+            config.moe_z_loss_coeff *= self._real_tokens() * self._degree / self._full.sequence
         call()
 
     def _route(self, call: Call) -> tuple[Tensor, Tensor]:
@@ -204,21 +210,21 @@ class PaddedModel:
             mask = is_padding[:, None].expand(hidden.shape[:2])
             call.arguments["padding_mask"] = mask if given is None else mask | given
         gates, is_chosen = call()
-        if added := self._own.experts - self._whole.experts:
+        if added := self._own.experts - self._full.experts:
             return pad(gates, (0, added)), pad(is_chosen, (0, added))
         return gates, is_chosen
 
     def _real_tokens(self) -> int:
-        """Of this rank's part of a padded sequence, the tokens that are not padding."""
+        """Return the number of real tokens in this rank's part of a padded sequence."""
         from megatron.core import parallel_state
 
         part = self._own.sequence // self._degree
         before = parallel_state.get_tensor_model_parallel_rank() * part
-        return max(0, min(part, self._whole.sequence - int(before)))
+        return max(0, min(part, self._full.sequence - int(before)))
 
 
 def _with_last_document(packed: Any, tokens: int) -> Any:
-    """Packed sequences with the padding as a document of its own."""
+    """Return the parameters of packed sequences with the padding added as a separate document."""
     changed: dict[str, Any] = {}
     for name, value in vars(packed).items():
         if value is not None and name.startswith("cu_seqlens"):

@@ -1,4 +1,4 @@
-"""Tells a whole rank where in Megatron's step the results of guests belong."""
+"""Hooks into Megatron's step at the points where a full replica adds the results of guests."""
 
 from __future__ import annotations
 
@@ -17,17 +17,20 @@ PRIVATE = ("megatron.training.training:train_step",)
 
 
 class Listener(Protocol):
-    """What happens in the forward and backward passes of a step, and again in a rerun."""
+    """The receiver of the events in a step's forward and backward passes. A rerun repeats them."""
 
     def last_microbatch_begins(self) -> None:
-        """The last forward pass of this rank is next."""
+        """Handle the start of this rank's last forward pass."""
 
-    def counts_are_summed_next(self, tokens: Tensor | None) -> None:
-        """Megatron is about to finalize the gradients. It has `tokens` with a per-token loss."""
+    def before_counts_summed(self, tokens: Tensor | None) -> None:
+        """Run before Megatron finalizes the gradients. `tokens` is set with a per-token loss."""
 
     def gradients_reduced(self, reports: Reports, full_count: int, factor: Tensor | None) -> None:
-        """They are final but for the guests'. `factor` is one over the tokens of the whole batch,
-        with a per-token loss. `full_count` is the full job's microbatches per replica."""
+        """Run when the gradients are final, except for the contribution of the guests.
+
+        With a per-token loss, `factor` is one over the token count of the global batch.
+        `full_count` is the full job's number of microbatches per replica.
+        """
 
 
 def install(listener: Listener, replicas: Callable[[], Replicas]) -> None:
@@ -73,8 +76,8 @@ class _Passes:
                 self._listener.last_microbatch_begins()
             return forward_step_func(*given, **more)
 
-        # After each message between stages Megatron would wait for all streams, and so for guests.
-        # That guards against a race in old versions of torch.
+        # After each message between stages, Megatron would wait for all streams, and so for guests.
+        # That wait only guards against a race in old versions of torch.
         with patch.multiple(
             self._config, batch_p2p_sync=False, finalize_model_grads_func=self._count_and_finalize
         ):
@@ -86,5 +89,5 @@ class _Passes:
 
     def _count_and_finalize(self, chunks: Any, tokens: Tensor | None, **named: Any) -> None:
         self._tokens = tokens
-        self._listener.counts_are_summed_next(tokens)
+        self._listener.before_counts_summed(tokens)
         self._finalize(chunks, tokens, **named)

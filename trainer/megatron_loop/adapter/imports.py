@@ -1,4 +1,4 @@
-"""The imports that take most of the time until a script has begun to train."""
+"""The slow imports, which take most of a script's startup time."""
 
 import gc
 import os
@@ -12,19 +12,19 @@ BRIDGE = ("megatron.bridge.training.pretrain", "megatron.bridge.training.gpt_ste
 
 
 def import_training(*, bridge: bool = False) -> None:
-    """Import Megatron's training loop, and if asked that of Bridge, unless that is done."""
+    """Import Megatron's training loop, and also Megatron Bridge's if `bridge` is set."""
     _import((*MEGATRON, *TORCH, *BRIDGE * bridge))
 
 
 def import_torch() -> None:
-    """Import the parts of torch that it needs. They take half of the time, and start no CUDA."""
+    """Import the parts of torch that Megatron needs. They take half the time, and start no CUDA."""
     _import(TORCH)
 
 
 def _import(names: Iterable[str]) -> None:
-    # Asked whether there is a GPU, torch would start the driver itself.
+    # Without this, torch would initialize the CUDA driver to check whether there is a GPU.
     os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
-    # What is imported stays, so a search for garbage would only take time, now and later.
+    # Imported objects stay alive, so scanning them for garbage would only waste time.
     was_enabled = gc.isenabled()
     gc.disable()
     try:

@@ -1,4 +1,7 @@
-"""What a script's flags need of this machine, and Megatron would miss only once its ranks run."""
+"""Finds the packages and settings that a script's flags need and this machine lacks.
+
+Megatron itself would notice that they are missing only after its ranks have started.
+"""
 
 from __future__ import annotations
 
@@ -11,13 +14,13 @@ from importlib.util import find_spec
 PRIVATE: tuple[str, ...] = ()
 
 BLACKWELL = 10
-"""Its compute capability."""
+"""The major compute capability of Blackwell GPUs."""
 
 
 def missing_here(args: Namespace) -> str:
-    """What the job with Megatron's validated `args` lacks here, as a clause; empty if nothing.
+    """Return a clause that says what this machine lacks for Megatron's validated `args`, or "".
 
-    This judges Megatron's usual layers, which a script need not use, so it refuses no job.
+    The check assumes Megatron's standard layers. A script may use others, so no job is rejected.
     """
     return next(_missing(args), "")
 
@@ -52,7 +55,8 @@ def _missing_for_local_layers(args: Namespace) -> Iterator[str]:
 
 
 def _has_gpu_before_blackwell() -> bool:
-    """CUDA shows no GPU to the process that reads a script, but NVML does."""
+    """Return whether GPU 0 predates Blackwell. This asks NVML, as CUDA shows this process no
+    GPU."""
     with suppress(ImportError):
         import pynvml
 

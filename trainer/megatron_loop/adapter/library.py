@@ -20,13 +20,14 @@ PRIVATE = (
 
 
 class Library:
-    """Megatron-LM. `bridge_library.Bridge` is the other one."""
+    """Access to Megatron-LM's training loop. `bridge_library.Bridge` adapts it to Megatron
+    Bridge."""
 
     LOOP: ClassVar[str] = "megatron.training.training"
     ELSEWHERE: ClassVar[dict[str, str]] = {
         "maybe_save_dataloader_state": "megatron.training.checkpointing:maybe_save_dataloader_state"
     }
-    """Where the loop finds the functions that it does not have as globals of module `LOOP`."""
+    """The locations of the loop's functions that are not globals of the module `LOOP`."""
 
     def around(self, name: str, wrapper: Callable[[Call], Any]) -> None:
         """Wrap the function that has this name in Megatron-LM."""
@@ -34,37 +35,40 @@ class Library:
         around(import_module(module), name, wrapper)
 
     def iteration(self, call: Call) -> int:
-        """How many iterations are done at a call of `train_step`, `checkpoint_and_decide_exit`, or
-        a function that saves."""
+        """Return the number of iterations that are complete at `call`.
+
+        `call` is a call of `train_step`, of `checkpoint_and_decide_exit`, or of a function that
+        saves.
+        """
         return int(call.arguments["iteration"])
 
     def arguments(self) -> Namespace:
-        """The job's flags."""
+        """Return the job's flags."""
         from megatron.training import get_args
 
         args: Namespace = get_args()
         return args
 
     def counters(self) -> Any:
-        """The object on which the loop counts iterations and samples."""
+        """Return the object on which the loop counts iterations and samples."""
         from megatron.training import global_vars
 
         state = getattr(global_vars, "get_train_state", global_vars.get_args)()
-        # 0.20.1 has a TrainState already, but it only counts along, and no checkpoint restores it.
+        # 0.20.1 has a TrainState, but it only mirrors the counters, and no checkpoint restores it.
         return state if hasattr(state, "resume_iteration") else global_vars.get_args()
 
     def first_iteration(self) -> int:
-        """How many iterations are done when the loop begins."""
+        """Return the number of iterations that are complete when the loop begins."""
         return int(self.counters().iteration)
 
     def is_saving(self) -> bool:
-        """Whether an asynchronous save is under way. All ranks get the same answer."""
+        """Return whether an asynchronous save is in progress. All ranks get the same answer."""
         from megatron.training.async_utils import is_empty_async_queue
 
         return not is_empty_async_queue()
 
     def on_tensorboard(self, follow: Callable[[Any], None]) -> None:
-        """Have `follow` called with TensorBoard's writer as soon as it is made."""
+        """Call `follow` with the TensorBoard writer as soon as the writer is created."""
         from megatron.training import global_vars
 
         def set_writer(call: Call) -> None:
@@ -79,11 +83,11 @@ _current = Library()
 
 
 def current() -> Library:
-    """Megatron-LM, unless `use` was called."""
+    """Return this process's library, which is Megatron-LM unless `use` was called."""
     return _current
 
 
 def use(library: Library) -> None:
-    """Call it before anything is wrapped."""
+    """Set this process's library. Call this before any function is wrapped."""
     global _current
     _current = library

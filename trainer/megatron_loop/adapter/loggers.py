@@ -19,8 +19,11 @@ PRIVATE = (
 
 
 def install(loggers: Loggers) -> None:
-    """Call it in the last rank, before `MegatronLoop` is made: an iteration must be marked before
-    its snapshot is taken, and the wrapper that is added last is the outermost."""
+    """Wrap Megatron's functions to drive `loggers`. Call this in the last rank only.
+
+    Call it before `MegatronLoop` is created. An iteration must be marked before its snapshot is
+    taken, and the wrapper that is added last is the outermost.
+    """
     loop = library.current()
 
     def train(call: Call) -> Any:

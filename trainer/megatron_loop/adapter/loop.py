@@ -1,6 +1,6 @@
-"""Tells a `Listener` where Megatron's training loop is, and lets it save and exit.
+"""Reports the events of Megatron's training loop to a `Listener`, which can save and exit.
 
-Nothing here launches a kernel or a collective, or waits for the GPU, unless it is asked to save.
+Except in a save, this module launches no kernel or collective, and never waits for the GPU.
 """
 
 from __future__ import annotations
@@ -43,14 +43,14 @@ PRIVATE = (
 
 
 class CheckpointUnusable(RuntimeError):
-    """Megatron cannot load the checkpoint that the plan names."""
+    """Raised when Megatron cannot load the checkpoint that the plan names."""
 
 
 class Logged(NamedTuple):
-    """What Megatron logs of a step. Only the last pipeline stage has `losses`. `flops` are by
-    Megatron's own count, and it writes to TensorBoard every `tensorboard_interval` iterations."""
+    """The values that Megatron logs for a step."""
 
     losses: dict[str, Tensor]
+    """The step's losses. Only the last pipeline stage has them."""
     grad_norm: float | Tensor | None
     is_skipped: bool
     learning_rate: float | None
@@ -58,42 +58,49 @@ class Logged(NamedTuple):
     samples: range
     tokens: int
     tensorboard_interval: int
+    """The number of iterations between Megatron's writes to TensorBoard."""
     flops: float | None = None
+    """The step's FLOPs, by Megatron's own count."""
 
 
 class Listener(Protocol):
-    """What happens in Megatron's loop, in this order. Steps count from 0."""
+    """The receiver of the events of Megatron's loop, which occur in this order. Steps count from
+    0."""
 
     def model_built(self, state: TrainingState) -> None:
-        """Model and optimizer are built, and a checkpoint is loaded if there was one to load."""
+        """Run after the model and optimizer are built, and any checkpoint is loaded."""
 
     def training_begins(self) -> None:
-        """The data loaders are built too."""
+        """Run after the data loaders are built, before the first step."""
 
     def step_begins(self, step: int) -> None:
-        """A forward pass is next."""
+        """Run before the first forward pass of a step."""
 
     def update_begins(self) -> None:
-        """Forward and backward passes are launched. In a rerun this comes several times."""
+        """Run after the forward and backward passes are launched. A rerun repeats this event."""
 
     def step_logged(self, step: int, logged: Logged) -> None:
-        """The step is done; an evaluation and a save may follow."""
+        """Run after a step, before its evaluation and save, if it has any."""
 
     def evaluating(self) -> AbstractContextManager[None]:
-        """Is around an evaluation."""
+        """Return a context that is entered for an evaluation."""
 
     def evaluated(self, losses: dict[str, Tensor]) -> None:
-        """These are its results."""
+        """Receive the losses of an evaluation."""
 
     def saving(self, step: int) -> AbstractContextManager[None]:
-        """Is around the save of a checkpoint, or the start of an asynchronous one."""
+        """Return a context that is entered for a checkpoint save, or to start an asynchronous
+        one."""
 
     def step_ends(self, step: int, is_last: bool) -> bool:
-        """Nothing is left to do for this step; returns whether Megatron is to exit."""
+        """Run at the very end of a step, and return whether Megatron should exit."""
 
 
 def _hide_empty_save_from_modelopt(args: Namespace) -> None:
-    """ModelOpt refuses a --load that has files but no checkpoint, as everstep's --save has."""
+    """Unset a --load that is everstep's --save and has no checkpoint yet.
+
+    ModelOpt rejects a --load directory that contains files but no checkpoint.
+    """
     if getattr(args, "export_kd_teacher_load", None) or getattr(args, "modelopt_enabled", False):
         is_own = args.load and args.save and Path(args.load).resolve() == Path(args.save).resolve()
         if is_own and latest_iteration(args.load) is None:
@@ -101,7 +108,11 @@ def _hide_empty_save_from_modelopt(args: Namespace) -> None:
 
 
 def _saves_only_progress(args: Namespace) -> bool:
-    """From 0.20 on, a frozen model saves its iteration and no weights, as in a dump of logits."""
+    """Return whether checkpoints have an iteration but no weights, as for frozen models from 0.20
+    on.
+
+    A job that dumps logits is an example.
+    """
     from megatron.training import checkpointing
 
     is_frozen = getattr(args, "freeze_all_layers", False)
@@ -110,10 +121,10 @@ def _saves_only_progress(args: Namespace) -> bool:
 
 @contextmanager
 def loading_checkpoint() -> Iterator[None]:
-    """Turns the errors that a checkpoint causes into CheckpointUnusable."""
+    """Convert the errors that a checkpoint causes in the block to CheckpointUnusable."""
     try:
         yield
-    # torch's CheckpointException is no Exception, and Megatron exits on some errors.
+    # torch's CheckpointException does not derive from Exception, and Megatron exits on some errors.
     except BaseException as error:
         if is_lost_peer(error) or is_device_error(error):
             raise
@@ -121,11 +132,10 @@ def loading_checkpoint() -> Iterator[None]:
 
 
 class TrainingLoop(ABC):
-    """What the loops of Megatron-LM and Megatron Bridge have in common. Make it before the script
-    runs.
+    """The hooks common to Megatron-LM's and Bridge's loops. Create it before the script runs.
 
-    `job_started` is the time, by the wall clock, from which --exit-duration-in-mins counts.
-    `has_exited`: the loop has ended before its last step.
+    `job_started` is the wall-clock time from which --exit-duration-in-mins counts. `has_exited` is
+    true if the loop ended before its last step.
     """
 
     def __init__(self, listener: Listener, job_started: float) -> None:
@@ -142,19 +152,19 @@ class TrainingLoop(ABC):
 
     @property
     def training_callback(self) -> str:
-        """The first event of training for which the script has a callback. 0.19 has none."""
+        """The first training event for which the script has a callback. 0.19 has no callbacks."""
         callbacks = self._train_arguments.get("callback_manager")
         events = ("on_train_start", "on_train_step_start", "on_train_step_end")
         return next((event for event in events if callbacks and callbacks.has_callbacks(event)), "")
 
     @property
     def is_saving(self) -> bool:
-        """Whether an asynchronous save is under way. All ranks get the same answer."""
+        """Whether an asynchronous save is in progress. All ranks get the same answer."""
         return self._library.is_saving()
 
     @abstractmethod
     def _is_finished(self) -> bool:
-        """Whether the last step is done."""
+        """Return whether the job's last step is done."""
 
     def _build_iterators(self, call: Call) -> Any:
         args, state = self._library.arguments(), self._state
@@ -200,7 +210,7 @@ class TrainingLoop(ABC):
 
 
 class MegatronLoop(TrainingLoop):
-    """Megatron-LM's loop in this process."""
+    """The hooks into Megatron-LM's training loop in this process."""
 
     def __init__(self, listener: Listener, job_started: float) -> None:
         from megatron.training import training
@@ -215,14 +225,14 @@ class MegatronLoop(TrainingLoop):
         around(training, "checkpoint_and_decide_exit", self._end_step)
 
     def load_nothing(self) -> None:
-        """Have Megatron read no checkpoint, as the state comes from a snapshot."""
+        """Make Megatron load no checkpoint, because the state comes from a snapshot."""
 
         def edit(args: Namespace) -> None:
             args.moe_use_upcycling = False
             if args.rank == 0 and getattr(args, "fim_data", None):
                 print(
-                    "WARNING: with --fim-data, a snapshot lacks the data set's random state, as a "
-                    "checkpoint does, so other spans are now filled.",
+                    "WARNING: With --fim-data, a snapshot lacks the data set's random state, as a "
+                    "checkpoint does. Different spans are filled after this recovery.",
                     flush=True,
                 )
 
@@ -230,7 +240,7 @@ class MegatronLoop(TrainingLoop):
         around(self._training, "load_checkpoint", lambda _: (0, 0))
 
     def load_checkpoint(self, iteration: int) -> None:
-        """Have Megatron load all of this iteration from --save, whatever the flags say."""
+        """Make Megatron load the full state of `iteration` from --save, whatever the flags say."""
 
         def edit(args: Namespace) -> None:
             if _saves_only_progress(args):
@@ -245,14 +255,16 @@ class MegatronLoop(TrainingLoop):
             with loading_checkpoint(), self._without_non_persistent_checkpoints():
                 loaded = call()
             if loaded[0] != iteration:
-                raise CheckpointUnusable(f"Megatron found iteration {loaded[0]} there")
+                raise CheckpointUnusable(f"Megatron loaded iteration {loaded[0]} instead")
             return loaded
 
         self._edit_own_loads(edit, load)
 
-    def load_as_at_first(self, iteration: int) -> None:
-        """Have Megatron start as the flags say, though its --load is its --save: the job may have
-        saved there since it first started after this `iteration`."""
+    def load_as_at_job_start(self, iteration: int) -> None:
+        """Make Megatron load what it loaded when the job first started, after `iteration`.
+
+        This is needed if --load is --save, where the job may have saved since then.
+        """
 
         def edit(args: Namespace) -> None:
             from megatron.training.checkpointing import get_checkpoint_name
@@ -269,10 +281,10 @@ class MegatronLoop(TrainingLoop):
     def _edit_own_loads(
         self, edit: Callable[[Namespace], None], load: Callable[[Call], Any]
     ) -> None:
-        """Have `edit` change the flags, and `load` wrap the loads, of the job's own checkpoint.
+        """Apply `edit` to the flags and `load` to the load call, for the job's own checkpoint only.
 
-        Megatron then loads a distillation's teacher and the reference model of RL with some of the
-        same flags, which they must find as they were given.
+        Megatron later uses some of the same flags to load a distillation teacher or the reference
+        model of RL. Those loads must see the flags as the user gave them.
         """
         given: dict[str, Any] = {}
         edited: dict[str, Any] = {}
@@ -296,13 +308,14 @@ class MegatronLoop(TrainingLoop):
 
     @staticmethod
     def _without_non_persistent_checkpoints() -> AbstractContextManager[Any]:
-        """Megatron would prefer a newer one of them to the checkpoint that it is told to load."""
+        """Hide non-persistent checkpoints, which Megatron would prefer if they were newer."""
         from megatron.training import checkpointing
 
         return patch.object(checkpointing, "_get_non_persistent_iteration", lambda *_, **__: -1)
 
     def save(self) -> None:
-        """Save a checkpoint of the present state, as --save-interval does. All ranks call it."""
+        """Save a checkpoint of the current state, as --save-interval does. All ranks must call
+        it."""
         save, state = self._training.save_checkpoint_and_time, self._state
         known = self._train_arguments | {
             "iteration": state.iteration,
@@ -311,7 +324,7 @@ class MegatronLoop(TrainingLoop):
         save(**{name: known[name] for name in inspect.signature(save).parameters if name in known})
 
     def finish_saving(self) -> None:
-        """Wait for asynchronous saves, before an exit that is not Megatron's. All ranks call it."""
+        """Wait for asynchronous saves before everstep ends the loop. All ranks must call this."""
         from megatron.training.async_utils import maybe_finalize_async_save
 
         maybe_finalize_async_save(blocking=True, terminate=True)
@@ -325,7 +338,7 @@ class MegatronLoop(TrainingLoop):
         return built
 
     def _train(self, call: Call) -> Any:
-        # A restart is no new job for the time limit.
+        # A restart does not reset the job's time limit.
         started = min(self._training._TRAIN_START_TIME, self._job_started)
         self._training._TRAIN_START_TIME = started
         return super()._train(call)
@@ -335,7 +348,7 @@ class MegatronLoop(TrainingLoop):
         return super()._train_step(call)
 
     def _count_flops(self, call: Call) -> Any:
-        """Megatron counts those of each step before it logs the step."""
+        """Keep the FLOPs of a step, which Megatron counts before it logs the step."""
         self._step_flops = float(flops := call())
         return flops
 

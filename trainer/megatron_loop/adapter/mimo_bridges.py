@@ -1,8 +1,8 @@
-"""Has fewer encoder replicas, or those of a smaller language model, deliver the right embeddings.
+"""Routes the embeddings of a MIMO model when its encoders or language model have fewer replicas.
 
-Megatron's bridge still moves them. `elastic.planning.module_grids` says which ones are due. An
-encoder's backward pass gets gradients only for the rows that it has delivered, so over a step each
-row counts once, even if its batch ran several times.
+Megatron's bridge communicator still moves the embeddings, and `elastic.planning.module_grids` says
+which ones are due. An encoder's backward pass gets gradients only for the rows that it has
+delivered. Each row therefore counts once per step, even if its batch ran several times.
 """
 
 from __future__ import annotations
@@ -33,15 +33,16 @@ Deliveries = Sequence[Sequence[Piece]]
 
 
 def batches_of(deliveries: Deliveries) -> list[int]:
-    """The batches that an encoder replica runs in a round, in order."""
+    """Return the batches that an encoder replica runs in a round, in order."""
     return sorted({piece.batch for pieces in deliveries for piece in pieces})
 
 
 def encoder_step(
     script: Callable[..., Any], sizes: Bridge, rounds: Iterator[Deliveries], communicator: Any
 ) -> Callable[..., Any]:
-    """The script's forward step, for an encoder replica that makes these deliveries."""
-    bridges = {each.src_module_name: each for each in communicator.bridge_comms}
+    """Wrap the script's forward step for an encoder replica that makes the deliveries in
+    `rounds`."""
+    bridges = {bridge.src_module_name: bridge for bridge in communicator.bridge_comms}
     parts = max(1, sizes.full_languages // sizes.full_encoders)
 
     def forward(*given: Any, **named: Any) -> tuple[dict[str, Tensor], Any]:
@@ -57,31 +58,36 @@ def encoder_step(
 
 
 def _join(outputs: Mapping[int, Tensor], deliveries: Deliveries, parts: int, bridge: Any) -> Tensor:
-    """In the full job, each of the `outputs` is split into so many `parts`."""
+    """Concatenate the rows that `deliveries` take from `outputs`.
+
+    In the full job, each output is split into `parts` parts.
+    """
     axis = bridge._batch_dim
 
     def rows(piece: Piece) -> Tensor:
         output = outputs[piece.batch]
         with torch.no_grad():
-            sizes = [each.shape[axis] for each in bridge._split_tensor_at_batch_dim(output, parts)]
+            sizes = [part.shape[axis] for part in bridge._split_tensor_at_batch_dim(output, parts)]
         start, stop = _row(sizes, piece.start), _row(sizes, piece.stop)
         return output.narrow(axis, start, stop - start)
 
     taken = [[rows(piece) for piece in pieces] for pieces in deliveries]
-    joined = torch.cat([each for some in taken for each in some], axis)
-    setattr(joined, _SPLIT_SIZES, [sum(each.shape[axis] for each in some) for some in taken])
+    joined = torch.cat([part for some in taken for part in some], axis)
+    setattr(joined, _SPLIT_SIZES, [sum(part.shape[axis] for part in some) for some in taken])
     return joined
 
 
 def _row(sizes: Sequence[int], fraction: Fraction) -> int:
-    """The row at this fraction of an output, whose parts have as many samples and these `sizes`."""
+    """Return the row at `fraction` of an output. Its parts have `sizes` rows and equal samples."""
     part, within = divmod(fraction * len(sizes), 1)
     return sum(sizes[:part]) + (floor(sizes[part] * within) if within else 0)
 
 
 class UnevenFanIn:
-    """Returns to each encoder replica as many rows of the gradient as it has sent. Megatron's
-    bridge splits a gradient evenly, which the pieces of a batch need not be."""
+    """The wrappers that return to each encoder replica as many gradient rows as it has sent.
+
+    Megatron's bridge splits a gradient evenly, but the pieces of a batch may differ in size.
+    """
 
     def __init__(self, bridge: Any) -> None:
         self._bridge, self._received = bridge, deque[list[int]]()
@@ -89,7 +95,7 @@ class UnevenFanIn:
         around(bridge, "_split_tensor_at_batch_dim", self._split)
 
     def step_begins(self) -> None:
-        """What an evaluation has received gets no gradient."""
+        """Forget the shapes that an evaluation received, which get no gradients."""
         self._received.clear()
 
     def _note_shapes(self, call: Call) -> Any:

@@ -1,8 +1,9 @@
-"""A MIMO job whose modules have GPUs of their own, on fewer replicas of some of them.
+"""Runs a MIMO job whose modules have their own GPUs on fewer replicas of some modules.
 
-As in fewer_replicas.py, whatever counts samples sees the full job, and the language model pads its
-steps. The script gets smaller grids (mimo_grids.py), the batches of the full job (mimo_loaders.py),
-and encoders that deliver what the language model now takes in each round (mimo_bridges.py).
+As in fewer_replicas.py, all code that counts samples sees the full job, and the language model pads
+its steps with dummy microbatches. The script gets smaller grids (mimo_grids.py) and the batches of
+the full job (mimo_loaders.py). Its encoders deliver the embeddings that the language model needs in
+each round (mimo_bridges.py).
 """
 
 from __future__ import annotations
@@ -34,8 +35,10 @@ PRIVATE = (
 
 
 def install(modules: Sequence[ModuleGrid], kept: Collection[int]) -> Callable[[], Replicas]:
-    """Make the script train as the job of `modules` would, on those of its ranks that are `kept`.
-    Call this before the script is imported. Returns what says which microbatches this rank takes.
+    """Make the script train on the `kept` ranks as the full job of `modules` would.
+
+    Call this before the script is imported. Returns a function that tells which microbatches this
+    rank runs.
     """
     from megatron.core.models.mimo import MimoModel
     from megatron.training import training
@@ -55,18 +58,21 @@ def install(modules: Sequence[ModuleGrid], kept: Collection[int]) -> Callable[[]
 
 
 def _note_sample_sizes(grids: SmallerGrids, call: Call) -> None:
-    """Megatron refuses images of unlike sizes if the encoder has more replicas than the language
-    model. `UnevenFanIn` handles them, so only the full job has to keep that rule."""
+    """Apply Megatron's rule on image sizes to the full job's grids only.
+
+    Megatron rejects images of different sizes if the encoder has more replicas than the language
+    model. `UnevenFanIn` handles such images on the smaller grids.
+    """
     with grids.full_shapes():
         call()
 
 
 class _Rank:
-    """This process. `now` has the present grid of each module of the full job."""
+    """This process's role in a smaller MIMO job. `now` maps each full grid to its current grid."""
 
     def __init__(self, now: dict[ModuleGrid, ModuleGrid], rank: int, grids: SmallerGrids) -> None:
-        self.language = next(each for each in now if each.name == LANGUAGE)
-        self._module = next(each for each in now if rank in now[each].ranks)
+        self.language = next(module for module in now if module.name == LANGUAGE)
+        self._module = next(module for module in now if rank in now[module].ranks)
         own, self._grids = now[self._module], grids
         self._replica = (rank - own.first) // own.width % own.replicas
         self._position = own.ranks_of(self._replica).index(rank)
@@ -76,24 +82,27 @@ class _Rank:
         )
         self._fan_ins: list[mimo_bridges.UnevenFanIn] | None = None
         self._full_rounds = 0
-        """Those of the step under way, for training or evaluation."""
+        """The full job's number of rounds in the current training or evaluation step."""
 
     def replicas(self) -> Replicas:
-        """An encoder does as the first replica of the language model, which has no padding."""
+        """Return the division of microbatches for this rank.
+
+        An encoder follows the language model's first replica, which has no dummy microbatches.
+        """
         own = self._replica if self._module is self.language else 0
         return Replicas(self._sizes.full_languages, self._sizes.languages, own)
 
     def build_loaders(self, call: Call) -> Any:
-        """Have the script build its loaders for each replica whose batches this rank may need."""
+        """Make the script build its loaders for each replica whose batches this rank may need."""
         full = self._module
         as_replica = {
-            each: self._grids.as_rank(full.ranks_of(each)[self._position])
-            for each in self._replicas_to_read()
+            replica: self._grids.as_rank(full.ranks_of(replica)[self._position])
+            for replica in self._replicas_to_read()
         }
         built = {}
-        for each, context in as_replica.items():
+        for replica, context in as_replica.items():
             with context():
-                built[each] = call()
+                built[replica] = call()
 
         def dealt(*loaders: Any) -> DealtLoader | None:
             if loaders[0] is None:
@@ -104,7 +113,7 @@ class _Rank:
         return tuple(map(dealt, *built.values()))
 
     def run_step(self, schedule: Callable[..., Any], **named: Any) -> Any:
-        """Megatron's `schedule`, which `Padding` gives the rounds that it needs now."""
+        """Run Megatron's `schedule`, whose number of rounds `Padding` adapts to the smaller job."""
         self._full_rounds, communicator = named["num_microbatches"], named["p2p_communicator"]
         if self._module is not self.language:
             rounds = iter(self._deliveries(self._full_rounds))
@@ -112,24 +121,31 @@ class _Rank:
             forward = mimo_bridges.encoder_step(script, self._sizes, rounds, communicator)
             return schedule(**named | {"forward_step_func": forward})
         if self._fan_ins is None:
-            self._fan_ins = [mimo_bridges.UnevenFanIn(each) for each in communicator.bridge_comms]
-        for each in self._fan_ins:
-            each.step_begins()
+            self._fan_ins = [
+                mimo_bridges.UnevenFanIn(bridge) for bridge in communicator.bridge_comms
+            ]
+        for fan_in in self._fan_ins:
+            fan_in.step_begins()
         return schedule(**named)
 
     def _deliveries(self, full_rounds: int) -> list[mimo_bridges.Deliveries]:
         rounds = range(self.replicas().padded_count(full_rounds))
         microbatches = full_rounds * self._sizes.full_languages
-        return [self._sizes.deliveries(self._replica, each, microbatches) for each in rounds]
+        return [self._sizes.deliveries(self._replica, round_, microbatches) for round_ in rounds]
 
     def _batches(self, full_rounds: int) -> list[int]:
-        return [n for each in self._deliveries(full_rounds) for n in mimo_bridges.batches_of(each)]
+        rounds = self._deliveries(full_rounds)
+        return [batch for deliveries in rounds for batch in mimo_bridges.batches_of(deliveries)]
 
     def _batches_of_step(self) -> tuple[int, list[int]]:
         return self._full_rounds, self._batches(self._full_rounds)
 
     def _replicas_to_read(self) -> list[int]:
-        """The batches repeat after so many rounds, and shorter steps add only their padding."""
+        """Return the replicas of the full job whose batches this rank may need.
+
+        The pattern of batches repeats after `period` rounds, and shorter steps add only their
+        padding.
+        """
         sizes = self._sizes
         period = sizes.languages // gcd(sizes.languages, sizes.full_languages)
         batches = (n for rounds in range(1, period + 1) for n in self._batches(rounds))
@@ -141,7 +157,7 @@ def _count_as_the_full_job(world_size: int, language: ModuleGrid) -> None:
     from megatron.training.config.container import PretrainConfigContainer
 
     def parse(call: Call) -> Any:
-        """Megatron puts the real size there once it has joined the process group."""
+        """Set the full job's world size. Megatron sets the real one after joining the group."""
         args = call()
         args.world_size = world_size
         return args
@@ -152,8 +168,11 @@ def _count_as_the_full_job(world_size: int, language: ModuleGrid) -> None:
         return validated
 
     def train(call: Call) -> Any:
-        """`train` begins by looking for the language model's data-parallel group, to count samples
-        by. Where it finds none, as on an encoder's ranks, it goes by the flags."""
+        """Make `train` count samples by the flags, as it does on an encoder's ranks.
+
+        `train` first looks for the language model's data-parallel group, and uses the flags if it
+        finds none.
+        """
         groups = call.arguments["pg_collection"]
 
         def once() -> bool:

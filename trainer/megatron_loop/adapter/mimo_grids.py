@@ -1,7 +1,7 @@
-"""Gives a MIMO script smaller grids than it asks for, and shows its data loaders the full job.
+"""Gives a MIMO script smaller grids than it asks for, while its data loaders see the full job.
 
-The script's flags stay those of the full job. Each `HyperCommGrid` that it builds loses replicas
-along its data-parallel dimension, and moves down to the ranks that the module has now.
+The script keeps the flags of the full job. Each `HyperCommGrid` that it builds loses replicas along
+its data-parallel dimension, and is shifted to the module's current ranks.
 """
 
 from __future__ import annotations
@@ -26,19 +26,23 @@ PRIVATE = (
 
 
 def replica_axis(names: Sequence[str]) -> int | None:
-    """Which of a grid's dimensions counts its replicas, such as dp or expt_dp."""
+    """Return the index of a grid's data-parallel dimension, such as dp or expt_dp, if it has
+    one."""
     found = [axis for axis, name in enumerate(names) if name.endswith("dp")]
     return found[0] if len(found) == 1 else None
 
 
 class SmallerGrids:
-    """Make it before the script runs. `ranks` has the present ranks of each grid of the full job.
-    Other grids stay as they are, as the script has derived them from the real world size."""
+    """The wrappers that shrink a script's grids. Create it before the script runs.
+
+    `ranks` maps the ranks of each grid of the full job to the grid's current ranks. Other grids
+    stay unchanged, because the script has derived them from the real world size.
+    """
 
     def __init__(self, ranks: Mapping[range, range]) -> None:
         from megatron.core.hyper_comm_grid import HyperCommGrid
 
-        self._ranks, self._full_size = ranks, max(each.stop for each in ranks)
+        self._ranks, self._full_size = ranks, max(full.stop for full in ranks)
         self._twins: dict[Any, Any] = {}
         """For each smaller grid, the one that the script asked for. It has no process groups."""
         self._groups: dict[Any, Callable[[], list[list[int]]]] = {}
@@ -49,17 +53,19 @@ class SmallerGrids:
 
     @contextmanager
     def full_shapes(self) -> Iterator[None]:
-        """In the block, the grids have the sizes and offsets of the full job."""
+        """Give the grids the sizes and offsets of the full job for the duration of the block."""
         with ExitStack() as stack:
             for grid, twin in self._twins.items():
                 stack.enter_context(patch.dict(vars(grid), vars(twin), _pgs=grid._pgs))
             yield
 
     def as_rank(self, rank: int) -> Callable[[], AbstractContextManager[None]]:
-        """Returns a context in which grids and process groups answer as on this rank of the full
-        job. It is for data loaders: a collective among replicas would not fit."""
+        """Return a context in which grids and process groups answer as on `rank` of the full job.
+
+        Use it only for data loaders. A collective among replicas would not work in this context.
+        """
         members = {
-            group: next(each for each in of_kind() if rank in each)
+            group: next(group_ranks for group_ranks in of_kind() if rank in group_ranks)
             for group, of_kind in self._groups.items()
         }
         members[dist.group.WORLD] = list(range(self._full_size))
@@ -112,7 +118,7 @@ class SmallerGrids:
 
 
 def _shape_for(size: int, given: Mapping[str, Any]) -> list[int]:
-    """The shape among the `given` arguments, with as many replicas as `size` ranks make."""
+    """Return the shape in the `given` arguments, with the number of replicas of `size` ranks."""
     shape, names = list(given["shape"]), given["dim_names"]
     axis = replica_axis(names)
     if axis is None or size * shape[axis] % prod(shape):

@@ -1,8 +1,9 @@
-"""The data loaders of a MIMO job whose modules have GPUs of their own.
+"""The data loaders of a MIMO job whose modules have their own GPUs.
 
 The script builds a loader for its rank's replica, so only the script knows which samples a replica
-gets. On fewer replicas, a rank therefore has it build the loader of each replica of the full job
-whose batches it needs. Snapshots keep the position of each loader under that replica's number.
+gets. On fewer replicas, a rank therefore makes the script build a loader for each replica of the
+full job whose batches the rank needs. Snapshots store each loader's position under that replica's
+number.
 """
 
 from __future__ import annotations
@@ -25,10 +26,11 @@ AsReplica = Mapping[int, Callable[[], AbstractContextManager[None]]]
 
 
 class DealtLoader:
-    """Gives this rank's batches, from the `loaders` of some of the full job's `replicas`.
+    """An iterator over this rank's batches, from the `loaders` of some of the full job's
+    `replicas`.
 
-    `next_step` returns the rounds of the step that begins, and the numbers of the batches that this
-    rank takes in it. Batch `n` is that of replica `n % replicas` in round `n // replicas`.
+    `next_step` returns the number of rounds in the next step, and the numbers of this rank's
+    batches in that step. Batch `n` is the batch of replica `n % replicas` in round `n // replicas`.
     """
 
     def __init__(
@@ -38,7 +40,7 @@ class DealtLoader:
         replicas: int,
         next_step: Callable[[], tuple[int, list[int]]],
     ) -> None:
-        self.loaders = {each: SimpleNamespace(iterable=loaders[each]) for each in loaders}
+        self.loaders = {replica: SimpleNamespace(iterable=loaders[replica]) for replica in loaders}
         self.as_replica, self._replicas, self._next_step = as_replica, replicas, next_step
         self._rounds, self._due = 0, deque[int]()
         self._read, self._newest = Counter[int](), dict[int, Any]()
@@ -52,10 +54,10 @@ class DealtLoader:
             self._due, self._read = deque(due), Counter()
         round_, replica = divmod(self._due.popleft(), self._replicas)
         self._read_up_to(round_ + 1, replica)
-        # It may be given again, and a script may take entries out of it.
+        # The batch may be returned again, and a script may remove entries from it.
         batch = copy.copy(self._newest[replica])
-        for each in () if self._due else self.loaders:
-            self._read_up_to(self._rounds, each)
+        for other in () if self._due else self.loaders:
+            self._read_up_to(self._rounds, other)
         return batch
 
     def _read_up_to(self, rounds: int, replica: int) -> None:
@@ -66,32 +68,35 @@ class DealtLoader:
 
 
 class ReplicaLoaders:
-    """Takes the place of `ExternalLoaders` on a rank of this `replica` of its module. The
-    positions of the ranks that read the same loaders of other replicas begin with `position`."""
+    """The replacement for `ExternalLoaders` on a rank of the given `replica` of its MIMO module.
+
+    The ranks that read the same loaders in other replicas have positions that begin with
+    `position`.
+    """
 
     def __init__(self, position: str, replica: int) -> None:
         self.position, self._replica = position, replica
         self._tracked: dict[int, ExternalLoaders] = {}
         self._loaded: dict[int, Any] | None = None
         self.values_of_others: Iterator[dict[str, Any]] = iter(())
-        """The values of those ranks in the snapshot. They are read only if they are needed."""
+        """The snapshot values of the ranks in other replicas, which are read only if needed."""
 
     def positions(self) -> dict[int, Any]:
-        """What a snapshot keeps."""
-        return {replica: each.positions()["positions"] for replica, each in self._tracked.items()}
+        """Return the positions of each replica's loaders, for a snapshot."""
+        return {replica: own.positions()["positions"] for replica, own in self._tracked.items()}
 
     def load(self, saved: dict[int, Any]) -> None:
-        """Have the loaders that are built next continue at these `positions`."""
+        """Make the loaders that are built next continue at the `saved` positions."""
         self._loaded = dict(saved)
 
     def track(self, iterators: Any, *, is_external: bool) -> None:
-        """Follow Megatron's training, validation and test `iterators`, which are not yet read."""
-        dealt = [getattr(each, "iterable", None) for each in iterators]
+        """Track Megatron's training, validation and test `iterators`, before their first read."""
+        dealt = [getattr(iterator, "iterable", None) for iterator in iterators]
         if not isinstance(dealt[0], DealtLoader):
             self._track(self._replica, nullcontext(), iterators, is_external)
             return
         for replica, as_replica in dealt[0].as_replica.items():
-            own = [each and each.loaders[replica] for each in dealt]
+            own = [loader and loader.loaders[replica] for loader in dealt]
             self._track(replica, as_replica(), own, is_external)
 
     def _track(

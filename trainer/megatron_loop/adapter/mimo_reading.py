@@ -1,7 +1,8 @@
-"""Learns the grids of a MIMO job on a login node, from those that its script builds.
+"""Finds the grids of a MIMO job on a login node, by recording the grids that its script builds.
 
-Megatron has no flags for them: each script makes its own `HyperCommGrid`s before it calls
-`pretrain`. If modules have GPUs of their own, it also makes the communicator that names them.
+Megatron has no flags for grids. Each script creates its own `HyperCommGrid`s before it calls
+`pretrain`. If modules have their own GPUs, the script also creates the communicator that names
+them.
 """
 
 from __future__ import annotations
@@ -31,11 +32,11 @@ _FLAGS: Final = {
     "dataloader_save": "writes the state of one data loader for each replica",
 }
 _NO_OBSTACLES: Final = dict.fromkeys(("dataloader_type", "llm_dp", "mimo_llm_world_size"))
-"""What keeps other jobs from shrinking, and what mimo_fewer_replicas.py takes care of."""
+"""The arguments that keep other jobs from shrinking, but that mimo_fewer_replicas.py handles."""
 
 
 class Grids:
-    """Make it before the script runs. `all` are the grids that it has built."""
+    """A recorder of a script's grids, which it lists in `all`. Create it before the script runs."""
 
     def __init__(self) -> None:
         from megatron.core.hyper_comm_grid import HyperCommGrid
@@ -49,18 +50,20 @@ class Grids:
 
     @property
     def modules(self) -> list[ModuleGrid]:
-        """The modules with GPUs of their own, by rank. Encoders that share a grid are one."""
+        """The modules that have their own GPUs, by rank. Encoders that share a grid count as
+        one."""
         named = self._communicator.module_to_grid_map if self._communicator else self._unnamed()
         by_rank = {grid.rank_offset: _module(name, grid) for name, grid in named.items()}
         return [by_rank[first] for first in sorted(by_rank)]
 
     @property
     def ranks_together(self) -> int:
-        """The grids of colocated modules need a multiple of so many ranks."""
+        """The number by which the world size must be divisible for the grids of colocated
+        modules."""
         return lcm(*(_ranks_together(grid) for grid in self.all))
 
     def why_not_fewer(self, args: Namespace) -> str:
-        """As `fewer_replicas_limits.why_not`, for a job with these grids."""
+        """Return why a job with these grids cannot run on fewer replicas, or "" if it can."""
         flags = vars(args) | _NO_OBSTACLES if self.modules else vars(args)
         return fewer_replicas_limits.why_not(Namespace(**flags)) or next(self._obstacles(args), "")
 
@@ -70,17 +73,20 @@ class Grids:
         for grid in self.all:
             for view in grid._views.values():
                 if replica_axis(view.dim_names) is None:
-                    yield f"a HyperCommGrid with the dimensions {view.dim_names} has no single dp"
+                    yield (
+                        f"a HyperCommGrid with the dimensions {view.dim_names} does not have "
+                        "exactly one data-parallel dimension"
+                    )
         if self._communicator is None:
             if self.modules:
-                yield "the script was not seen to join its grids in a pipeline communicator"
+                yield "everstep did not see the script join its grids in a pipeline communicator"
             return
         yield from fewer_replicas_limits.given_flags(vars(args), _FLAGS)
         if args.dataloader_type != "external":
-            yield "modules on GPUs of their own need --dataloader-type external to share samples"
-        for each in self.modules:
-            if each.name != LANGUAGE and each.stages > 1:
-                yield f"the encoder {each.name} has {each.stages} pipeline stages"
+            yield "modules on their own GPUs need --dataloader-type external to divide the samples"
+        for module in self.modules:
+            if module.name != LANGUAGE and module.stages > 1:
+                yield f"the encoder {module.name} has {module.stages} pipeline stages"
         for bridge in self._communicator.bridge_comms:
             ends = f"the bridge from {bridge.src_module_name} to {bridge.dest_module_name}"
             if bridge.dest_module_name != LANGUAGE:
@@ -89,7 +95,8 @@ class Grids:
                 yield f"{ends} skips the exchange of shapes"
 
     def _unnamed(self) -> dict[str, Any]:
-        """Grids that follow each other, of a script that was not read up to its communicator."""
+        """Name adjacent grids, for a script whose inspection ended before it built a
+        communicator."""
         grids = sorted(self.all, key=lambda grid: grid.rank_offset)
         ends = [0, *(grid.rank_offset + grid.size for grid in grids)]
         if len(grids) < 2 or [grid.rank_offset for grid in grids] != ends[:-1]:
@@ -106,7 +113,7 @@ class Grids:
 
 
 def _without_nccl(call: Call) -> Any:
-    """Grids name NCCL as their backend, which a login node may lack."""
+    """Create a process group with the fake backend, because a login node may lack NCCL."""
     call.arguments.update(backend="fake", backend_options=None)
     return call()
 
@@ -126,6 +133,8 @@ def _module(name: str, grid: Any) -> ModuleGrid:
 
 
 def _ranks_together(grid: Any) -> int:
-    """The ranks of a stage that make whole replicas in all views, such as that of the experts."""
+    """Return the fewest ranks of a stage that form whole replicas in all views, such as the
+    experts'.
+    """
     views = grid._views.values()
     return lcm(*(prod(view.shape[: replica_axis(view.dim_names)]) for view in views))

@@ -1,4 +1,5 @@
-"""Finds the state of a MIMO model whose modules have grids, and so are wrapped one by one."""
+"""Finds the state of a MIMO model whose modules have grids, and so are wrapped in DDP one by
+one."""
 
 from __future__ import annotations
 
@@ -14,21 +15,24 @@ PRIVATE = ("megatron.core.models.mimo.optimizer:MimoOptimizer._active_optimizers
 
 
 def has_grids(model: list[Any]) -> bool:
-    """A homogeneous MIMO model is wrapped as a whole, like any other model."""
+    """Return whether the model is a MIMO model with grids.
+
+    A homogeneous MIMO model has none, and is wrapped as a whole like any other model.
+    """
     from megatron.core.models.mimo import MimoModel
 
     return isinstance(model[0], MimoModel)
 
 
 def as_chain(optimizer: Any) -> Any:
-    """The optimizer, such that it lists those of its modules. That of 0.19 does not."""
+    """Return the optimizer with `chained_optimizers`, which the MIMO optimizer of 0.19 lacks."""
     if hasattr(optimizer, "_active_optimizers") and not hasattr(optimizer, "chained_optimizers"):
         return SimpleNamespace(chained_optimizers=optimizer._active_optimizers)
     return optimizer
 
 
 def state_of(mimo: Any, optimizer: Any) -> tuple[str, OptimizerState]:
-    """This rank's position in a replica of each of its modules, and their large state."""
+    """Return this rank's position in each of its modules, and their weights and optimizer state."""
     places = {module: _place(name, module) for name, module in _modules(mimo).items()}
     first, *others = [(dense, experts) for _, dense, experts in places.values()]
     position = ", ".join(position for position, _, _ in places.values())
@@ -36,7 +40,8 @@ def state_of(mimo: Any, optimizer: Any) -> tuple[str, OptimizerState]:
 
 
 def loaders_of(model: list[Any]) -> ReplicaLoaders | None:
-    """What keeps the positions of this rank's data loaders, if its module has GPUs of its own."""
+    """Return the tracker of this rank's data loaders if its module has its own GPUs, or else
+    None."""
     if not has_grids(model) or model[0].role.mode.value == "colocated":
         return None
     name, module = next(iter(_modules(model[0]).items()))
@@ -52,7 +57,10 @@ def _modules(mimo: Any) -> dict[str, Any]:
 
 
 def _place(name: str, module: Any) -> tuple[str, Owners, Owners]:
-    """As `state._place_in_the_job`. The answer does not depend on the sizes of the job's grids."""
+    """Return this rank's position in a module, and the owners of its dense and expert parameters.
+
+    This corresponds to `state._place_in_the_job`. The position does not depend on the grids' sizes.
+    """
     from megatron.core.utils import get_pg_rank, get_pg_size
 
     groups = _groups(module)
@@ -77,7 +85,7 @@ def _groups(module: Any) -> Any:
 
 
 def _shards_weights(groups: Any) -> bool:
-    """Generalized tensor parallelism does."""
+    """Return whether generalized tensor parallelism shards the weights."""
     from megatron.core.utils import get_pg_size
 
     return any(get_pg_size(getattr(groups, k, None)) > 1 for k in ("gtp_remat", "expt_gtp_remat"))

@@ -1,8 +1,8 @@
-"""Checks, before a job starts, that the installed Megatron has the names that the adapter touches.
+"""Checks, before a job starts, that the installed Megatron has the names that the adapter uses.
 
-An entry of `PRIVATE` is ``module:name`` or ``module:Class.name``. Where versions differ, it lists
-alternatives, ``module:old | module:new``, of which one must exist. An attribute of instances counts
-if the class declares it or assigns it in its source.
+An entry of `PRIVATE` is ``module:name`` or ``module:Class.name``. Where versions differ, the entry
+lists alternatives, ``module:old | module:new``, of which one must exist. An instance attribute
+exists if the class declares it or assigns it in its source.
 """
 
 from __future__ import annotations
@@ -24,14 +24,15 @@ BRIDGE, BRIDGE_TESTED = "megatron.bridge.", "0.8"
 
 
 def check() -> None:
-    """Raises ModelRefused, with the version and the names that it lacks."""
+    """Raise ModelRefused if the installed Megatron is too old or lacks names that the adapter
+    uses."""
     from megatron.core import package_info
 
     version = f"megatron-core {package_info.__version__} in {Path(package_info.__file__).parent}"
-    remedy = f"use a version from {OLDEST[0]}.{OLDEST[1]} to {NEWEST_TESTED}"
+    remedy = f"Use a version from {OLDEST[0]}.{OLDEST[1]} to {NEWEST_TESTED}"
     if (package_info.MAJOR, package_info.MINOR) < OLDEST:
         raise ModelRefused(
-            f"{version} is too old for Megatron's loop; {remedy}, which needs Python 3.12 or newer"
+            f"{version} is too old for Megatron's loop. {remedy}, which needs Python 3.12 or newer."
         )
     try:
         import_module("megatron.training")
@@ -41,24 +42,24 @@ def check() -> None:
     if lacking := [entry for entry in needed if not exists(entry)]:
         raise ModelRefused(
             f"{version} lacks names that everstep needs for Megatron's loop: "
-            f"{', '.join(lacking)}; {remedy}, or a newer everstep"
+            f"{', '.join(lacking)}. {remedy}, or a newer everstep."
         )
 
 
 def check_bridge() -> None:
-    """The same for Megatron Bridge, which only its own jobs import."""
+    """Raise ModelRefused if Megatron Bridge lacks names. Only jobs that use Bridge import it."""
     from megatron.bridge import __version__
 
     needed = (entry for entry in private_names() if entry.startswith(BRIDGE))
     if lacking := [entry for entry in needed if not exists(entry)]:
         raise ModelRefused(
             f"megatron-bridge {__version__} lacks names that everstep needs for Megatron's loop: "
-            f"{', '.join(lacking)}; use version {BRIDGE_TESTED}, or a newer everstep"
+            f"{', '.join(lacking)}. Use version {BRIDGE_TESTED}, or a newer everstep."
         )
 
 
 def private_names() -> list[str]:
-    """The entries of all files. They are read as text, as a file may import what is lacking."""
+    """Return the `PRIVATE` entries of all modules, parsed from source because imports may fail."""
     entries: set[str] = set()
     for file in Path(__file__).parent.glob("*.py"):
         for statement in ast.parse(file.read_bytes()).body:
@@ -71,7 +72,7 @@ def private_names() -> list[str]:
 
 
 def exists(entry: str) -> bool:
-    """Whether Megatron has one of the alternatives of an entry."""
+    """Return whether Megatron has one of the alternatives of an entry."""
     return any(_has(name.strip()) for name in entry.split("|"))
 
 

@@ -1,8 +1,8 @@
-"""Finds parameters and optimizer state in Megatron's objects, and puts them back.
+"""Finds the parameters and optimizer state in Megatron's objects, and restores them.
 
-A snapshot is copied from the live tensors and into them. Megatron's own state dicts would do, but
-they cannot be taken in every step: some make copies, wait for the GPU or run collectives. And what
-`load_checkpoint` restores depends on a dozen flags, and on the size of the gradient buckets.
+A snapshot is copied directly from and to the live tensors. Megatron's own state dicts cannot be
+taken in every step, because some of them make copies, wait for the GPU or run collectives. Also,
+what `load_checkpoint` restores depends on a dozen flags and on the size of the gradient buckets.
 """
 
 from __future__ import annotations
@@ -37,23 +37,25 @@ OFFLOADED = "offloaded weight"
 CLIPPED = "clipped weight"
 SCALE = "scale of "
 IS_RELOADED = "everstep_is_reloaded"
-"""An attribute of the frozen parameters that every start loads from a checkpoint."""
+"""The attribute that marks the frozen parameters that every start loads from a checkpoint."""
 
 
 class Source(Protocol):
     """A snapshot that is being loaded."""
 
     def forms(self, parameter: str) -> dict[str, Form]:
-        """The kinds of state that it has of a parameter."""
+        """Return the kinds of state that the snapshot has for a parameter, each with its form."""
 
     def read(self, regions: Sequence[Region]) -> None:
-        """Fill the regions."""
+        """Fill the regions with their values from the snapshot."""
 
 
 @dataclass(frozen=True, slots=True)
 class Owners:
-    """The ranks that have the same parameters: this one is `rank` of `size`. `name` tells them
-    from those that have other parameters under the same names."""
+    """A group of `size` ranks that have the same parameters, in which this process is `rank`.
+
+    `name` distinguishes the group from groups that have other parameters under the same names.
+    """
 
     name: str
     rank: int = 0
@@ -62,25 +64,24 @@ class Owners:
 
 @dataclass(frozen=True, slots=True)
 class _Shard:
-    """The elements of a parameter, from `start` on, that this rank updates in `weight`, if an
-    `optimizer` does, with that `state`. So many `copies` of them exist, and this rank has number
-    `copy`.
-
-    --qk-clip scales the model's weights apart from their master weights, so that they round
-    differently. Then `clipped` has these elements of the model.
-    """
+    """The elements of a parameter that this rank holds in `weight`, with their optimizer state."""
 
     name: str
     weight: Tensor
     optimizer: Any
+    """The torch optimizer that updates `weight`, or None for a frozen parameter."""
     state: Any
     start: int
+    """The index of the shard's first element in the flattened parameter."""
     copy: int
+    """The number of this rank's copy, among the `copies` ranks that hold the same elements."""
     copies: int
     clipped: Tensor | None = None
+    """The shard's elements of the model weight, with --qk-clip. That flag scales the model's
+    weights separately from their master weights, so the two are rounded differently."""
 
     def tensors(self) -> dict[str, Tensor]:
-        """All of its state, by kind."""
+        """Return all tensors of the shard's state, by kind."""
         found = {WEIGHT: self.weight}
         if self.optimizer is None:
             return found
@@ -95,7 +96,7 @@ class _Shard:
         return found | {SCALE + kind: scale for kind, scale in scales.items()}
 
     def create(self, kind: str, form: Form) -> None:
-        """Give it a kind of state that the optimizer would only make in its first update."""
+        """Allocate a kind of state that the optimizer would only create in its first update."""
         shape = _local(self.weight).shape if form.shape is None else form.shape
         tensor = torch.empty(shape, dtype=form.torch_dtype, device=_device(form))
         if form.strides:
@@ -108,7 +109,7 @@ class _Shard:
             self.state[self.updated][kind] = tensor
 
     def regions(self, elements: range) -> Iterator[Region]:
-        """The state of some of its elements, with all that is not kept for each element."""
+        """Yield the regions of these `elements`, and all state that is not stored per element."""
         shape = _local(self.weight).shape
         for kind, tensor in self.tensors().items():
             local = _local(tensor).detach()
@@ -123,20 +124,21 @@ class _Shard:
 
     @property
     def size(self) -> int:
-        """Its number of elements."""
+        """The number of elements in the shard."""
         return _local(self.weight).numel()
 
     @property
     def updated(self) -> Tensor:
-        """With --optimizer-cpu-offload, the update is made in a copy of the weight."""
+        """The tensor that the optimizer updates, which is a copy with --optimizer-cpu-offload."""
         copies: dict[Tensor, Tensor] = getattr(self.optimizer, "param_to_inner_param", {})
         return copies.get(self.weight, self.weight)
 
 
 class OptimizerState:
-    """What only the optimizer's update changes, so that it may be copied until the next update.
+    """The state that only the optimizer step changes, so that it can be copied until the next one.
 
-    `others` are the dense and expert owners of each further chunk, if they are not the first one's.
+    `others` are the dense and expert owners of the chunks after the first, if they differ from
+    those of the first chunk.
     """
 
     def __init__(
@@ -153,11 +155,12 @@ class OptimizerState:
         self._trained = [shard for shard in self._shards if shard.optimizer is not None]
 
     def addresses(self) -> list[int]:
-        """Where its tensors are now. The `regions` stay valid for as long as that does."""
+        """Return the addresses of all tensors. The `regions` stay valid until an address
+        changes."""
         return [_local(t).data_ptr() for shard in self._shards for t in shard.tensors().values()]
 
     def regions(self) -> list[Region]:
-        """This rank's share. What several ranks have is divided among them."""
+        """Return the regions that this rank saves. Ranks with equal copies divide them up."""
         alike: defaultdict[tuple[int, int], list[_Shard]] = defaultdict(list)
         for shard in self._shards:
             alike[shard.copy, shard.copies].append(shard)
@@ -170,18 +173,18 @@ class OptimizerState:
         ]
 
     def weights(self) -> Iterator[tuple[str, Tensor]]:
-        """The weights that this rank updates, each with the name of its parameter."""
+        """Yield the weights that this rank updates, each with the name of its parameter."""
         return ((shard.name, _local(shard.weight).detach()) for shard in self._trained)
 
     def expected_bytes(self) -> int:
-        """The size of that share once the optimizer has its state: as Adam's, in float32."""
+        """Estimate the size of this rank's regions, assuming Adam's two moments in float32."""
         moments = sum(2 * 4 * shard.size // shard.copies for shard in self._trained)
         clipped = sum(s.clipped.nbytes // s.copies for s in self._shards if s.clipped is not None)
         return moments + clipped + sum(_local(s.weight).nbytes // s.copies for s in self._shards)
 
     @torch.no_grad()
     def load(self, source: Source) -> None:
-        """Restore all that this rank holds, and then the model's weights. All ranks call it."""
+        """Restore this rank's state, and then the model's weights. All ranks must call this."""
         shards = [shard for shard in self._shards if shard.size]
         for shard in shards:
             present = shard.tensors()
@@ -205,10 +208,10 @@ class OptimizerState:
 
 
 def leaves(optimizer: Any) -> Iterator[Any]:
-    """Those of Megatron's optimizers within `optimizer` that each wrap one of torch's."""
+    """Yield the Megatron optimizers within `optimizer` that each wrap one torch optimizer."""
     if hasattr(optimizer, "chained_optimizers"):
-        for each in optimizer.chained_optimizers:
-            yield from leaves(each)
+        for chained in optimizer.chained_optimizers:
+            yield from leaves(chained)
     elif optimizer is not None and not optimizer.is_stub_optimizer:
         yield optimizer
 
@@ -221,15 +224,15 @@ def _shards(
     for number, (chunk, (dense, experts)) in enumerate(zip(chunks, of_chunks, strict=True)):
         if is_megatron_fsdp(chunk):
             own = list(fsdp_shards(chunk))
-            of_fsdp |= {each.weight: each for each in own}
-            parameters = [(each.name, each.weight, each.is_expert) for each in own]
+            of_fsdp |= {shard.weight: shard for shard in own}
+            parameters = [(shard.name, shard.weight, shard.is_expert) for shard in own]
         else:
             named = chunk.named_parameters()
-            parameters = [(n, each, not getattr(each, "allreduce", True)) for n, each in named]
+            parameters = [(n, p, not getattr(p, "allreduce", True)) for n, p in named]
         for name, parameter, is_expert in parameters:
             owners = experts if is_expert else dense
             names.setdefault(parameter, (f"{owners.name} chunk {number} {name}", owners))
-    dealt_out = {leaf for each in _layer_wise(optimizer) for leaf in leaves(each)}
+    dealt_out = {leaf for layer_wise in _layer_wise(optimizer) for leaf in leaves(layer_wise)}
     with_clipping = _clipped_parameters(chunks)
     for number, leaf in enumerate(leaves(optimizer)):
         offloaded = _offloaded_states(leaf.optimizer)
@@ -259,7 +262,7 @@ def _shards(
 
 
 def _weights(leaf: Any) -> Iterator[tuple[Tensor, Tensor, int]]:
-    """Each tensor that an optimizer updates, with its parameter and its first element there."""
+    """Yield each tensor that an optimizer updates, with its parameter and its offset in that."""
     groups = [group["params"] for group in leaf.optimizer.param_groups]
     if _is_distributed(leaf):
         # Before 0.20, model_param_group_index_map is wrong for a group with both kinds.
@@ -268,15 +271,15 @@ def _weights(leaf: Any) -> Iterator[tuple[Tensor, Tensor, int]]:
             for weight, parameter in zip(weights, in_float32 + in_half, strict=True):
                 yield weight, parameter, leaf._get_model_param_range_map(parameter)["param"].start
         return
-    halves = (each for group in getattr(leaf, "float16_groups", ()) for each in group)
-    masters = (each for group in getattr(leaf, "fp32_from_float16_groups", ()) for each in group)
+    halves = (p for group in getattr(leaf, "float16_groups", ()) for p in group)
+    masters = (p for group in getattr(leaf, "fp32_from_float16_groups", ()) for p in group)
     parameters = dict(zip(masters, halves, strict=True))
-    for weight in (each for group in groups for each in group):
+    for weight in (p for group in groups for p in group):
         yield weight, parameters.get(weight, weight), 0
 
 
 def _offloaded_states(optimizer: Any) -> dict[Tensor, Any]:
-    """With --optimizer-cpu-offload, the state of the inner optimizer that updates each weight."""
+    """Map each weight to the state of its inner optimizer, with --optimizer-cpu-offload."""
     return {
         optimizer.inner_param_to_orig_param[updated]: inner.state
         for inner in getattr(optimizer, "sub_optimizers", ())
@@ -286,14 +289,15 @@ def _offloaded_states(optimizer: Any) -> dict[Tensor, Any]:
 
 
 def _clipped_parameters(chunks: Sequence[Any]) -> set[Tensor]:
-    """Those of the attention layers, with --qk-clip."""
+    """Return the parameters of the attention layers that --qk-clip scales."""
     modules = (module for chunk in chunks for module in chunk.modules())
-    clipping = (each for each in modules if hasattr(each, "clip_qk") and each.config.qk_clip)
-    return {parameter for each in clipping for parameter in each.parameters()}
+    clipping = (layer for layer in modules if hasattr(layer, "clip_qk") and layer.config.qk_clip)
+    return {parameter for layer in clipping for parameter in layer.parameters()}
 
 
 def _rebuild_weights(chunks: Sequence[Any], optimizer: Any) -> None:
-    """Make the model's weights from the master weights, as the end of an update does."""
+    """Recompute the model's weights from the master weights, as an optimizer step does at its
+    end."""
     rebuild = getattr(optimizer, "quantize_and_sync_model_params_from_main_params", None)
     if rebuild is not None and _is_sharded(chunks):
         rebuild()
@@ -307,10 +311,10 @@ def _rebuild_weights(chunks: Sequence[Any], optimizer: Any) -> None:
 
 
 def _gather_weights(chunks: Sequence[Any], optimizer: Any) -> None:
-    """Give each replica the model's weights that the others update."""
-    for each in _layer_wise(optimizer):
-        if not getattr(each, "use_buffer_param_sync", False):
-            each.allgather_params()
+    """All-gather the model's weights, so that each replica has those that other replicas update."""
+    for layer_wise in _layer_wise(optimizer):
+        if not getattr(layer_wise, "use_buffer_param_sync", False):
+            layer_wise.allgather_params()
     for chunk in chunks if _is_sharded(chunks) else ():
         chunk.start_param_sync(force_sync=True)
 
@@ -320,11 +324,11 @@ def _is_sharded(chunks: Sequence[Any]) -> bool:
 
 
 def _layer_wise(optimizer: Any) -> Iterator[Any]:
-    """The optimizers that give each whole parameter to one replica, as Muon's does."""
+    """Yield the optimizers that assign each whole parameter to one replica, as Muon's does."""
     if hasattr(optimizer, "allgather_params"):
         yield optimizer
-    for each in getattr(optimizer, "chained_optimizers", ()):
-        yield from _layer_wise(each)
+    for chained in getattr(optimizer, "chained_optimizers", ()):
+        yield from _layer_wise(chained)
 
 
 def _is_distributed(leaf: Any) -> bool:

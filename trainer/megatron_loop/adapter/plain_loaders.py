@@ -1,7 +1,7 @@
-"""Gives a position to the iterator of a plain DataLoader that reads its data set in order.
+"""Makes the iterator of a plain DataLoader resumable, if it reads its data set in order.
 
-Megatron's pretrain_mimo.py has such external loaders, and starts them at the first sample whenever
-it runs. Another script may start its data set at the consumed samples. The first batch shows which.
+Megatron's pretrain_mimo.py has such external loaders, and always starts them at the first sample.
+Another script may start its data set at the consumed samples. The first batch shows which applies.
 """
 
 from __future__ import annotations
@@ -21,8 +21,11 @@ _OPAQUE = "opaque"
 
 
 def with_position(iterable: Any) -> Any:
-    """The iterable, with `save_state` and `restore_state` if it is such an iterator. One with
-    workers has read ahead, and a shuffled one would draw another order."""
+    """Add `save_state` and `restore_state` to a sequential DataLoader iterator without workers.
+
+    Any other iterable is returned unchanged. An iterator with workers has prefetched batches, and a
+    shuffled iterator would draw a different order.
+    """
     is_plain = type(iterable) is _SingleProcessDataLoaderIter
     batches: Any = iterable._index_sampler if is_plain else None
     is_in_order = type(batches) is BatchSampler and type(batches.sampler) is SequentialSampler
@@ -46,8 +49,10 @@ class _InOrder:
         return (self._first_digest, self._given) if self._given else None
 
     def restore_state(self, state: tuple[str, int]) -> bool:
-        """Skip the batches that were given, without reading them. Returns False, and skips none,
-        unless the loader is known to begin as it did before."""
+        """Skip the batches that were consumed before, without reading them.
+
+        Returns False and skips nothing unless the loader's first batch is known to be unchanged.
+        """
         first = next(self._iterator)
         if state[0] == _OPAQUE or _digest(first) != state[0]:
             self._read_ahead.append(first)
@@ -59,7 +64,7 @@ class _InOrder:
 
 
 def _digest(batch: Any) -> str:
-    """That of a batch in which nothing can be read is `_OPAQUE`."""
+    """Return a hash of a batch, or `_OPAQUE` if none of its contents can be read."""
     contents = list(_contents(batch))
     return xxh3_64(b"".join(contents)).hexdigest() if contents else _OPAQUE
 
@@ -73,8 +78,8 @@ def _contents(value: Any) -> Iterator[bytes]:
     elif isinstance(value, str | bytes | int | float):
         yield repr(value).encode()
     elif isinstance(value, list | tuple | Mapping):
-        # Hugging Face's collators give a Mapping that is no dict.
-        for each in value.values() if isinstance(value, Mapping) else value:
-            yield from _contents(each)
+        # Hugging Face's collators return a Mapping that is not a dict.
+        for item in value.values() if isinstance(value, Mapping) else value:
+            yield from _contents(item)
     elif is_dataclass(value):
         yield from _contents([getattr(value, field.name) for field in fields(value)])

@@ -1,7 +1,8 @@
-"""Runs a script up to its call of `pretrain`, to learn its flags as Megatron has validated them.
+"""Runs a script up to its call of `pretrain`, to get its flags as Megatron has validated them.
 
-This works on a login node: it builds no model and no data set, and needs neither a GPU nor the
-packages with GPU kernels. It changes the process for good, so the launcher has it done in another.
+This works on a login node. It builds no model and no data set, and needs neither a GPU nor the
+packages with GPU kernels. It changes the process permanently, so the launcher runs it in a
+subprocess.
 """
 
 from __future__ import annotations
@@ -42,35 +43,35 @@ PRIVATE = (
 _LACKS_HERE: Final = re.compile(
     r"CUDA|NVIDIA driver|Transformer.?Engine|\bTE\b|\binstall|not available", re.IGNORECASE
 )
-"""Errors that say what this machine lacks, and not what is wrong with the job."""
+"""The errors that mean that this machine lacks something, and not that the job is invalid."""
 
 
 class _Pretrain(BaseException):
-    """Ends the script, with the configuration that it gave to `pretrain`."""
+    """Raised to end the script, with the configuration that the script passed to `pretrain`."""
 
 
 def flags_of(script: Script, notes: list[str]) -> Namespace:
-    """The validated flags of a script. Adds to `notes`, and raises ModelRefused."""
+    """Return the validated flags of a script. Appends to `notes`, and raises ModelRefused."""
     from megatron.training import global_vars
 
     os.environ.update({RUNNING: "1", "RANK": "0", "LOCAL_RANK": "0"})
     os.environ["WORLD_SIZE"] = str(script.world_size or 1)
     sys.argv = [script.path, *script.arguments]
     sys.path.insert(0, str(snapshot.script_folder(script.path)))
-    _stand_in_for_a_gpu()
+    _simulate_gpu()
     _intercept(script)
     bridge_config.intercept(partial(_set_world_size, script), notes)
     workarounds.install()
     arguments.install(notes)
     try:
         snapshot.run_script(script.path)
-        problem = "ended without a call of Megatron's pretrain; it needs one"
+        problem = "ended without calling Megatron's pretrain. The script must call it."
     except _Pretrain as called:
         return _as_configured(global_vars.get_args(), called.args[0])
     except bridge_config.Configured as configured:
         return configured.flags
     except Called:
-        problem = "calls everstep.train, which needs --loop everstep"
+        problem = "calls everstep.train, which needs --loop everstep."
     except ModelRefused:
         raise
     except SystemExit as exit:
@@ -79,15 +80,18 @@ def flags_of(script: Script, notes: list[str]) -> Namespace:
         is_missing = isinstance(error, ImportError) or _LACKS_HERE.search(str(error))
         if is_missing and global_vars._GLOBAL_ARGS is not None:
             said = " ".join(str(error).split())
-            notes.append(f"the flags are valid, but the script was not checked to its end: {said}")
+            notes.append(f"The flags are valid, but the script was not checked to its end: {said}")
             return Namespace(**vars(global_vars.get_args()))
         problem = f"raised:\n{users_traceback(error)}"
     raise ModelRefused(f"{script.path} {problem}")
 
 
 def ranks_together(args: Namespace) -> int:
-    """The number of ranks of a pipeline stage is a multiple of this, or Megatron's groups of
-    tensor, context and expert parallelism, weight shards and optimizer instances do not fit."""
+    """Return the number by which the ranks of a pipeline stage must be divisible.
+
+    Otherwise Megatron cannot form its groups for tensor, context and expert parallelism, weight
+    shards and optimizer instances.
+    """
     tensor = args.tensor_model_parallel_size
     expert_tensor = args.expert_tensor_parallel_size or tensor
     dense = getattr(args, "tensor_parallel_num_weight_shards", None) or tensor
@@ -101,8 +105,10 @@ def ranks_together(args: Namespace) -> int:
 
 
 def batch_sizes(args: Namespace) -> list[tuple[int, int]]:
-    """The global batch sizes of a run, each with its number of steps. The last size continues for
-    0 steps if the flags do not say how long the run is. Raises ModelRefused."""
+    """Return the global batch sizes of a run, each with its number of steps.
+
+    The last size has 0 steps if the flags do not give the run's length. Raises ModelRefused.
+    """
     from megatron.core import num_microbatches_calculator as calculator
 
     def size_after(samples: int) -> int:
@@ -121,7 +127,7 @@ def batch_sizes(args: Namespace) -> list[tuple[int, int]]:
             seq_length=args.seq_length,
         )
     except (AssertionError, ValueError) as error:
-        raise ModelRefused(f"Megatron refuses the batch sizes: {error}") from None
+        raise ModelRefused(f"Megatron rejects the batch sizes: {error}") from None
     if args.step_batch_size_schedule is None or not (args.train_iters or args.train_samples):
         steps = args.train_iters or (args.train_samples or 0) // args.global_batch_size
         return [(size_after(0), steps)]
@@ -155,7 +161,7 @@ def _intercept(script: Script) -> None:
     training.pretrain = training.training.pretrain = pretrain
     around(parser, "validate_args", validate)
     around(ArgumentParser, "error", lambda call: sys.exit(call.arguments["message"]))
-    # Up to 0.20, parsing the flags starts these, and they would log a run that is none.
+    # Up to 0.20, parsing the flags starts these loggers, which would log an empty run.
     for name in ("_set_tensorboard_writer", "_set_wandb_writer", "_set_one_logger"):
         around(global_vars, name, lambda _: None)
 
@@ -166,14 +172,17 @@ def _set_world_size(script: Script, args: Namespace) -> None:
     os.environ["WORLD_SIZE"] = str(args.world_size)
     if args.world_size % least:
         raise ModelRefused(
-            f"the job has {args.world_size} ranks (--nproc-per-node x --nnodes, less "
-            f"cluster.spare_devices), but its parallel sizes need a multiple of {least}"
+            f"The job has {args.world_size} ranks (--nproc-per-node x --nnodes, minus "
+            f"cluster.spare_devices), but its parallel sizes need a multiple of {least}. Change "
+            "the number of ranks or the parallel sizes."
         )
 
 
-def _stand_in_for_a_gpu() -> None:
-    """Answer for the newest GPU and Transformer Engine, which Megatron refuses the least. The ranks
-    validate the flags again on the real ones."""
+def _simulate_gpu() -> None:
+    """Simulate the newest GPU and Transformer Engine, with which Megatron rejects the fewest flags.
+
+    The ranks validate the flags again on the real GPUs.
+    """
     from megatron.core import utils
 
     gpu = SimpleNamespace(major=10, minor=0, name="GPU", total_memory=0)
@@ -183,13 +192,14 @@ def _stand_in_for_a_gpu() -> None:
         set_device=lambda *_: None,
         synchronize=lambda *_: None,
     )
-    # Only this GPU needs it.
+    # Megatron requires this variable only on the simulated GPU.
     os.environ["CUDA_GRAPHS_USE_NODE_PRIORITY"] = "1"
     if find_spec("transformer_engine") is None:
         utils._te_version = utils.PkgVersion("99")
 
-    def join_nobody(call: Call) -> Any:
-        """Some scripts make their process groups before they call `pretrain`."""
+    def join_fake_group(call: Call) -> Any:
+        """Use the fake backend, for scripts that create process groups before calling
+        `pretrain`."""
         from torch.testing._internal.distributed.fake_pg import FakeStore
 
         call.arguments.clear()
@@ -197,11 +207,11 @@ def _stand_in_for_a_gpu() -> None:
         call.arguments.update(backend="fake", world_size=size, rank=0, store=FakeStore())
         return call()
 
-    around(torch.distributed, "init_process_group", join_nobody)
+    around(torch.distributed, "init_process_group", join_fake_group)
 
 
 def _as_configured(args: Namespace, container: Any) -> Namespace:
-    """The flags with what the script changed in its configuration, which counts from 0.21 on."""
+    """Return the flags with the script's changes to its configuration, which apply from 0.21 on."""
     from megatron.core import package_info
 
     flags, version = dict(vars(args)), (package_info.MAJOR, package_info.MINOR)

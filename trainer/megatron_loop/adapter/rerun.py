@@ -1,7 +1,7 @@
-"""Tells a `Judge` what Megatron's rerun state machine and its check of the weights have found.
+"""Reports the results of Megatron's rerun state machine and weight hash check to a `Judge`.
 
-Megatron checks results, and repeats a step in place, as it always does. Only where it would exit,
-the judge takes over.
+Megatron validates results and reruns a step in place as usual. The judge takes over only where
+Megatron would exit.
 """
 
 from __future__ import annotations
@@ -34,20 +34,20 @@ PRIVATE = (
 
 
 class Finding(Enum):
-    """What became of a step's checks; all ranks find the same.
-
-    PASSED: no result was rejected. TOLERATED: one was, by a check that is not fatal. TRANSIENT: the
-    rerun in place gave another result. REPEATED: it gave the same.
-    """
+    """The outcome of a step's checks, which is the same on all ranks."""
 
     PASSED = auto()
+    """No result was rejected."""
     TOLERATED = auto()
+    """A check that is not fatal rejected a result."""
     TRANSIENT = auto()
+    """A result was rejected, and the in-place rerun gave a different result."""
     REPEATED = auto()
+    """A result was rejected, and the in-place rerun gave the same result."""
 
 
 class Checked(NamedTuple):
-    """The `finding` of a `step`, and what this rank `rejected`, if that has led to the finding."""
+    """The `finding` of a `step`. `rejected` is set if this rank's anomaly caused the finding."""
 
     step: int
     finding: Finding
@@ -55,20 +55,23 @@ class Checked(NamedTuple):
 
 
 class Judge(Protocol):
-    """What decides in Megatron's place. Where a method returns, Megatron continues."""
+    """The handler of Megatron's findings. If a method returns, Megatron continues."""
 
     def step_checked(self, checked: Checked) -> None:
-        """The passes of a step are done, and the update is next."""
+        """Handle the finding of a step, after its backward passes and before its optimizer step."""
 
     def weights_differ(self, step: int, sound_before: int) -> None:
-        """The replicas of this rank have different weights after `step`. They had the same after
-        the step before `sound_before`."""
+        """Handle weights that differ between the replicas of this rank after `step`.
+
+        The weights were still equal after the step before `sound_before`.
+        """
 
 
 class RerunMachine:
-    """Megatron's machine in this process. Make it before the script runs.
+    """The hooks into Megatron's rerun state machine. Create it before the script runs.
 
-    `is_recovery`: the job has run before. `repeated` is a step that is taken again for its result.
+    `is_recovery` says that the job has run before. `repeated` is a step that is being rerun to
+    check its result.
     """
 
     def __init__(self, judge: Judge, is_recovery: bool, repeated: int | None) -> None:
@@ -101,7 +104,7 @@ class RerunMachine:
         machine, megatron = call.arguments["self"], self._megatron
         if self._step is None or machine.get_mode() != megatron.RerunMode.VALIDATE_RESULTS:
             return call()
-        # A checkpoint that torchrun's job left for a rerun is Megatron's own business.
+        # Megatron itself handles a checkpoint that a job under torchrun left for a rerun.
         is_megatrons = "RERUNNING" in machine.state.name and "CHECKPOINT" in machine.state.name
         decided = _, should_exit, code = call()
         if is_megatrons:
@@ -119,15 +122,18 @@ class RerunMachine:
 
     def _check_weights(self, call: Call) -> Any:
         are_same = call()
-        # Before the first step they are as they were loaded, and Megatron's error says so.
+        # Before the first step, the weights are as they were loaded, and Megatron's error says so.
         if not are_same and self._step is not None:
             interval = library.current().arguments().check_weight_hash_across_dp_replicas_interval
             self._judge.weights_differ(self._step, self._step // interval * interval)
         return are_same
 
     def _inject(self, call: Call) -> Any:
-        """--error-injection-rate draws from a random state that was restored, so an error that it
-        ascribes to a GPU would follow the step to any other."""
+        """Keep --error-injection-rate from injecting a GPU error again into the repeated step.
+
+        The injector draws from a restored random state, so the error would follow the step to any
+        GPU.
+        """
         injector, is_injected = call.arguments["self"], call()
         is_of_data = injector.error_injection_type == self._megatron.RerunDiagnostic.CORRECT_RESULT
         if self._step != self._repeated or is_of_data:
@@ -137,7 +143,8 @@ class RerunMachine:
 
 
 def spike_history() -> tuple[dict[str, int], dict[str, float]]:
-    """What Megatron's checks for large values have learned so far."""
+    """Return the history that Megatron's checks for large values, such as loss spikes, have
+    built."""
     from megatron.core.rerun_state_machine import get_rerun_state_machine
 
     machine = get_rerun_state_machine()
@@ -145,7 +152,7 @@ def spike_history() -> tuple[dict[str, int], dict[str, float]]:
 
 
 def load_spike_history(counts: dict[str, int], largest: dict[str, float]) -> None:
-    """Continue with what `spike_history` returned."""
+    """Restore the history that `spike_history` returned."""
     from megatron.core.rerun_state_machine import get_rerun_state_machine
 
     machine = get_rerun_state_machine()

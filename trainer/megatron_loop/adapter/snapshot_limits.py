@@ -1,6 +1,6 @@
-"""Which jobs have state that a snapshot cannot hold. This file only reads Megatron's flags.
+"""Finds the flags with which a job has state that a snapshot cannot hold.
 
-Such a job still runs, and a recovery loads Megatron's newest checkpoint.
+Such a job still runs, but a recovery loads Megatron's newest checkpoint.
 """
 
 from __future__ import annotations
@@ -11,8 +11,10 @@ PRIVATE: tuple[str, ...] = ()
 
 
 def why_no_snapshots(args: Namespace) -> str:
-    """Why the job with Megatron's validated `args` takes no snapshots, as a clause for a message.
-    It is empty if the job takes them."""
+    """Return a clause that says why the job takes no snapshots, or "" if it takes them.
+
+    `args` are Megatron's validated arguments.
+    """
     flags = vars(args)
     if flags.get("perform_rl_step"):
         return (

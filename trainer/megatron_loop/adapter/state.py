@@ -1,8 +1,8 @@
-"""All that a rank of Megatron needs to continue as if it had never stopped.
+"""The complete state that a Megatron rank needs to continue as if it had never stopped.
 
-It has two parts. `optimizer` is large, and changes only in the update. The `values` are small, and
-change as soon as the next forward pass begins: buffers such as the expert bias, the amax history of
-FP8, the loss scale, random states and counters.
+The state has two parts. `optimizer` is large, and changes only in the optimizer step. The `values`
+are small, and change as soon as the next forward pass begins. They include buffers such as the
+expert bias, the FP8 amax history, the loss scale, random states and counters.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from everstep.trainer.megatron_loop.adapter.external_loaders import ExternalLoad
 from everstep.trainer.megatron_loop.adapter.fsdp_shards import is_sharded_otherwise
 from everstep.trainer.megatron_loop.adapter.optimizer_state import OptimizerState, Owners, leaves
 from everstep.trainer.megatron_loop.adapter.rerun import load_spike_history, spike_history
-from everstep.trainer.megatron_loop.restore import SnapshotMisfit
+from everstep.trainer.megatron_loop.restore import SnapshotMismatch
 
 PRIVATE = (
     "megatron.core.optimizer.grad_scaler:DynamicGradScaler._growth_tracker",
@@ -39,9 +39,10 @@ COUNTERS = (
     "consumed_valid_samples",
     "consumed_train_bins",
 )
-"""Those among the arguments, up to 0.20. Later versions have a TrainState."""
+"""The counters that Megatron keeps in its arguments up to 0.20. Later versions have a TrainState.
+"""
 MAX_LOGITS = "current_max_attn_logits"
-"""What --qk-clip goes by. An evaluation leaves its own for the next step; else it is None."""
+"""The attribute that --qk-clip reads. It is None between steps, unless an evaluation has set it."""
 FP8_TENSORS = ("scale", "amax_history")
 TRACKERS = ("_growth_tracker", "_hysteresis_tracker")
 """The counters of a loss scaler. Its other attributes are settings, which an update may change."""
@@ -51,12 +52,12 @@ _Place = tuple[MutableMapping[str, Any], str]
 
 
 def counters() -> Any:
-    """The object on which Megatron counts iterations and samples."""
+    """Return the object on which Megatron counts iterations and samples."""
     return library.current().counters()
 
 
 class Progress(NamedTuple):
-    """Where the `step` begins, in the values that data loaders and loss functions may read."""
+    """The counters at the start of `step`, which data loaders and loss functions may read."""
 
     step: int
     counters: dict[str, int]
@@ -64,7 +65,7 @@ class Progress(NamedTuple):
 
 
 def progress_at(step: int) -> Progress:
-    """The progress of this rank, which is about to take this step."""
+    """Return the progress of this rank, which is about to run `step`."""
     from megatron.training import get_args
 
     held, names = counters(), (*COUNTERS, "iteration", "resume_iteration")
@@ -75,8 +76,8 @@ def progress_at(step: int) -> Progress:
 class TrainingState:
     """The state of this rank, in the objects that Megatron has built.
 
-    `position` is the rank's place within its replica. `iteration` and `flops` are counters that
-    older versions keep in local variables, so the loop sets them here.
+    `position` is the rank's position within its replica. `iteration` and `flops` are counters that
+    older versions keep in local variables, so the loop's hooks set them here.
     """
 
     def __init__(self, model: list[Any], optimizer: Any, scheduler: Any) -> None:
@@ -106,12 +107,12 @@ class TrainingState:
 
     @property
     def loss_scale(self) -> Tensor:
-        """What Megatron multiplies the loss with."""
+        """The factor by which Megatron scales the loss."""
         scale: Tensor = self._outermost.get_loss_scale()
         return scale
 
     def tensors(self) -> dict[str, Tensor]:
-        """The live tensors among the values. They must be copied before the next forward pass."""
+        """Return the live tensors of the small state. Copy them before the next forward pass."""
         if self._places is None:
             self._places = dict(self._find_tensors())
             self._find_extra_state()
@@ -119,7 +120,7 @@ class TrainingState:
         return {name: tensor for name, tensor in found if tensor is not None}
 
     def values(self) -> dict[str, Any]:
-        """A copy of the other values, which are on the host. Call `tensors` first."""
+        """Return a copy of the small state that is on the host. Call `tensors` first."""
         from megatron.core.num_microbatches_calculator import get_current_global_batch_size
 
         held = counters()
@@ -136,7 +137,7 @@ class TrainingState:
             "scheduler": self._scheduler and self._scheduler.state_dict(),
             "groups": [_plain(group) | {"params": len(group["params"])} for group in self._groups],
             "offloaded steps": [max(_steps(groups), default=0) for groups in self._inner_groups],
-            "loss scalers": [{key: vars(each)[key] for key in TRACKERS} for each in self._scalers],
+            "loss scalers": [{key: vars(s)[key] for key in TRACKERS} for s in self._scalers],
             "extra state": copy.deepcopy(extra) | self._fp8_recipes,
             "random": _random_states(),
             "spikes": spike_history(),
@@ -144,14 +145,14 @@ class TrainingState:
         }
 
     def load(self, values: dict[str, Any], tensors: dict[str, Tensor]) -> None:
-        """Restore `values` and `tensors`, but for the random states."""
+        """Restore `values` and `tensors`, except the random states."""
         from megatron.core.num_microbatches_calculator import update_num_microbatches
 
         if values["shapes"] != self._shapes:
             # Regions are flat, so a smaller model would find all that it looks for.
-            raise SnapshotMisfit(
-                f"the snapshot has {values['shapes']} at this rank, and the script's model "
-                f"{self._shapes}; the script must build the same model and optimizer as before"
+            raise SnapshotMismatch(
+                f"The snapshot has {values['shapes']} at this rank, but the script's model has "
+                f"{self._shapes}. The script must build the same model and optimizer as before."
             )
         counted = values["counters"]
         vars(counters()).update(counted)
@@ -181,7 +182,7 @@ class TrainingState:
         self.loaders.load(values["loaders"])
 
     def load_random_states(self) -> None:
-        """Restore these too. That comes last, as building data loaders may draw numbers."""
+        """Restore the random states. Call this last, as building data loaders may draw numbers."""
         from megatron.core.tensor_parallel import random as megatron
 
         saved, tracker = self._random, megatron.get_cuda_rng_tracker()
@@ -204,18 +205,22 @@ class TrainingState:
 
     @property
     def _inner_groups(self) -> list[list[dict[str, Any]]]:
-        """With --optimizer-cpu-offload, those of the part that stays on the GPU count its steps."""
+        """The parameter groups that stay on the GPU with --optimizer-cpu-offload, and count
+        steps."""
         inner = (getattr(leaf.optimizer, "gpu_optimizer", None) for leaf in self._leaves)
-        return [each.param_groups if each else [] for each in inner]
+        return [optimizer.param_groups if optimizer else [] for optimizer in inner]
 
     @property
     def _scalers(self) -> list[Any]:
         """The dynamic loss scalers. A constant one has no state."""
         scalers = (getattr(leaf, "grad_scaler", None) for leaf in self._leaves)
-        return [each for each in scalers if hasattr(each, TRACKERS[0])]
+        return [scaler for scaler in scalers if hasattr(scaler, TRACKERS[0])]
 
     def _find_tensors(self) -> Iterator[tuple[str, _Place]]:
-        """Each is looked up anew in every step, as Megatron replaces some of them."""
+        """Yield each small tensor's name, container and key.
+
+        The tensors are looked up again in every step, because Megatron replaces some of them.
+        """
         for name, module in self._modules.items():
             for key, buffer in module._buffers.items():
                 if buffer is not None and key not in module._non_persistent_buffers_set:
@@ -236,7 +241,7 @@ class TrainingState:
             if type(module).get_extra_state is nn.Module.get_extra_state:
                 continue
             if any(_delayed_scaling(module)):
-                # It waits for the GPU. What changes of it is among the tensors.
+                # This call waits for the GPU, so it is made once. `tensors` has the changing parts.
                 self._fp8_recipes[name] = module.get_extra_state()
             elif not hasattr(module, "fp8_meta") and module.get_extra_state() is not None:
                 self._with_extra_state[name] = module
@@ -275,10 +280,10 @@ class TrainingState:
 
 
 def _place_in_the_job(model: list[Any]) -> tuple[str, Owners, Owners]:
-    """This rank's position, and who has the same dense and expert parameters.
+    """Return this rank's position, and the owners of its dense and expert parameters.
 
-    Where weights are sharded in other ways, each rank saves all that it has, and only a job of
-    the same size can load that.
+    If weights are sharded in other ways, each rank saves all of its state, and only a job of the
+    same size can load the snapshot.
     """
     from megatron.core import parallel_state as grid
 
@@ -306,17 +311,17 @@ def _place_in_the_job(model: list[Any]) -> tuple[str, Owners, Owners]:
 
 
 def _shapes_of(model: list[Any]) -> str:
-    """The names and shapes of the parameters, and their optimizer, in a few words."""
+    """Return a short summary of the parameters' names and shapes, and of their optimizer."""
     # Megatron-FSDP's modules have either its DTensors or the parameters that these were cut from.
-    named = (each for chunk in model for each in chunk.named_parameters())
-    shapes = [(name, getattr(each, "orig_param", each).shape) for name, each in named]
+    named = (pair for chunk in model for pair in chunk.named_parameters())
+    shapes = [(name, getattr(p, "orig_param", p).shape) for name, p in named]
     elements, digest = sum(s.numel() for _, s in shapes), xxh3_64_hexdigest(repr(shapes).encode())
     optimizer = library.current().arguments().optimizer
     return f"{len(shapes)} tensors with {elements:,} parameters (shapes {digest[:8]}, {optimizer})"
 
 
 def _delayed_scaling(module: nn.Module) -> Iterator[tuple[str, Any]]:
-    """The scaling factors of a Transformer Engine module that follow from earlier steps."""
+    """Yield a Transformer Engine module's FP8 scaling states that depend on earlier steps."""
     for direction in "scaling_fwd", "scaling_bwd":
         scaling = vars(module).get("fp8_meta", {}).get(direction)
         if hasattr(scaling, "amax_history"):
@@ -333,7 +338,7 @@ def _random_states() -> dict[str, Any]:
         "numpy": (kind, torch.from_numpy(np.asarray(keys, np.int64)), *rest),
         "torch": torch.get_rng_state(),
         "cuda": torch.cuda.default_generators[torch.cuda.current_device()].get_state(),
-        "tracker": {name: megatron.convert_cuda_rng_state(each) for name, each in tracked.items()},
+        "tracker": {name: megatron.convert_cuda_rng_state(rng) for name, rng in tracked.items()},
     }
 
 

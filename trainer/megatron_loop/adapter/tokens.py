@@ -10,7 +10,10 @@ PRIVATE: tuple[str, ...] = ()
 
 
 def tokens_of(samples: int, packed: float | None, args: Namespace, model: Sequence[Any]) -> int:
-    """`packed` is what Megatron has counted of packed sequences, if the step had any."""
+    """Return the number of tokens in a step with so many `samples`.
+
+    `packed` is Megatron's token count for packed sequences, if the step had any.
+    """
     from megatron.core.utils import unwrap_model
 
     # Without a scheduler, that count includes the evaluation before the step.

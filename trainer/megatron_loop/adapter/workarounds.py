@@ -1,4 +1,4 @@
-"""Fixes for what stops stock Megatron in some installations. None changes what is computed."""
+"""Workarounds for errors of stock Megatron in some installations. None affects the numerics."""
 
 from __future__ import annotations
 
@@ -30,16 +30,19 @@ def install() -> None:
 
 
 def _find_dataset_helpers() -> None:
-    """Megatron runs `make` for the C++ helpers of its data sets at every start, and exits if that
-    fails. A wheel has them compiled and has no Makefile. A checkout has the Makefile, but its
-    machine may lack a compiler, or the folder may be read-only."""
+    """Use the wheel's compiled C++ dataset helpers where possible, instead of running `make`.
+
+    Megatron runs `make` at every start, and exits if that fails. A wheel has the compiled helpers
+    but no Makefile. A checkout has the Makefile, but may be read-only or on a machine without a
+    compiler.
+    """
     from megatron.core import datasets
     from megatron.core.datasets import utils
 
     folder = Path(utils.__file__).parent
     wheel = _installed_helpers(folder)
     if wheel is not None and wheel != folder:
-        # It comes last, so a module that was compiled in the checkout is preferred.
+        # The wheel comes last, so a module that was compiled in the checkout is preferred.
         datasets.__path__.append(str(wheel))
 
     def compile_helpers(call: Call) -> None:
@@ -50,7 +53,7 @@ def _find_dataset_helpers() -> None:
 
 
 def _installed_helpers(folder: Path) -> Path | None:
-    """The folder in which the wheel has the helpers, if it compiled the source in `folder`."""
+    """Return the wheel's directory of compiled helpers, if they match the source in `folder`."""
     with suppress(PackageNotFoundError, OSError):
         wheel = Path(str(distribution("megatron-core").locate_file("megatron/core/datasets")))
         is_same = (wheel / "helpers.cpp").read_bytes() == (folder / "helpers.cpp").read_bytes()
@@ -60,8 +63,11 @@ def _installed_helpers(folder: Path) -> Path | None:
 
 
 def _allow_paths_in_checkpoints() -> None:
-    """Megatron allows pathlib.PosixPath in the metadata of a checkpoint, but Python 3.13 writes
-    that class as pathlib._local.PosixPath. Megatron then cannot load its own checkpoints."""
+    """Let Megatron load its own checkpoints on Python 3.13.
+
+    Megatron allows pathlib.PosixPath in a checkpoint's metadata, but Python 3.13 writes that class
+    as pathlib._local.PosixPath.
+    """
     from megatron.core import safe_globals
 
     # Only 0.21 and later restrict what the metadata may contain.
@@ -70,16 +76,18 @@ def _allow_paths_in_checkpoints() -> None:
 
 
 def _load_into_torch_adam() -> None:
-    """Without Transformer Engine and Apex, the distributed optimizer uses torch's Adam, and cannot
-    load a checkpoint: it asks for Adam's step before Adam has any state. It would then give all
-    parameters one tensor for their step, which Adam would count up once for each of them."""
+    """Let the distributed optimizer load a checkpoint without Transformer Engine and Apex.
+
+    It then uses torch's Adam, and asks for Adam's step before Adam has any state. It would also
+    give all parameters the same step tensor, which Adam would increment once per parameter.
+    """
     from megatron.core.optimizer import distrib_optimizer
 
     def state_dict(call: Call) -> Any:
         adam = call.arguments["self"].optimizer
         if isinstance(adam, torch.optim.Adam | torch.optim.AdamW) and not adam.state:
             # This is what Adam would make in its first update.
-            for weight in (each for group in adam.param_groups for each in group["params"]):
+            for weight in (p for group in adam.param_groups for p in group["params"]):
                 adam.state[weight] = {
                     "step": torch.tensor(0.0),
                     "exp_avg": torch.zeros_like(weight),
@@ -92,7 +100,7 @@ def _load_into_torch_adam() -> None:
         adam = call.arguments["self"].optimizer
         if isinstance(adam, torch.optim.Adam | torch.optim.AdamW):
             for group in adam.param_groups:
-                for state in (adam.state[each] for each in group["params"] if "step" in group):
+                for state in (adam.state[p] for p in group["params"] if "step" in group):
                     state["step"] = torch.full_like(state["step"], group["step"])
 
     if not distrib_optimizer.HAVE_APEX_OR_TE:
@@ -101,9 +109,12 @@ def _load_into_torch_adam() -> None:
 
 
 def _switch_parameter_gather_only_once() -> None:
-    """With --overlap-param-gather, Megatron installs its hooks after the first update of a process.
-    If float16 overflows until an evaluation or a save is due, it raises as it removes them. Under
-    everstep any step may be the first of a process."""
+    """Make enabling and disabling the hooks of --overlap-param-gather idempotent.
+
+    Megatron installs the hooks after the first optimizer step of a process. If float16 overflows
+    until an evaluation or a save is due, Megatron raises when it removes them. Under everstep, any
+    step may be the first step of a process.
+    """
     from megatron.core.distributed import DistributedDataParallel
 
     def enable(call: Call) -> None:

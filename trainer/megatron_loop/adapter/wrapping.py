@@ -1,4 +1,4 @@
-"""Puts everstep's code around Megatron's functions. Megatron's own code still does the work."""
+"""Wraps Megatron's functions with everstep's code. Megatron's own code still does the work."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ PRIVATE = ("megatron.training.arguments:validate_args",)
 
 
 class Call:
-    """A call that Megatron made. A wrapper may change its `arguments`, and then makes it."""
+    """An intercepted call. A wrapper may change its `arguments`, and then calls this object."""
 
     def __init__(
         self, function: Callable[..., Any], arguments: dict[str, Any], positional: list[str]
@@ -25,16 +25,19 @@ class Call:
 
 
 def around(owner: object, name: str, wrapper: Callable[[Call], Any]) -> None:
-    """Send calls of `owner.name` to `wrapper`. It finds arguments by name, as their order differs
-    between versions of Megatron. The wrapper that was added last is the outermost."""
+    """Replace `owner.name` with a function that passes each call to `wrapper`.
+
+    The wrapper gets the arguments by name, because their order differs between versions of
+    Megatron. The wrapper that was added last is the outermost.
+    """
     function = getattr(owner, name)
     # `Signature.bind` would take a tenth of a millisecond, a dozen times in each step.
     parameters = inspect.signature(function).parameters.values()
-    names = [each.name for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD]
+    names = [p.name for p in parameters if p.kind <= p.POSITIONAL_OR_KEYWORD]
 
     @wraps(function)
     def wrapped(*given: Any, **named: Any) -> Any:
-        # What goes to `*args` has no name, so it is known by its number.
+        # The values of `*args` have no names, so their indexes serve as keys.
         positional = [*names[: len(given)], *map(str, range(len(names), len(given)))]
         arguments = dict(**dict(zip(positional, given, strict=True)), **named)
         return wrapper(Call(function, arguments, positional))
@@ -43,7 +46,7 @@ def around(owner: object, name: str, wrapper: Callable[[Call], Any]) -> None:
 
 
 def edit_arguments(edit: Callable[[Namespace], None]) -> None:
-    """Have `edit` change the parsed flags, before Megatron validates them and derives others."""
+    """Make `edit` change the parsed flags before Megatron validates them and derives others."""
     from megatron.training import arguments
 
     def validate(call: Call) -> Any:

@@ -14,7 +14,7 @@ import pytest
 import torch
 
 from everstep.trainer.megatron_loop.adapter.external_loaders import READS_PER_STATE, ExternalLoaders
-from everstep.trainer.megatron_loop.plain_values import put_together, taken_apart
+from everstep.trainer.megatron_loop.plain_values import from_plain, to_plain
 
 
 class Flexible(dict):
@@ -55,18 +55,18 @@ def through_a_snapshot(value):
     ],
 )
 def test_a_state_comes_back_with_its_types(value):
-    assert repr(put_together(through_a_snapshot(taken_apart(value)))) == repr(value)
+    assert repr(from_plain(through_a_snapshot(to_plain(value)))) == repr(value)
 
 
 @pytest.mark.parametrize("value", [random.Random(), defaultdict(list), np.array([None]), len])
 def test_what_would_not_come_back_is_refused(value):
     with pytest.raises(TypeError, match="a snapshot cannot hold"):
-        taken_apart({"inner": [value]})
+        to_plain({"inner": [value]})
 
 
 def test_only_classes_of_data_are_made():
     with pytest.raises(TypeError, match="no such class of data"):
-        put_together(["object", "builtins:print", "text"])
+        from_plain(["object", "builtins:print", "text"])
 
 
 class Shuffling:

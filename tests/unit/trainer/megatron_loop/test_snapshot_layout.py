@@ -73,7 +73,7 @@ def test_each_element_is_saved_once_and_read_by_its_new_owner(sizes, writers, re
 
 def test_a_larger_model_is_refused():
     reading = restore.Restore(Written([torch.ones(4)], 2), 0, 1)
-    with pytest.raises(restore.SnapshotMisfit, match="lacks weight of 0, elements"):
+    with pytest.raises(restore.SnapshotMismatch, match="lacks weight of 0, elements"):
         reading.read(share_of([torch.ones(5)], 0, 1))
 
 
