@@ -86,5 +86,5 @@ def test_only_flags_that_work_against_a_recovery_are_switched_off(kind, interval
         "non_persistent_ckpt_type": interval and kind,
         "non_persistent_save_interval": interval,
     }
-    assert "--enable-ft-package: switched off" in notes and "--no-save-rng: switched off" in notes
+    assert "--enable-ft-package: Switched off" in notes and "--no-save-rng: Switched off" in notes
     assert ("--non-persistent-ckpt-type" in notes) is (kind == "local")

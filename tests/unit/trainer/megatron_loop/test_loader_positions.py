@@ -60,12 +60,12 @@ def test_a_state_comes_back_with_its_types(value):
 
 @pytest.mark.parametrize("value", [random.Random(), defaultdict(list), np.array([None]), len])
 def test_what_would_not_come_back_is_refused(value):
-    with pytest.raises(TypeError, match="a snapshot cannot hold"):
+    with pytest.raises(TypeError, match="A snapshot cannot hold"):
         to_plain({"inner": [value]})
 
 
 def test_only_classes_of_data_are_made():
-    with pytest.raises(TypeError, match="no such class of data"):
+    with pytest.raises(TypeError, match="no such data class"):
         from_plain(["object", "builtins:print", "text"])
 
 
@@ -141,4 +141,4 @@ def test_the_state_of_another_number_of_ranks_is_not_restored(capsys):
     next(batches)
     start(loader := Shuffling(), loaders.positions() | {"ranks": 4})
     assert not loader.left
-    assert "state is that of 4 ranks" in capsys.readouterr().out
+    assert "state was saved with 4 ranks" in capsys.readouterr().out
