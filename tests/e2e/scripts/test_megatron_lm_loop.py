@@ -48,7 +48,7 @@ def test_flags_that_need_gpus_and_kernels_become_a_job(tmp_path):
     )
     assert "# the job runs on Megatron's loop, as that is the default on GPUs" in output
     assert "# if a GPU is lost, spares take the lost ranks" in output
-    assert "# --enable-ft-package: switched off" in output
+    assert "# --enable-ft-package: Switched off" in output
     assert job["script"]["loop"] == "megatron" and job["script"]["world_size"] == 32
     assert job["parallel"] == {"tensor": 2, "pipeline": 2, "replicas": 8}
     assert (job["megatron"]["context"], job["megatron"]["replicas_together"]) == (2, 4)

@@ -26,7 +26,7 @@ def test_a_recipe_ends_on_the_bits_of_its_stock_run(stock, tmp_path, monkeypatch
     check_same_bits(job, reference)
     assert "runs on Megatron's loop" in job.run.output
     for name in "ft", "inprocess_restart":
-        assert f"config.{name}: switched off" in job.run.output
+        assert f"config.{name}: Switched off" in job.run.output
     assert job.entries("plan")[-1]["state_source"] == "peers"
     assert [each["step"] for each in job.entries("checkpoint")] == [2, 5]
     assert [line["step"] for line in job.run.steps if line.get("valid_loss")] == [4]
@@ -130,7 +130,7 @@ def test_the_dry_run_reads_the_configuration(tmp_path):
     assert (job["train"]["steps"], job["train"]["dtype"]) == (6, "bfloat16")
     assert job["checkpoint"]["location"] == str(tmp_path / "saved")
     assert "Megatron Bridge" in job["megatron"]["guests"]["why_not"]
-    assert "checkpoint.save_optim: switched on" in run.output
+    assert "checkpoint.save_optim: Switched on" in run.output
 
 
 @pytest.mark.chaos

@@ -129,4 +129,4 @@ def test_adapters_do_not_continue_on_another_base_model(tmp_path):
         patches=[partial(change_base_once_loaded, tmp_path / "llama")],
     )
     assert job.run.summary["outcome"] != "completed"
-    assert "has other weights than those on which the adapters were trained" in job.run.output
+    assert "has different weights from those on which the adapters were trained" in job.run.output

@@ -79,4 +79,4 @@ def test_a_loader_without_a_state_gets_a_warning_at_the_start(tmp_path):
         tmp_path, SMALL, "--loader stateless --train-iters 3 --eval-iters 0", gpus=1, **OPTIONS
     )
     assert job.run.summary["outcome"] == "completed", job.run.output
-    assert job.run.output.count("the external data loader has no state") == 1
+    assert job.run.output.count("The external data loader has no state") == 1
