@@ -1,29 +1,31 @@
-"""Atoms: what a tensor-parallel slot may own, and how big it is.
+"""Atoms, the smallest units of tensor-parallel sharding, and their sizes.
 
-Tensor parallelism cuts every sharded tensor along one *axis*, and on each axis there is a smallest
-unit that may change hands, the *atom*. Which axes a model has is measured (`ntp.model.measure`).
-The usual ones:
+Tensor parallelism splits every sharded tensor along one *axis*. On each axis, the *atom* is the
+smallest unit that can move from one slot (TP rank) to another. `ntp.model.measure` finds the axes
+of a model. The usual ones are:
 
-- ``kv_group``: a KV head with the query heads that read it, and the matching columns of the output
+- ``kv_group``: a KV head, the query heads that read it, and the matching columns of the output
   projection.
-- ``query_head``: in its place, where groups are cut (`ntp.model.split_kv_groups`): a head, or as
-  few as the group's rows allow, with as large a part of these.
-- ``mlp_column``: column j of the MLP: gate j and up j (or only up j), and column j of down.
+- ``query_head``: replaces ``kv_group`` when KV groups are split (`ntp.model.split_kv_groups`). An
+  atom is one query head, or as few as the group's rows allow, with an equal fraction of these rows.
+- ``mlp_column``: column j of the MLP, which is gate j and up j (or only up j), and column j of
+  down.
 - ``vocab_row``: one token id, in the embedding and in the output layer.
-- ``expert``: one expert of the mixture-of-experts layers, whole: its gate, up and down.
-- ``expert_block``: in its place, where experts are cut: a block of its columns, and as large a part
-  of its output's bias.
+- ``expert``: one whole expert of the mixture-of-experts layers, with its gate, up and down
+  matrices.
+- ``expert_block``: replaces ``expert`` when experts are split. An atom is a block of an expert's
+  columns, with an equal fraction of its output bias.
 
 An atom is the same unit in all tensors of its axis in all layers, so one ownership map per axis
-describes a whole model. A ``TensorSpec`` ties that to storage: it gives the *global* tensor with
-the atom dimension split out as a dimension of its own. A range of atoms is then a plain slice of
-that dimension in any tensor, also where a tensor interleaves its parts: the gate/up weight is
-``(2, ffn, hidden)``, where a flat prefix of the stored ``(2 * ffn, hidden)`` parameter would take
-gates of one owner and ups of another. Merging neighbouring dimensions gives Megatron's parameter.
-Where the blocks of a parameter are of unlike width, each is a tensor, ``NAME#0``, ``NAME#1``, and
-they lie behind each other in every buffer.
+describes a whole model. A ``TensorSpec`` connects atoms to storage. It gives the shape of the
+*global* tensor, with the atoms as a dimension of their own. A range of atoms is then a plain slice
+of that dimension, even in a fused tensor. For example, the gate/up weight is ``(2, ffn, hidden)``,
+whereas a flat prefix of the stored ``(2 * ffn, hidden)`` parameter would take the gates of one
+owner and the ups of another. Merging adjacent dimensions gives Megatron's parameter. If a parameter
+fuses blocks of different widths, each block is a tensor (``NAME#0``, ``NAME#1``), and the blocks
+are adjacent in every buffer.
 
-Tensors whose axis is ``None`` (norms, biases of row-parallel layers) are whole on every slot.
+Tensors whose axis is ``None`` (norms, biases of row-parallel layers) are replicated on every slot.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ from math import prod
 from everstep.ntp.layout.ranges import Range
 
 Axis = str
-"""A way in which tensor parallelism cuts a model, by the name of its atoms."""
+"""A dimension along which tensor parallelism shards a model, named after its atoms."""
 
 USUAL_AXES = KV_GROUP, MLP_COLUMN, VOCAB_ROW, EXPERT = (
     "kv_group",
@@ -47,20 +49,23 @@ USUAL_AXES = KV_GROUP, MLP_COLUMN, VOCAB_ROW, EXPERT = (
 )
 QUERY_HEAD, EXPERT_BLOCK = "query_head", "expert_block"
 WHOLE = {QUERY_HEAD: KV_GROUP, EXPERT_BLOCK: EXPERT}
-"""What the atoms of these axes are pieces of."""
+"""For each axis of split KV groups or experts, the axis of the unsplit ones."""
 
 Box = tuple[tuple[Range, ...], ...]
-"""A part of a tensor: its indexes in each dimension."""
+"""A part of a tensor, given by its index ranges in each dimension."""
 
 
 def axis_order(axis: Axis) -> tuple[int, Axis]:
-    """Axes are listed by this key: the usual ones first, then others by name."""
+    """Return the sort key of an axis: the usual axes come first, then the others by name."""
     return (*USUAL_AXES, axis).index(axis), axis
 
 
 class Update(StrEnum):
-    """What a step does to a tensor. The last two have, in the place of a gradient, how many tokens
-    each expert took (`ntp.model.router`)."""
+    """The way in which a training step updates a tensor.
+
+    For EXPERT_BIAS and EXPERT_SHARES, the gradient buffer holds the number of tokens that were
+    routed to each expert (`ntp.model.router`).
+    """
 
     GRADIENT = "gradient"
     NONE = "none"
@@ -70,23 +75,21 @@ class Update(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class TensorSpec:
-    """One named tensor: its global shape with the atom dimension split out.
-
-    ``shape[atom_dim]`` is the number of atoms; a replicated tensor has axis None and atom_dim -1.
-    ``partial_gradient``: the tensor is replicated, but a slot's gradient covers only what its own
-    atoms contribute (the norms of queries and keys see the slot's heads), so the gradients of all
-    slots must be summed. ``own_values``: it begins with the values that its module gives it.
-    ``pieces``: so many atoms are one of the tensor as it is `saved`.
-    """
+    """A named tensor and its global shape, in which the atoms are a dimension of their own."""
 
     name: str
     axis: Axis | None
     shape: tuple[int, ...]
     atom_dim: int
+    """The dimension of `shape` that counts the atoms. A replicated tensor has -1, and axis None."""
     partial_gradient: bool = False
+    """Whether the gradient of this replicated tensor must be summed over the TP group, because a
+    slot's gradient covers only its own atoms. For example, QK norms see only the slot's heads."""
     update: Update = Update.GRADIENT
     own_values: bool = False
+    """Whether the tensor starts with the values that its module initializes it with."""
     pieces: int = 1
+    """The split factor: the number of atoms in one KV group or expert of the `saved` tensor."""
 
     def __post_init__(self) -> None:
         split = 0 <= self.atom_dim < len(self.shape)
@@ -94,13 +97,13 @@ class TensorSpec:
         assert self.axis is None or not self.partial_gradient, self
 
     def local_shape(self, atoms: int) -> tuple[int, ...]:
-        """Shape with `atoms` atoms on the atom dimension; the full shape where replicated."""
+        """Return the shape of a shard with `atoms` atoms, or the full shape if replicated."""
         if self.axis is None:
             return self.shape
         return (*self.shape[: self.atom_dim], atoms, *self.shape[self.atom_dim + 1 :])
 
     def in_pieces(self, axis: Axis, pieces: int) -> TensorSpec:
-        """A tensor of KV groups or experts, with each cut into so many atoms of `axis`."""
+        """Return this spec with each KV group or expert split into `pieces` atoms of `axis`."""
         cut, shape = replace(self, axis=axis, pieces=pieces), list(self.shape)
         shape[self.atom_dim] *= pieces
         shape[cut.cut_dim] //= pieces
@@ -108,14 +111,14 @@ class TensorSpec:
 
     @property
     def cut_dim(self) -> int:
-        """The dimension along which a KV group or an expert is cut into `pieces`."""
+        """The dimension along which a KV group or an expert is split into `pieces` atoms."""
         if self.axis != EXPERT_BLOCK:
             return self.atom_dim + 1
         return len(self.shape) - (2 if self.name.endswith("weight1") else 1)
 
     @property
     def saved(self) -> TensorSpec:
-        """The same elements as checkpoints and digests have them: in whole groups or experts."""
+        """The spec that checkpoints and digests use, in which KV groups and experts are unsplit."""
         if self.pieces == 1 or self.axis is None:
             return self
         shape = list(self.shape)
@@ -124,8 +127,11 @@ class TensorSpec:
         return replace(self, axis=WHOLE[self.axis], shape=tuple(shape), pieces=1)
 
     def boxes(self, owned: Sequence[Range]) -> Iterator[tuple[int, Box]]:
-        """The atoms `owned` as parts of the `saved` tensor, one after the other along the atom
-        dimension; each with the number of its atoms."""
+        """Yield the boxes of the `saved` tensor that hold the atoms `owned`, with their atom
+        counts.
+
+        The boxes come in the order of the local atom dimension.
+        """
         whole: list[tuple[Range, ...]] = [(Range(0, size),) for size in self.shape]
         if self.pieces == 1:
             if self.axis is not None:
@@ -141,32 +147,35 @@ class TensorSpec:
 
     @property
     def parameter(self) -> str:
-        """Name of the parameter that it is, or is a block of."""
+        """The name of the parameter that this tensor is, or is a block of."""
         return self.name.partition("#")[0]
 
     @property
     def is_frozen(self) -> bool:
-        """Whether no step changes it. It then has neither a gradient nor Adam's moments."""
+        """Whether the tensor is never updated, and so has neither a gradient nor Adam moments."""
         return self.update is Update.NONE
 
     @property
     def counts_tokens(self) -> bool:
-        """Whether it has counts in the place of a gradient."""
+        """Whether the tensor's gradient buffer holds token counts instead of a gradient."""
         return self.update in (Update.EXPERT_BIAS, Update.EXPERT_SHARES)
 
     @property
     def atom_elements(self) -> int:
-        """Elements of one atom in this tensor; of the whole tensor where replicated."""
+        """The number of elements in one atom of this tensor, or in all of it if replicated."""
         return prod(self.local_shape(1))
 
     def elements(self, atoms: int) -> int:
-        """Elements that a slot with `atoms` atoms stores of this tensor."""
+        """Return the number of elements of this tensor on a slot that owns `atoms` atoms."""
         return prod(self.local_shape(atoms))
 
 
 @dataclass(frozen=True, slots=True)
 class AtomCounts:
-    """How many atoms a model has on the usual axes, 0 on one that it lacks, and on `others`."""
+    """The number of atoms of a model on each axis.
+
+    A usual axis that the model lacks has 0. `others` lists any additional axes.
+    """
 
     kv_groups: int
     mlp_columns: int
@@ -176,7 +185,7 @@ class AtomCounts:
 
     @classmethod
     def by_axis(cls, atoms: Mapping[Axis, int]) -> AtomCounts:
-        """The same from a number for each axis."""
+        """Build the counts from a mapping of each axis to its number of atoms."""
         return cls(**{f"{axis}s": atoms.get(axis, 0) for axis in USUAL_AXES}, others=_others(atoms))
 
     @property
@@ -185,15 +194,15 @@ class AtomCounts:
         return (*filter(self.of, USUAL_AXES), *dict(self.others))
 
     def of(self, axis: Axis) -> int:
-        """Number of atoms on `axis`."""
+        """Return the number of atoms on `axis`."""
         return getattr(self, f"{axis}s") if axis in USUAL_AXES else dict(self.others).get(axis, 0)
 
 
 @dataclass(frozen=True, slots=True)
 class AtomSizes:
-    """Elements that one atom of each axis carries, summed over all tensors of the model.
+    """The number of elements in one atom of each axis, summed over all tensors of a model.
 
-    ``replicated`` is the total of all tensors that every slot holds whole.
+    ``replicated`` is the total number of elements in the replicated tensors.
     """
 
     kv_group: int
@@ -205,28 +214,28 @@ class AtomSizes:
 
     @property
     def axes(self) -> tuple[Axis, ...]:
-        """The axes that it has a size for."""
+        """The axes that have a size here, including all usual axes."""
         return (*USUAL_AXES, *dict(self.others))
 
     def of(self, axis: Axis | None) -> int:
-        """Elements of one atom of `axis`; of all replicated tensors for None."""
+        """Return the elements in one atom of `axis`, or in all replicated tensors for None."""
         if axis is None:
             return self.replicated
         return getattr(self, axis) if axis in USUAL_AXES else dict(self.others).get(axis, 0)
 
 
 def total_sizes(sizes: Iterable[AtomSizes]) -> AtomSizes:
-    """Sizes of the atoms over several parts of a model, such as its pipeline stages."""
+    """Add up the atom sizes of several parts of a model, such as its pipeline stages."""
     return summed((axis, part.of(axis)) for part in sizes for axis in (None, *part.axes))
 
 
 def atom_elements_by_axis(specs: tuple[TensorSpec, ...]) -> AtomSizes:
-    """Total elements of one atom on each axis over all `specs`, and of the replicated tensors."""
+    """Return the atom size of each axis, and the replicated size, summed over `specs`."""
     return summed((spec.axis, spec.atom_elements) for spec in specs)
 
 
 def summed(sizes: Iterable[tuple[Axis | None, int]]) -> AtomSizes:
-    """The sum of the sizes of each axis."""
+    """Add up (axis, elements) pairs by axis."""
     total: Counter[Axis] = Counter()
     for axis, elements in sizes:
         total[axis or ""] += elements
@@ -235,4 +244,4 @@ def summed(sizes: Iterable[tuple[Axis | None, int]]) -> AtomSizes:
 
 
 def _others(numbers: Mapping[Axis, int]) -> tuple[tuple[Axis, int], ...]:
-    return tuple(sorted(each for each in numbers.items() if each[0] not in USUAL_AXES))
+    return tuple(sorted(item for item in numbers.items() if item[0] not in USUAL_AXES))

@@ -1,13 +1,13 @@
-"""Which tensors share a bucket of megatron-core's DDP, and where its reduce-scatter cuts one. Pure.
+"""The gradient buckets of megatron-core's DDP, and their optimizer shards. Pure.
 
-Replicas at different degrees exchange gradients bucket by bucket, so all must put the same tensors
-together. A bucket is therefore closed by the size that its tensors have at full degree, and never
-by the size of a local one.
+Replicas at different TP degrees exchange gradients bucket by bucket, so all of them must group the
+tensors in the same way. A bucket is therefore closed by the size of its tensors at the full TP
+degree, and never by their local size.
 
 With the distributed optimizer, each of the `OptimizerShard.count` replicas of an optimizer instance
-has an equal run of each bucket, which may begin and end within a row. `part_elements` computes
-these runs for any rank, with DDP's padding; `ntp.sync.ddp` checks them against the real buffers.
-Replicated tensors are small, and every rank has all of their state.
+holds an equal range of each bucket, which may begin and end within a row. `part_elements` computes
+these ranges for any rank, including DDP's padding, and `ntp.sync.ddp` checks them against the real
+buffers. Replicated tensors are small, so every rank holds all of their state.
 """
 
 from __future__ import annotations
@@ -29,26 +29,27 @@ PARAMETER_ALIGNMENT: Final = 64
 BUCKET_ALIGNMENT: Final = 128
 
 Bucket = tuple[TensorSpec, ...]
-"""Tensors in the model's order. All are replicated or none is, and all are updated alike."""
+"""The tensors of one bucket, in model order. All or none are replicated, and all have one `update`.
+"""
 
 
 Boxes = Mapping[str, Sequence[Box]]
-"""Parts of whole tensors, by their names. Those of one tensor do not overlap."""
+"""Boxes of global tensors, by tensor name. The boxes of one tensor do not overlap."""
 
 
 def plan_buckets(specs: Sequence[TensorSpec], tp_base: int, elements: int) -> list[Bucket]:
-    """Group the tensors of a stage into buckets; each is closed once it has so many `elements`.
+    """Group the tensors of a stage into buckets, closing each bucket once it reaches `elements`.
 
-    The embedding has a bucket of its own, so that two stages that share it reduce it to the same
-    bits, whatever else they hold.
+    The embedding has a bucket of its own, so that two stages that share it get bitwise identical
+    results from the reduction, whatever else they hold.
     """
     kinds: defaultdict[tuple[bool, Update, bool], list[TensorSpec]] = defaultdict(list)
     for spec in specs:
         kinds[spec.axis is None, spec.update, spec.name == EMBEDDING].append(spec)
     buckets: list[Bucket] = []
-    for alike in kinds.values():
+    for same_kind in kinds.values():
         size = elements
-        for blocks in reversed(parameters_of(alike)):
+        for blocks in reversed(parameters_of(same_kind)):
             if size >= elements:
                 buckets.append(())
                 size = 0
@@ -58,19 +59,21 @@ def plan_buckets(specs: Sequence[TensorSpec], tp_base: int, elements: int) -> li
 
 
 def in_backward_order(buckets: Sequence[Bucket], specs: Sequence[TensorSpec]) -> list[Bucket]:
-    """The buckets in the order in which all ranks reduce them; `specs` have the model's order.
+    """Return the buckets in the order in which all ranks reduce them.
 
-    The gradients of a bucket are complete with those of its first tensor. Nothing reports buckets
-    without trained parameters as complete, so they come last, where they delay no other.
+    `specs` must be in model order. A bucket is ready when the gradient of its first tensor is.
+    Nothing marks buckets without trained parameters as ready, so they come last, where they delay
+    no other bucket.
     """
     position = {spec.name: number for number, spec in enumerate(specs)} | {EMBEDDING: -1}
     return sorted(
-        buckets, key=lambda each: (each[0].update is not Update.GRADIENT, -position[each[0].name])
+        buckets,
+        key=lambda bucket: (bucket[0].update is not Update.GRADIENT, -position[bucket[0].name]),
     )
 
 
 def parameters_of(specs: Sequence[TensorSpec]) -> list[tuple[TensorSpec, ...]]:
-    """The blocks of each parameter. Most parameters are a single block."""
+    """Group tensors by the parameter that they are blocks of. Most parameters are one block."""
     return [tuple(blocks) for _, blocks in groupby(specs, lambda spec: spec.parameter)]
 
 
@@ -81,12 +84,12 @@ def _size_at_full_degree(spec: TensorSpec, tp_base: int) -> int:
 
 
 def owned_atoms(spec: TensorSpec, shards: ShardMap, slot: int) -> tuple[Range, ...]:
-    """The atoms that a slot has of a tensor, in storage order; () for a replicated tensor."""
+    """Return a slot's atoms of a tensor in storage order, or () for a replicated tensor."""
     return () if spec.axis is None else shards.owned(spec.axis, slot)
 
 
 def bucket_places(bucket: Bucket, shards: ShardMap, slot: int) -> Mapping[str, range]:
-    """Where each tensor lies in the slot's buffer of a bucket."""
+    """Return the index range of each tensor in a slot's buffer for a bucket."""
     places, start = {}, 0
     for blocks in reversed(parameters_of(bucket)):
         start += -start % PARAMETER_ALIGNMENT
@@ -99,9 +102,9 @@ def bucket_places(bucket: Bucket, shards: ShardMap, slot: int) -> Mapping[str, r
 def part_elements(
     bucket: Bucket, shards: ShardMap, slot: int, part: OptimizerShard
 ) -> Mapping[str, range]:
-    """The elements of each of the slot's flattened tensors that are in a part of a bucket."""
+    """Return the elements of each flattened local tensor that one shard of a bucket contains."""
     places = bucket_places(bucket, shards, slot)
-    size = max(each.stop for each in places.values())
+    size = max(span.stop for span in places.values())
     length = (size + -size % lcm(part.count, BUCKET_ALIGNMENT)) // part.count
     start, stop = part.number * length, (part.number + 1) * length
     return {
@@ -111,15 +114,14 @@ def part_elements(
 
 
 class LocalBox(NamedTuple):
-    """Elements of a tensor: their `box` in the whole tensor, and the index at which that begins
-    in a slot's local tensor."""
+    """A `box` of a global tensor, and the index at which it starts in a slot's local tensor."""
 
     box: Box
     local_start: tuple[int, ...]
 
 
 def local_boxes(spec: TensorSpec, owned: Sequence[Range], elements: range) -> Iterator[LocalBox]:
-    """These `elements` of the flattened local tensor of a slot that owns the atoms `owned`."""
+    """Yield the boxes that make up `elements` of the flattened local tensor with atoms `owned`."""
     shape = spec.local_shape(sum(map(len, owned)))
     for local in boxes_of(shape, elements):
         if spec.axis is None:
@@ -138,31 +140,34 @@ def local_boxes(spec: TensorSpec, owned: Sequence[Range], elements: range) -> It
 def part_boxes(
     buckets: Iterable[Bucket], shards: ShardMap, slot: int, part: OptimizerShard | None
 ) -> Boxes:
-    """The boxes of the whole tensors that a slot has in a part of these buckets; None: in all."""
+    """Return the boxes of the global tensors that a slot holds in one shard of `buckets`.
+
+    If `part` is None, the result covers the whole buckets.
+    """
     found = {}
     for bucket in buckets:
         cut = part if part is not None and bucket[0].axis is not None else OptimizerShard(0, 1)
         held = part_elements(bucket, shards, slot, cut)
         for spec in bucket:
             boxes = local_boxes(spec, owned_atoms(spec, shards, slot), held[spec.name])
-            found[spec.name] = [each.box for each in boxes]
+            found[spec.name] = [local.box for local in boxes]
     return found
 
 
 def atom_boxes(specs: Iterable[TensorSpec], atoms: Mapping[Axis | None, Sequence[Range]]) -> Boxes:
-    """These atoms in every tensor of their axis. The axis None stands for replicated tensors."""
+    """Return the boxes of `atoms` in every tensor of their axis. None is the replicated axis."""
     runs: Mapping[Axis | None, Sequence[Range]] = {**atoms, None: [Range(0, 1)]}
     return {e.name: [atom_box(e, run) for run in runs[e.axis]] for e in specs if e.axis in atoms}
 
 
 def atom_box(spec: TensorSpec, atoms: Range) -> Box:
-    """A run of atoms in the whole tensor."""
+    """Return the box of a range of atoms in the global tensor."""
     start = tuple(atoms.start * (dim == spec.atom_dim) for dim in range(len(spec.shape)))
     return Box(start, spec.local_shape(len(atoms)))
 
 
 def common_boxes(first: Boxes, second: Boxes) -> Boxes:
-    """The elements that are in both."""
+    """Return the intersection of two sets of boxes."""
     return {
         name: [box for a in boxes for b in second[name] if (box := a.common(b)).size]
         for name, boxes in first.items()

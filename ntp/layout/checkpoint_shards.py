@@ -1,10 +1,10 @@
-"""Which rank writes which elements of a checkpoint, of the state that every replica holds.
+"""Divides the writing of a checkpoint among ranks, for state that every replica holds.
 
-Any replica could write any of that state. Each one writes an equal part of the tensor-parallel
-tensors, from the ranks that hold these atoms at the replica's degree, so all nodes write about as
-many bytes. Replicated tensors are small, and each is written whole by one rank.
+Any replica could write any of that state. Each replica writes an equal part of the tensor-parallel
+tensors, from the ranks that own these atoms at its TP degree, so all nodes write about the same
+number of bytes. Replicated tensors are small, so one rank writes each of them whole.
 
-The shares follow from the layout alone, so ranks need not agree on them when they save.
+The checkpoint shards follow from the layout alone, so ranks need not negotiate them when they save.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from everstep.ntp.layout.ranges import merged
 def share(
     specs: Sequence[TensorSpec], layout: ParallelLayout, writer: SlotRef
 ) -> dict[str, list[Box]]:
-    """For each tensor, the boxes of which `writer` writes the elements that it holds.
+    """Return the boxes of each tensor within which `writer` saves the elements that it holds.
 
-    `specs` are those of one stage, the same for all slots. Raises ValueError if the writer's
-    replica is not in the layout.
+    `specs` are the tensors of one pipeline stage, and must be the same for all slots. Raises
+    ValueError if the writer's replica is not in the layout.
     """
-    place = layout.replicas.index(layout.replica(writer.replica))
-    within = atoms_of_part(specs, layout.homes, OptimizerShard(place, len(layout.replicas)))
+    position = layout.replicas.index(layout.replica(writer.replica))
+    within = atoms_of_part(specs, layout.homes, OptimizerShard(position, len(layout.replicas)))
     boxes = {e.name: [atom_box(e, run) for run in merged(within.get(e.name, ()))] for e in specs}
     slots = layout.slots()
     replicated = [spec for spec in specs if spec.axis is None]

@@ -1,18 +1,20 @@
-"""Teams: replicas that exchange tokens within a step. Without them each replica is on its own.
+"""Expert-parallel (EP) groups: sets of replicas that exchange tokens within a step.
 
-*Sequences.* Consecutive replicas of a team form a *context group*. They compute the same samples,
-each some positions of them (`EpGroups.positions`). Nothing of that is state: after a loss the
-others cut the sequence anew.
+Without EP groups, each replica computes its part of a step alone.
 
-*Experts* leave the replicas' layout, and have one of their own in which teams take the place of
-replicas, and *team slots* that of slots. So they are adopted, summed over teams and saved by the
-code that does this for other atoms. A team slot is active if its slot is, so this layout follows
-from the other one, and is in no plan or checkpoint.
+*Sequences.* Consecutive replicas of an EP group form a context-parallel (CP) group. They compute
+the same samples, each at different positions (`EpGroups.positions`). This split is not state, so
+after a failure the remaining replicas split the sequence again.
 
-*Mirrors.* With one team there would be one copy of each expert. Then its active slots form a ring,
-and each also holds the state of the one before it. A loss closes the ring, so that every slot still
-keeps one mirror and little moves. Its order keeps neighbours on different nodes
-(`elastic.planning.mirror_ring`).
+*Experts* are not part of the replicas' layout. They have their own layout, in which EP groups act
+as replicas and EP ranks act as slots. The code that adopts, reduces and saves other atoms therefore
+handles experts too. An EP rank is active if its slot is, so the expert layout follows from the
+dense one, and is not stored in plans or checkpoints.
+
+*Mirrors.* With a single EP group there would be only one copy of each expert. The active slots then
+form a ring, in which each slot also holds the state of its predecessor. After a failure the ring
+closes, so every slot still keeps one mirror and little state moves. The order of the ring keeps
+neighbors on different nodes (`elastic.planning.mirror_ring`).
 """
 
 from __future__ import annotations
@@ -35,55 +37,65 @@ from everstep.ntp.layout.ranges import Range, merged
 
 @dataclass(frozen=True, slots=True)
 class EpGroups:
-    """How a job's `replicas` work together: `size` are a team, and `context` share sequences.
-
-    A team owns `atoms` of `axis`; 0: experts, if there are any, stay with their replica. Each has
-    so many `mirrors`. `speeds` are those of a replica by its degree, in any unit. `dense_stages`
-    have no experts. Neighbours in the `ring` are `stride` replicas apart.
-    """
+    """The division of a job's replicas into expert-parallel and context-parallel groups."""
 
     replicas: int
     size: int
+    """The number of replicas in an EP group."""
     context: int = 1
+    """The number of replicas in a CP group."""
     axis: Axis = EXPERT
     atoms: int = 0
+    """The number of atoms of `axis` that an EP group owns. With 0, any experts stay in their
+    replica."""
     mirrors: int = 0
+    """The number of mirrors (backup copies) of each expert."""
     speeds: tuple[int, ...] = ()
+    """The speed of a replica at each TP degree, in any unit."""
     dense_stages: tuple[int, ...] = ()
+    """The pipeline stages without experts."""
     stride: int = 2
+    """The distance, in replicas, between neighbors in the mirror `ring`."""
 
     def ring(self, slots: Iterable[SlotRef]) -> list[SlotRef]:
-        """These slots of a team, each behind the one that it mirrors."""
+        """Sort the slots of an EP group so that each slot follows the one that it mirrors."""
         return sorted(slots, key=lambda ref: (ref.slot, ref.replica % self.stride, ref.replica))
 
     def positions(self, group: Sequence[ReplicaLayout], length: int) -> list[tuple[Range, ...]]:
-        """The positions of a sequence that each replica of a context group computes, ascending.
+        """Return the sequence positions that each replica of a CP group computes, ascending.
 
-        Their numbers follow the speeds. Later positions see more keys, so each replica has a run
-        from the front and the one opposite from the back (zigzag: Brandon et al. 2023, "Striped
-        attention", has the problem; Llama 3, section 3.3.2, this cut).
+        The number of positions is proportional to a replica's speed. Later positions attend to more
+        keys, so each replica gets one range from the front and the opposite range from the back.
+        Brandon et al. 2023, "Striped attention", describe the imbalance, and Llama 3, section
+        3.3.2, this zigzag split.
         """
-        ends = list(accumulate(self.speeds[each.degree] for each in group))
+        ends = list(accumulate(self.speeds[replica.degree] for replica in group))
         spare = length - len(group)
         bounds = [
             0,
             *(n + (spare * end + ends[-1] // 2) // ends[-1] for n, end in enumerate(ends, 1)),
         ]
-        front, back = [-(-each // 2) for each in bounds], [length - each // 2 for each in bounds]
+        front, back = (
+            [-(-bound // 2) for bound in bounds],
+            [length - bound // 2 for bound in bounds],
+        )
         runs = (((front[n], front[n + 1]), (back[n + 1], back[n])) for n in range(len(group)))
         return [merged(Range(a, b) for a, b in both if a < b) for both in runs]
 
 
 def together(replicas: Sequence[ReplicaLayout], size: int) -> dict[int, tuple[ReplicaLayout, ...]]:
-    """The teams, or context groups, of so many replicas at full strength, by their numbers."""
-    return {n: tuple(some) for n, some in groupby(replicas, lambda each: each.replica // size)}
+    """Group replicas into numbered EP or CP groups that have `size` replicas when complete."""
+    return {
+        n: tuple(members)
+        for n, members in groupby(replicas, lambda replica: replica.replica // size)
+    }
 
 
 class ExpertMap:
-    """Where the experts of `ep_groups` are, in each stage, if the replicas have the layout `dense`.
+    """The placement of the experts in each stage, given the replicas' layout `dense`.
 
-    `layout` is that of teams and team slots. `held` has, for each slot of a replica, the team slots
-    whose state it holds: its own, and then those that it mirrors.
+    `layout` is the layout of EP groups and EP ranks. `held` maps each slot of a replica to the EP
+    ranks whose state it holds: first its own, and then the ones that it mirrors.
     """
 
     def __init__(self, ep_groups: EpGroups, dense: ParallelLayout) -> None:
@@ -95,13 +107,13 @@ class ExpertMap:
         held: dict[SlotRef, tuple[SlotRef, ...]] = {}
         for ep_group, replicas in together(dense.replicas, ep_groups.size).items():
             own = {
-                SlotRef(each.replica, slot): SlotRef(
-                    ep_group, each.replica % ep_groups.size * base + slot
+                SlotRef(replica.replica, slot): SlotRef(
+                    ep_group, replica.replica % ep_groups.size * base + slot
                 )
-                for each in replicas
-                for slot in each.active
+                for replica in replicas
+                for slot in replica.active
             }
-            active = tuple(each.slot for each in own.values())
+            active = tuple(ep_rank.slot for ep_rank in own.values())
             if active not in shards:
                 shards[active] = with_active(full, active).shards
             layouts.append(ReplicaLayout(ep_group, active, shards[active]))
@@ -110,12 +122,13 @@ class ExpertMap:
             held |= {ref: tuple(own[ring[n - k]] for k in copies) for n, ref in enumerate(ring)}
         self.layout = ParallelLayout(ep_groups.size * base, tuple(layouts))
         self.held: Mapping[SlotRef, tuple[SlotRef, ...]] = held
-        self._shards = {each.replica: each.shards.axes[0] for each in layouts}
+        self._shards = {group.replica: group.shards.axes[0] for group in layouts}
 
     def atoms(self, ep_rank: SlotRef) -> tuple[Range, ...]:
-        """Those of a team slot, in storage order."""
+        """Return the atoms of an EP rank, in storage order."""
         return self._shards[ep_rank.replica].owned[ep_rank.slot]
 
     def is_first(self, ref: SlotRef) -> bool:
-        """Whether a slot is in the first team, which counts where one copy is wanted."""
+        """Return whether a slot is in the first EP group, which is used where one copy is
+        needed."""
         return self.held[ref][0].replica == self.layout.replicas[0].replica

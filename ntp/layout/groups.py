@@ -1,21 +1,25 @@
-"""Layout -> the process groups of a rank, in order.
+"""Derives the process groups of a rank from a layout, in creation order.
 
-Creating communicators is collective, so every rank must make the same groups in the same order.
-This module fixes that order as data: the world; one group per pipeline stage, in which gradients
-are summed and shards travel; per replica a tensor-parallel group in each stage, also when it has a
-single member, and a pipeline group per slot; then, per slot and stage, the replicas of an optimizer
-instance, and those that hold the same shard in all instances (`ntp.layout.roles`). With one stage
-the world is the stage and nothing is in a pipeline, so those groups are left out, as is a
-data-parallel group of one, which has nobody to reduce with.
+Creating a communicator is a collective operation, so every rank must create the same groups in the
+same order. This module fixes that order:
 
-Where there are teams (`ntp.layout.expert_parallel`), each has a group in each stage, which comes
-before the data-parallel groups; and the data-parallel groups of its experts come last.
+1. The world, and the reshard group if there are donors.
+2. One group per pipeline stage, in which gradients are summed and shards are transferred.
+3. A tensor-parallel group per replica and stage, even if it has a single member.
+4. A pipeline group per replica and slot.
+5. An expert-parallel group per stage, if the job has them (`ntp.layout.expert_parallel`).
+6. Per slot and stage, the data-parallel group of an optimizer instance, and the group of the
+   replicas that hold the same shard in all instances (`ntp.layout.roles`).
+7. The data-parallel groups of the experts.
 
-Now and then a worker that has no place any more holds what others need: a *donor*. Its rank follows
-those of the world, and it is only in the meeting, a group of all that take part in the change of
-layout; without donors that is the world itself.
+With one pipeline stage, the stage and pipeline groups are omitted. So is any data-parallel group
+with a single member.
 
-Ranks of the world go by replica, then stage, then slot; within a stage a rank is a position in
+A *donor* is a worker that has no position in the new layout but holds state that others need.
+Donors are ranked after the world. They are only in the reshard group (MEETING), which contains
+everyone who takes part in the layout change. Without donors, the world serves as the reshard group.
+
+World ranks are ordered by replica, then stage, then slot. Within a stage, a rank is an index into
 `layout.slots()`.
 """
 
@@ -33,7 +37,7 @@ from everstep.ntp.layout.roles import Holders, Roles
 
 
 class GroupAxis(StrEnum):
-    """What the members of a group have in common."""
+    """The kind of a process group. MEETING is the reshard group, and HOME a data-parallel group."""
 
     WORLD = "world"
     MEETING = "meeting"
@@ -47,32 +51,30 @@ class GroupAxis(StrEnum):
 
 
 GroupKey = tuple[GroupAxis, tuple[int, ...]]
-"""Axis and index of a group."""
+"""The kind and index that identify a process group."""
 
 
 @dataclass(frozen=True, slots=True)
 class GroupSpec:
-    """One process group.
-
-    `index`: () for WORLD and MEETING, (stage,) for STAGE, (replica, stage) for TENSOR,
-    (replica, slot) for PIPELINE, (team, stage) for TEAM, (stage, slot, first replica) for the
-    data-parallel groups. Raises ValueError unless `ranks` are one or more, and distinct.
-    """
+    """One process group. Raises ValueError if `ranks` is empty or has duplicates."""
 
     axis: GroupAxis
     index: tuple[int, ...]
+    """The index among groups of the same kind: () for WORLD and MEETING, (stage,) for STAGE,
+    (replica, stage) for TENSOR, (replica, slot) for PIPELINE, (EP group, stage) for EP_GROUP, and
+    (stage, slot, first replica) for the data-parallel groups."""
     ranks: tuple[int, ...]
 
     def __post_init__(self) -> None:
         if not self.ranks or len(set(self.ranks)) < len(self.ranks) or min(self.ranks) < 0:
             raise ValueError(
-                f"ranks {self.ranks} of group {self.axis} {self.index} must be one or more, "
-                "from 0, and distinct"
+                f"The ranks {self.ranks} of group {self.axis} {self.index} must be one or more "
+                "distinct, non-negative numbers."
             )
 
 
 class Coordinate(NamedTuple):
-    """A place in the grid of replicas, pipeline stages and tensor-parallel slots."""
+    """A position in the grid of replicas, pipeline stages and tensor-parallel slots."""
 
     replica: int
     stage: int
@@ -80,7 +82,7 @@ class Coordinate(NamedTuple):
 
     @property
     def slot_ref(self) -> SlotRef:
-        """The place without its stage, as the geometry of one stage names it."""
+        """The replica and slot without the stage, which is how layouts refer to a position."""
         return SlotRef(self.replica, self.slot)
 
     def __str__(self) -> str:
@@ -96,7 +98,7 @@ def groups_of(
     ep_groups: EpGroups | None = None,
     holders: Holders = (),
 ) -> tuple[GroupSpec, ...]:
-    """The groups that `rank` is in, in creation order; see the module's docstring.
+    """Return the process groups of `rank`, in the creation order that the module docstring gives.
 
     Raises ValueError if there is no such rank.
     """
@@ -107,16 +109,16 @@ def groups_of(
         begins[replica.replica] = world
         world += replica.degree * stages
     if not 0 <= rank < world + donors:
-        raise ValueError(f"rank {rank} is not one of 0..{world + donors - 1}")
-    meeting = [GroupSpec(GroupAxis.MEETING, (), tuple(range(world + donors)))] if donors else []
+        raise ValueError(f"Rank {rank} is not one of 0..{world + donors - 1}.")
+    reshard = [GroupSpec(GroupAxis.MEETING, (), tuple(range(world + donors)))] if donors else []
     if rank >= world:
-        return tuple(meeting)
-    number, begin = max((each for each in begins.items() if each[1] <= rank), key=itemgetter(1))
+        return tuple(reshard)
+    number, begin = max((item for item in begins.items() if item[1] <= rank), key=itemgetter(1))
     mine = layout.replica(number)
     stage, position = divmod(rank - begin, mine.degree)
     slot = mine.active[position]
 
-    groups = [GroupSpec(GroupAxis.WORLD, (), tuple(range(world))), *meeting]
+    groups = [GroupSpec(GroupAxis.WORLD, (), tuple(range(world))), *reshard]
     if stages > 1:
         ranks = tuple(
             begins[replica.replica] + stage * replica.degree + at
@@ -133,15 +135,17 @@ def groups_of(
 
     def ranks_of(slots: Iterable[SlotRef]) -> tuple[int, ...]:
         return tuple(
-            begins[number] + stage * each.degree + each.active.index(slot)
+            begins[number] + stage * member.degree + member.active.index(slot)
             for number, slot in slots
-            for each in (layout.replica(number),)
+            for member in (layout.replica(number),)
         )
 
     if ep_groups is not None:
         ep_group = number // ep_groups.size
         mates = together(layout.replicas, ep_groups.size)[ep_group]
-        ranks = ranks_of(SlotRef(each.replica, slot) for each in mates for slot in each.active)
+        ranks = ranks_of(
+            SlotRef(member.replica, slot) for member in mates for slot in member.active
+        )
         groups.append(GroupSpec(GroupAxis.EP_GROUP, (ep_group, stage), ranks))
     roles = Roles.of(layout, holders)
     for axis, replicas in (
@@ -149,15 +153,15 @@ def groups_of(
         (GroupAxis.HOME, roles.copies_of(number)),
     ):
         if len(replicas) > 1:
-            ranks = ranks_of(SlotRef(each, slot) for each in replicas)
+            ranks = ranks_of(SlotRef(member, slot) for member in replicas)
             groups.append(GroupSpec(axis, (stage, slot, replicas[0]), ranks))
     if ep_groups is not None and ep_groups.atoms:
         experts = ExpertMap(ep_groups, layout)
         own = experts.held[SlotRef(number, slot)][0]
-        alike = Roles.of(experts.layout).copies_of(own.replica)
-        if len(alike) > 1:
-            members = {SlotRef(each, own.slot) for each in alike}
+        copies = Roles.of(experts.layout).copies_of(own.replica)
+        if len(copies) > 1:
+            members = {SlotRef(other, own.slot) for other in copies}
             slots = sorted(ref for ref, held in experts.held.items() if held[0] in members)
-            index = stage, own.slot, alike[0]
+            index = stage, own.slot, copies[0]
             groups.append(GroupSpec(GroupAxis.EXPERT_HOME, index, ranks_of(slots)))
     return tuple(groups)

@@ -1,11 +1,12 @@
-"""Which elements travel between the whole replicas of Megatron's loop and a guest.
+"""Routes tensor elements between the full replicas of Megatron's loop and a guest. Pure.
 
-Pure. Each rank describes what it gives or takes as blocks of the model's undivided tensors. A
-message between two ranks is the intersection of their blocks, and both compute it alike. A guest's
-padding lies outside the tensors of the whole replicas, so nothing of it travels.
+A guest is a replica that runs at a reduced TP degree. Each rank describes the elements that it
+sends or receives as blocks of the model's global tensors. A message between two ranks is the
+intersection of their blocks, which both ranks compute in the same way. A guest's padding lies
+outside the tensors of the full replicas, so it is never sent.
 
-One rule holds for weights and for finished gradients: an element leaves from one of its copies and
-arrives at all of them.
+For both weights and reduced gradients, an element is sent by one of its copies and received by all
+of them.
 """
 
 from __future__ import annotations
@@ -21,47 +22,45 @@ Shape = tuple[int, ...]
 
 
 class Box(NamedTuple):
-    """The elements of a tensor from the index `start` on, in this `shape`."""
+    """A rectangular part of a tensor, given by its `start` index and its `shape`."""
 
     start: Shape
     shape: Shape
 
     @property
     def size(self) -> int:
-        """The number of its elements."""
+        """The number of elements in the box."""
         return prod(self.shape)
 
     def moved(self, by: Iterable[int]) -> Box:
-        """The same elements in a tensor that has so many more before them."""
+        """Return the box shifted by an offset in each dimension."""
         return Box(tuple(map(add, self.start, by)), self.shape)
 
     def common(self, other: Box) -> Box:
-        """The elements that are in both, which may be none."""
+        """Return the intersection of two boxes, which may be empty."""
         start = tuple(map(max, self.start, other.start))
         stop = map(min, map(add, self.start, self.shape), map(add, other.start, other.shape))
         return Box(start, tuple(map(max, map(sub, stop, start), repeat(0))))
 
     def slices_in(self, outer: Box) -> tuple[slice, ...]:
-        """Where its elements are among those of `outer`."""
+        """Return the slices that select this box from a tensor that holds the box `outer`."""
         dimensions = zip(self.start, self.shape, outer.start, strict=True)
         return tuple(slice(start - at, start - at + size) for start, size, at in dimensions)
 
 
 class Block(NamedTuple):
-    """A `box` of the tensor `name`, which has the shape `whole` in this rank's model.
-
-    `is_further`: another block has the same elements, and what both give is to be added. That is so
-    for the gradients of keys and values of which a guest has copies.
-    """
+    """A `box` of the tensor `name`, whose global shape in this rank's model is `whole`."""
 
     name: str
     box: Box
     whole: Shape
     is_further: bool = False
+    """Whether another block has the same elements, so that the values of both must be added. This
+    applies to the gradients of keys and values that a guest has several copies of."""
 
 
 class Piece(NamedTuple):
-    """A `box` that is in block number `given` of its sender, and in `taken` of its receiver."""
+    """A `box` to transfer, from block number `given` of the sender to `taken` of the receiver."""
 
     given: int
     taken: int
@@ -69,7 +68,7 @@ class Piece(NamedTuple):
 
 
 def boxes_of(shape: Shape, elements: range) -> Iterator[Box]:
-    """The `elements` of a flattened tensor. A shard of the optimizer may end within a row."""
+    """Yield the boxes that make up `elements` of a flattened tensor, which may end within a row."""
     row = prod(shape[1:])
     start, stop = max(elements.start, 0), min(elements.stop, prod(shape))
     while start < stop:
@@ -84,7 +83,7 @@ def boxes_of(shape: Shape, elements: range) -> Iterator[Box]:
 
 
 def pieces(gives: Sequence[Block], takes: Sequence[Block]) -> list[Piece]:
-    """What one rank sends to another, in the order of the sender's blocks."""
+    """Return the pieces that one rank sends to another, in the order of the sender's blocks."""
     by_name: defaultdict[str, list[int]] = defaultdict(list)
     for number, block in enumerate(takes):
         by_name[block.name].append(number)
@@ -97,7 +96,7 @@ def pieces(gives: Sequence[Block], takes: Sequence[Block]) -> list[Piece]:
 
 
 def in_messages(all_pieces: Iterable[Piece], most: int) -> list[list[Piece]]:
-    """The pieces in messages of at most so many elements, unless a single row has more."""
+    """Pack pieces into messages of at most `most` elements, unless a single row is larger."""
     messages: list[list[Piece]] = []
     free = 0
     for piece in all_pieces:
@@ -113,9 +112,10 @@ def in_messages(all_pieces: Iterable[Piece], most: int) -> list[list[Piece]]:
 
 
 def misfit(takes: Sequence[Block], givers: Sequence[Sequence[Block]], *, is_padded: bool) -> str:
-    """What is wrong, unless each element that a rank takes comes once from the ranks of `givers`.
+    """Check that a rank receives each element of `takes` exactly once from the ranks in `givers`.
 
-    If the taker `is_padded`, that holds only for the elements that the givers' model has.
+    Returns a description of the first violation, or an empty string. If the receiver `is_padded`,
+    only the elements that exist in the senders' model are checked.
     """
     arriving = [0] * len(takes)
     for gives in givers:

@@ -1,6 +1,6 @@
-"""A model as data: all that is known of it where torch is not loaded.
+"""Model metadata: everything that processes without torch know about a model.
 
-`ntp.model.measure` makes it of the model itself. A run keeps it as model.json.
+`ntp.model.measure` derives the metadata from the model itself. A run stores it as model.json.
 """
 
 from __future__ import annotations
@@ -28,76 +28,81 @@ _ROUTERS = (".router.weight", ".shared_experts.gate_weight")
 NOT_IN_FLOAT64 = dict.fromkeys(
     ("cross_entropy_loss_fusion", "gradient_accumulation_fusion", "moe_grouped_gemm"), False
 )
-"""Fast paths whose kernels lack that precision."""
+"""Settings that turn off the fused kernels that do not support float64."""
 
 
 class ModelRefused(ValueError):
-    """A model cannot be trained; the message names the tensor or field, and the remedy."""
+    """An error for a model that cannot be trained. It names the tensor or field, and the remedy."""
 
 
 def is_named(name: str, patterns: Sequence[str]) -> bool:
-    """Whether one of the `patterns` of a setting, such as train.freeze, names a parameter."""
-    return any(fnmatchcase(name, each) for each in patterns)
+    """Return whether a parameter name matches any pattern of a setting such as train.freeze."""
+    return any(fnmatchcase(name, pattern) for pattern in patterns)
 
 
 @dataclass(frozen=True, slots=True)
 class ModelMetadata:
-    """The `tensors` of a model of so many `layers`, in the model's order.
-
-    `fields` are those of the configuration that count the atoms of each axis. `shares_embedding`:
-    the end of the model computes with the embedding too. A token is multiplied with `multiplied`
-    parameters, and attends with `attention_channels` in all layers together. `sums_shared_keys`:
-    see `ntp.model.latent`. `not_run` says why the model could not be run on a CPU; then nobody
-    knows which gradients are partial without sequence parallelism. `settings` are what a provider
-    has set. A KV group can be cut into `pieces`, and a token goes to `active_experts`.
-    `other_mixers` are modules beside attention through which positions may see each other.
-    `own_modules` are the classes of the user's own modules, which no other library computes.
-    """
+    """The tensors of a model, in model order, and the properties that planning needs."""
 
     layers: int
     tensors: tuple[TensorSpec, ...]
     fields: dict[Axis, tuple[str, ...]]
+    """For each axis, the configuration fields that are proportional to its number of atoms."""
     shares_embedding: bool
+    """Whether the last stage also uses the embedding weight."""
     multiplied: int
+    """The number of parameters that each token is multiplied with."""
     attention_channels: int
+    """The number of attention channels, summed over all layers."""
     sums_shared_keys: bool = False
+    """Whether everstep must sum the gradient of the shared positional key (`ntp.model.latent`)."""
     not_run: str | None = None
+    """The error that kept the model from running on a CPU, if any. In that case, it is unknown
+    which gradients are partial without sequence parallelism."""
     settings: dict[str, str] = field(default_factory=dict)
+    """The configuration fields that a provider has set."""
     format: int = FORMAT
     pieces: int = 1
+    """The number of atoms into which a KV group can be split."""
     active_experts: int = 0
+    """The number of experts that each token is routed to."""
     other_mixers: tuple[str, ...] = ()
+    """The classes of modules, other than attention, that may mix sequence positions."""
     own_modules: tuple[str, ...] = ()
+    """The classes of the user's custom modules, which no other library implements."""
 
     def freezing(self, patterns: Sequence[str]) -> ModelMetadata:
-        """The same model with the parameters frozen that these patterns name."""
+        """Return the metadata with the parameters that match `patterns` frozen."""
         tensors = (
-            replace(each, update=Update.NONE, partial_gradient=False)
-            if each.update is Update.GRADIENT and is_named(each.parameter, patterns)
-            else each
-            for each in self.tensors
+            replace(spec, update=Update.NONE, partial_gradient=False)
+            if spec.update is Update.GRADIENT and is_named(spec.parameter, patterns)
+            else spec
+            for spec in self.tensors
         )
         return replace(self, tensors=tuple(tensors)) if patterns else self
 
     def flops_per_token(self, seq_length: int) -> float:
-        """Floating-point operations of forward and backward for one token: 6 for each parameter
-        that it is multiplied with, and those of attention. As in Megatron's count, routers are left
-        out, and the causal mask halves attention."""
-        routers = sum(prod(each.shape) for each in self.tensors if each.name.endswith(_ROUTERS))
+        """Return the FLOPs of the forward and backward pass for one token.
+
+        These are 6 for each parameter that the token is multiplied with, plus the FLOPs of
+        attention. As in Megatron's count, routers are excluded, and the causal mask halves
+        attention.
+        """
+        routers = sum(prod(spec.shape) for spec in self.tensors if spec.name.endswith(_ROUTERS))
         return 6.0 * (self.multiplied - routers + self.attention_channels * seq_length)
 
     def by_heads(self) -> ModelMetadata:
-        """The same model with query heads as atoms, if its KV groups can be cut."""
+        """Return the metadata with query heads as atoms, if the KV groups can be split."""
         return self if self.pieces == 1 else replace(self._cut(QUERY_HEAD, self.pieces), pieces=1)
 
     def by_blocks(self, blocks: int) -> ModelMetadata:
-        """The same model with each expert in so many atoms, a divisor of `most_blocks`."""
+        """Return the metadata with each expert split into `blocks`, a divisor of `most_blocks`."""
         return self if blocks == 1 else self._cut(EXPERT_BLOCK, blocks)
 
     @property
     def most_blocks(self) -> int:
-        """Into how many atoms an expert can be cut; 0 if there is none."""
-        experts = (each for each in self.tensors if each.axis == EXPERT)
+        """The largest number of atoms into which an expert can be split, or 0 without experts."""
+        experts = (spec for spec in self.tensors if spec.axis == EXPERT)
         return gcd(*(t.shape[t.in_pieces(EXPERT_BLOCK, 1).cut_dim] for t in experts))
 
     def _cut(self, axis: Axis, pieces: int) -> ModelMetadata:
@@ -112,10 +117,10 @@ class ModelMetadata:
 
     @property
     def parameters(self) -> int:
-        """Number of elements, trained or frozen, without the routers' statistics."""
-        return sum(prod(each.shape) for each in self.tensors if not each.counts_tokens)
+        """The number of trained and frozen parameters, excluding the routers' statistics."""
+        return sum(prod(spec.shape) for spec in self.tensors if not spec.counts_tokens)
 
     @property
     def frozen_parameters(self) -> int:
-        """How many of these are frozen."""
-        return sum(prod(each.shape) for each in self.tensors if each.is_frozen)
+        """The number of frozen parameters."""
+        return sum(prod(spec.shape) for spec in self.tensors if spec.is_frozen)

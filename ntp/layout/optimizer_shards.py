@@ -1,12 +1,13 @@
-"""Equal parts of a model's state, which replicas divide among themselves.
+"""Equal shards of a model's state, which replicas divide among themselves.
 
-A `OptimizerShard` names a shard of the distributed optimizer (`ntp.layout.buckets`), or what one
-replica writes of a checkpoint when every replica holds all of the state
+An `OptimizerShard` identifies a shard of the distributed optimizer (`ntp.layout.buckets`). It also
+identifies the part of a checkpoint that one replica writes when every replica holds the whole state
 (`ntp.layout.checkpoint_shards`).
 
-`atoms_of_part` cuts the latter. Tensors of one shape, such as those of all layers, form one line:
-for each home slot, its atoms of the first tensor, then those of the next one. Each line is cut
-evenly, so a part consists mostly of whole layers and has few regions, whatever the number of parts.
+`atoms_of_part` computes these checkpoint shards. Tensors of the same shape, such as the same weight
+in all layers, are lined up for each base shard: first its atoms of the first tensor, then its atoms
+of the next one. Each line is split evenly, so a shard consists mostly of whole layers and has few
+chunks, whatever the number of shards.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from everstep.ntp.layout.ranges import EvenParts, Range, intersect
 
 @dataclass(frozen=True, slots=True)
 class OptimizerShard:
-    """Part `number`, from 0, of `count`."""
+    """Shard `number`, counted from 0, of `count` equal shards."""
 
     number: int
     count: int
@@ -31,9 +32,9 @@ class OptimizerShard:
 def atoms_of_part(
     specs: Iterable[TensorSpec], homes: Iterable[AxisHomes], part: OptimizerShard
 ) -> Mapping[str, tuple[Range, ...]]:
-    """The atoms of a part, ascending, for each tensor that is cut.
+    """Return the atoms of each tensor-parallel tensor that belong to one shard, ascending.
 
-    All slots must give the same `specs`, those of their stage, in the same order.
+    All slots must pass the same `specs`, which are the tensors of their stage, in the same order.
     """
     lines: defaultdict[tuple[Axis, tuple[int, ...]], list[str]] = defaultdict(list)
     for spec in specs:
@@ -43,15 +44,15 @@ def atoms_of_part(
     found: dict[str, list[Range]] = {name: [] for names in lines.values() for name in names}
     for turn, ((axis, _), names) in enumerate(lines.items()):
         for slot, home in enumerate(of_axis[axis]):
-            # Where atoms are few, the larger parts are others on the next slot and line.
+            # With few atoms, rotate which shards are the larger ones for each slot and line.
             cuts = EvenParts(len(home) * len(names), part.count, turn=turn + slot)
             start, stop = cuts.bound(part.number), cuts.bound(part.number + 1)
             if start == stop:
                 continue
-            for place in range(start // len(home), -(-stop // len(home))):
-                begin = place * len(home)
+            for index in range(start // len(home), -(-stop // len(home))):
+                begin = index * len(home)
                 within = intersect(Range(start, stop), Range(begin, begin + len(home)))
                 assert within is not None, (start, stop, begin)
                 shift = home.start - begin
-                found[names[place]].append(Range(within.start + shift, within.stop + shift))
+                found[names[index]].append(Range(within.start + shift, within.stop + shift))
     return {name: tuple(ranges) for name, ranges in found.items()}

@@ -1,10 +1,10 @@
-"""The sizes of a model that Megatron can divide evenly among any number of ranks.
+"""Pads the sizes of a model so that Megatron can divide it evenly among any number of ranks. Pure.
 
-Pure. A *guest* is what is left of a replica, or of an expert-parallel group, under Megatron's own
-loop. It builds Megatron's own model at a lower degree, with sizes that are rounded up to multiples
-of that degree. What is added comes last in each dimension, has weights of zero, and changes no
-result. The rank with the most real work decides the time of a step and the memory that is needed,
-so padding costs no more than uneven shards would.
+On Megatron's loop, a *guest* is what remains of a replica or an expert-parallel group after a
+failure. It builds Megatron's own model at a lower TP degree, with sizes that are rounded up to
+multiples of that degree. The padding comes last in each dimension, has zero weights, and changes no
+result. The rank with the most real work determines the step time and the memory needed, so padding
+costs no more than uneven shards would.
 """
 
 from __future__ import annotations
@@ -13,35 +13,38 @@ from dataclasses import dataclass, replace
 from math import gcd
 
 ALIGNMENT = 32
-"""Matrix multiplications are fastest, and FP8 is possible, with multiples of so many columns."""
+"""Matmuls are fastest, and FP8 is possible, when the number of columns is a multiple of this."""
 
 
 @dataclass(frozen=True, slots=True)
 class Sizes:
-    """What Megatron divides among the ranks of a pipeline stage, and its parallel sizes.
+    """The model sizes that Megatron divides among the ranks of a stage, and the parallel sizes.
 
-    `ffn`, `expert_ffn` and `shared_ffn` are the hidden sizes of a dense MLP, of an expert and of
-    the shared experts. `sequence` is the length that sequence parallelism divides. Each is 0 where
-    the model has none. With multi-latent attention, `query_groups` equals `heads`.
+    A size is 0 if the model has no such part.
     """
 
     tensor: int
     heads: int
     query_groups: int
+    """The number of KV groups. With multi-latent attention, it equals `heads`."""
     ffn: int
+    """The hidden size of a dense MLP."""
     sequence: int = 0
+    """The sequence length that sequence parallelism divides."""
     experts: int = 0
     expert_ffn: int = 0
+    """The hidden size of an expert."""
     shared_ffn: int = 0
+    """The hidden size of the shared experts."""
     expert_parallel: int = 1
     expert_tensor: int = 1
 
 
 def padded(whole: Sizes, degree: int, replicas: int = 1) -> Sizes:
-    """The sizes of a guest whose `replicas` have the tensor-parallel `degree`."""
+    """Return the padded sizes for a guest that has `replicas` replicas at TP `degree`."""
     copies = key_copies(whole, degree)
     groups = _round_up(whole.query_groups * copies, degree)
-    # With as many ranks as before, Megatron itself cuts the query groups that are too few.
+    # At the full TP degree, Megatron itself splits the query groups if there are too few.
     groups = whole.query_groups if degree == whole.tensor else groups
     ranks = degree * replicas
     follows_tensor = whole.expert_tensor == whole.tensor
@@ -66,14 +69,15 @@ def padded(whole: Sizes, degree: int, replicas: int = 1) -> Sizes:
 
 
 def padded_vocabulary(rows: int, tensor: int, degree: int) -> int:
-    """The rows of a guest's embedding, if whole replicas of the degree `tensor` have so many."""
+    """Return a guest's vocabulary size, given the `rows` of full replicas at TP degree `tensor`."""
     return _aligned(rows, tensor, degree)
 
 
 def key_copies(whole: Sizes, degree: int) -> int:
-    """Into how many query groups a guest splits each one, with a copy of its keys and values.
+    """Return into how many query groups a guest splits each one, copying its keys and values.
 
-    Eight groups on seven ranks would give one rank two, and double the time of attention.
+    Without the split, eight groups on seven ranks would give one rank two groups, and double the
+    time of attention.
     """
     heads = whole.heads // whole.query_groups
 
@@ -86,11 +90,11 @@ def key_copies(whole: Sizes, degree: int) -> int:
 
 
 def _aligned(size: int, parts_before: int, parts: int) -> int:
-    """`size` for so many `parts`, which are as well aligned as before if that costs little."""
+    """Round `size` up for `parts` shards, keeping their earlier alignment if that costs little."""
     if size % parts == 0 and parts_before % parts == 0:
         return size
     part = size // parts_before
-    # At most an eighth of a part, but 2 at least: Megatron warms SwiGLU up on half of its columns.
+    # At most an eighth of a shard, but at least 2: Megatron warms SwiGLU up on half its columns.
     affordable = max(2, 1 << (part // 16).bit_length())
     return _round_up(size, parts * gcd(ALIGNMENT, part, affordable))
 

@@ -1,7 +1,7 @@
-"""Ranges of atoms, and how to cut and join them.
+"""Ranges of atoms, and functions that split and join them.
 
-A range is half open, as in Python. Functions here take and give tuples of disjoint ranges; where
-they say ascending, the ranges are in order of their atoms.
+A range is half open, as in Python. The functions take and return tuples of disjoint ranges.
+"Ascending" means that the ranges are sorted by their first atom.
 """
 
 from __future__ import annotations
@@ -14,20 +14,20 @@ from operator import attrgetter
 
 @dataclass(frozen=True, slots=True, order=True)
 class Range:
-    """Atoms start..stop-1 of an axis. Never empty. Raises ValueError if it would be."""
+    """The atoms start..stop-1 of an axis. Raises ValueError if the range would be empty."""
 
     start: int
     stop: int
 
     def __post_init__(self) -> None:
         if not 0 <= self.start < self.stop:
-            raise ValueError(f"range {self.start}..{self.stop} is empty or negative; leave it out")
+            raise ValueError(f"The range {self.start}..{self.stop} is empty or negative. Omit it.")
 
     def __len__(self) -> int:
         return self.stop - self.start
 
     def contains(self, other: Range) -> bool:
-        """Whether every atom of `other` is in this range."""
+        """Return whether every atom of `other` is in this range."""
         return self.start <= other.start and other.stop <= self.stop
 
 
@@ -36,20 +36,20 @@ by_start = attrgetter("start")
 
 
 def intersect(first: Range, second: Range) -> Range | None:
-    """The atoms in both ranges, None if there are none."""
+    """Return the intersection of two ranges, or None if it is empty."""
     start, stop = max(first.start, second.start), min(first.stop, second.stop)
     return Range(start, stop) if start < stop else None
 
 
 def common(first: Iterable[Range], second: Iterable[Range]) -> tuple[Range, ...]:
-    """The atoms in both sets of ranges, ascending, cut at the bounds of either."""
+    """Return the intersection of two sets of ranges, ascending and split at the bounds of both."""
     second = tuple(second)
     found = (intersect(one, other) for one in first for other in second)
     return tuple(sorted((atoms for atoms in found if atoms is not None), key=by_start))
 
 
 def subtract(minuend: Range, taken: Iterable[Range]) -> tuple[Range, ...]:
-    """The atoms of `minuend` that are in no range of `taken`, ascending."""
+    """Return the atoms of `minuend` that are in no range of `taken`, ascending."""
     rest: list[Range] = []
     start = minuend.start
     for hole in sorted(taken, key=by_start):
@@ -64,7 +64,7 @@ def subtract(minuend: Range, taken: Iterable[Range]) -> tuple[Range, ...]:
 
 
 def cut(tiles: Sequence[Range], atoms: Range) -> list[tuple[int, Range]]:
-    """`atoms` cut at the bounds of contiguous `tiles` that hold them: (tile, range) pieces."""
+    """Split `atoms` at the bounds of the contiguous `tiles`, into (tile index, range) pairs."""
     index = bisect_right(tiles, atoms.start, key=by_start) - 1
     if atoms.stop <= tiles[index].stop:
         return [(index, atoms)]
@@ -73,7 +73,7 @@ def cut(tiles: Sequence[Range], atoms: Range) -> list[tuple[int, Range]]:
 
 
 def merged(ranges: Iterable[Range]) -> tuple[Range, ...]:
-    """Disjoint `ranges`, ascending, those that touch joined."""
+    """Sort disjoint ranges, and join the adjacent ones."""
     result: list[Range] = []
     for piece in sorted(ranges, key=by_start):
         if result and result[-1].stop == piece.start:
@@ -83,8 +83,8 @@ def merged(ranges: Iterable[Range]) -> tuple[Range, ...]:
 
 
 def runs_of(ranges: Iterable[Range], size: int) -> Iterator[tuple[int, Range]]:
-    """`ranges` cut at the multiples of `size`: each part with the number of the whole that it is
-    in, and counted within that."""
+    """Split `ranges` at the multiples of `size`, into (block index, range within the block)
+    pairs."""
     for atoms in ranges:
         for whole in range(atoms.start // size, (atoms.stop - 1) // size + 1):
             first = whole * size
@@ -103,31 +103,31 @@ def split_at(ranges: tuple[Range, ...], atoms: int) -> tuple[tuple[Range, ...], 
 
 
 def deal(ranges: Iterable[Range], amounts: Iterable[int]) -> Iterator[tuple[Range, ...]]:
-    """Consecutive shares of `ranges`, one per amount: so many atoms, merged where they touch.
+    """Split `ranges` into consecutive shards of `amounts` atoms, merging adjacent ranges.
 
-    The amounts must use up the ranges exactly.
+    The amounts must add up to the total length of the ranges.
     """
     left = iter(merged(ranges))
     start = stop = 0
     for amount in amounts:
-        share: list[Range] = []
+        shard: list[Range] = []
         while amount:
             if start == stop:
                 start, stop = (piece := next(left)).start, piece.stop
             end = min(stop, start + amount)
-            share.append(Range(start, end))
+            shard.append(Range(start, end))
             start, amount = end, amount - (end - start)
-        yield tuple(share)
-    assert start == stop and next(left, None) is None, "dealt less than there was"
+        yield tuple(shard)
+    assert start == stop and next(left, None) is None, "The amounts do not use up the ranges."
 
 
 @dataclass(frozen=True, slots=True)
 class EvenParts:
-    """`length` atoms in a row, cut into `parts` consecutive parts within one atom of each other.
+    """A split of `length` atoms into `parts` consecutive parts that differ by at most one atom.
 
-    Part i is ``bound(i)..bound(i + 1)``, and may be empty. Where the length does not divide, `turn`
-    (any number) decides which parts have an atom more: over any consecutive turns, too, the sums of
-    all parts are within one atom of each other.
+    Part i is ``bound(i)..bound(i + 1)``, and may be empty. If the length does not divide evenly,
+    `turn` (any number) decides which parts get an extra atom. Summed over any consecutive turns,
+    the parts also differ by at most one atom.
     """
 
     length: int
@@ -135,15 +135,16 @@ class EvenParts:
     turn: int = 0
 
     def bound(self, part: int) -> int:
-        """First atom of `part`; the length for part number `parts`."""
+        """Return the first atom of `part`, or `length` if `part` equals `parts`."""
         return (part * self.length + self._phase) // self.parts
 
     def sizes(self) -> list[int]:
-        """How many atoms each part has."""
+        """Return the number of atoms in each part."""
         return [self.bound(part + 1) - self.bound(part) for part in range(self.parts)]
 
     def part_of(self, atom: int) -> int:
-        """The part that `atom` is in: the last one that begins at or before it."""
+        """Return the part that contains `atom`, which is the last part that starts at or before
+        it."""
         return ((atom + 1) * self.parts - self._phase - 1) // self.length
 
     @property

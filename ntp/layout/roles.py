@@ -1,17 +1,19 @@
-"""Which replicas reduce their gradients in collectives, and which are their guests. Pure.
+"""Decides which replicas reduce their gradients in collectives, and which are guests. Pure.
 
-A collective needs buffers of one size, so only replicas of one layout can take part. They form
-*optimizer instances*, as in Megatron's `num_distributed_optimizer_instances`: each instance holds
-one copy of the optimizer's state, divided among its replicas. The first instance has the *owners*,
-and the others their *mirrors*. A bucket is reduce-scattered within each instance, and each shard is
-then all-reduced between its owner and its mirrors.
+A collective needs buffers of equal size, so only replicas with the same layout can take part. They
+form *optimizer instances*, as with Megatron's `num_distributed_optimizer_instances`: each instance
+holds one copy of the optimizer state, sharded among its replicas. The replicas of the first
+instance are the *owners*, and the replicas of the other instances are their *mirrors*. A bucket is
+reduce-scattered within each instance, and each shard is then all-reduced between its owner and its
+mirrors.
 
-Every other replica is a *guest*. It sends its gradients to the ranks of one instance, which add
-them before the all-reduce. What it gets back depends on the job:
+Every other replica is a *guest*. A guest sends its gradients to the ranks of one instance, which
+add them before the all-reduce. The reply depends on the optimizer:
 
-- Without the distributed optimizer, each replica of the commonest layout is an instance. A guest
-  has its own optimizer state, and gets the summed gradients.
-- With it, `Plan.holders` names the instances. A guest has no shard, and gets the new parameters.
+- Without the distributed optimizer, each replica with the most common layout is an instance. A
+  guest has its own optimizer state, and receives the summed gradients.
+- With the distributed optimizer, `Plan.holders` defines the instances. A guest has no optimizer
+  shard, and receives the updated parameters.
 """
 
 from __future__ import annotations
@@ -30,47 +32,56 @@ entry the optimizer is not sharded, and every replica holds all of its state."""
 
 @dataclass(frozen=True, slots=True)
 class Roles:
-    """The replicas of each optimizer instance, in the order of their shards, and the guests."""
+    """The replicas of each optimizer instance, in shard order, and the guests, which are in
+    none."""
 
     instances: tuple[tuple[int, ...], ...]
     guests: tuple[int, ...]
 
     @classmethod
     def of(cls, layout: ParallelLayout, holders: Holders = ()) -> Roles:
-        """The roles of the replicas of `layout`."""
+        """Assign roles to the replicas of `layout`."""
         by_shard = holders or (alike_replicas(layout),)
-        members = {replica for each in by_shard for replica in each}
-        guests = (each.replica for each in layout.replicas if each.replica not in members)
+        members = {replica for shard_holders in by_shard for replica in shard_holders}
+        guests = (other.replica for other in layout.replicas if other.replica not in members)
         return cls(tuple(zip(*by_shard, strict=True)), tuple(guests))
 
     def instance_of(self, replica: int) -> tuple[int, ...]:
-        """The instance that a replica is in; () for a guest."""
-        return next((each for each in self.instances if replica in each), ())
+        """Return the optimizer instance that contains a replica, or () for a guest."""
+        return next((instance for instance in self.instances if replica in instance), ())
 
     def copies_of(self, replica: int) -> tuple[int, ...]:
-        """The replicas of all instances that hold the same shard; () for a guest."""
+        """Return the replicas that hold the same optimizer shard as `replica`, or () for a
+        guest."""
         own = self.instance_of(replica)
-        return tuple(each[own.index(replica)] for each in self.instances if own)
+        return tuple(instance[own.index(replica)] for instance in self.instances if own)
 
     def host_of(self, guest: int, turn: int) -> tuple[int, ...]:
-        """The instance with which a guest exchanges bucket number `turn`. All take turns."""
+        """Return the instance with which a guest exchanges bucket `turn`. Instances take turns."""
         return self.instances[(self.guests.index(guest) + turn) % len(self.instances)]
 
 
 def alike_replicas(layout: ParallelLayout) -> tuple[int, ...]:
-    """The most replicas that have one layout. Among as many, those of the highest degree."""
+    """Return the largest set of replicas with the same layout. The highest TP degree breaks
+    ties."""
     classes: defaultdict[ShardMap | None, list[int]] = defaultdict(list)
-    for each in layout.replicas:
-        # Hashing a map is slow, and all whole replicas have the same.
-        classes[None if each.degree == layout.tp_base else each.shards].append(each.replica)
-    most = max(classes.values(), key=lambda it: (len(it), layout.replica(it[0]).degree))
+    for replica in layout.replicas:
+        # Hashing a map is slow, and all full replicas have the same map.
+        classes[None if replica.degree == layout.tp_base else replica.shards].append(
+            replica.replica
+        )
+    most = max(
+        classes.values(), key=lambda numbers: (len(numbers), layout.replica(numbers[0]).degree)
+    )
     return tuple(most)
 
 
 def part_of(holders: Sequence[Sequence[int]], replica: int) -> OptimizerShard | None:
-    """The optimizer shard of a replica; None if the optimizer is not sharded. That of a guest is
-    the one after the last, which has no elements."""
+    """Return the optimizer shard of a replica, or None without the distributed optimizer.
+
+    A guest gets the shard number after the last one, which has no elements.
+    """
     if not holders:
         return None
-    held = (number for number, each in enumerate(holders) if replica in each)
+    held = (number for number, replicas in enumerate(holders) if replica in replicas)
     return OptimizerShard(next(held, len(holders)), len(holders))

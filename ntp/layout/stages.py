@@ -1,12 +1,10 @@
-"""Layers -> pipeline stages: which consecutive part of the model each stage computes.
+"""Assigns the layers of a model to pipeline stages. Pure.
 
 A stage holds one or more *chunks* (Megatron's virtual stages, for the interleaved schedule). The
-layers are cut into stages x chunks runs, as even as whole layers allow, the longer ones first, and
-dealt to the stages in turn: chunk c of stage s is run c * stages + s. The first run has the
-embedding, the last one the final norm and the output layer. Where these share their weight, both
-hold it, and the copy in the last stage is a tensor of the same name.
-
-Pure.
+layers are split as evenly as possible into stages x chunks ranges, with the longer ranges first.
+These are assigned round-robin: chunk c of stage s is range c * stages + s. The first range has the
+embedding, and the last has the final norm and the output layer. If the embedding and the output
+layer are tied, both stages hold the weight under the same name.
 """
 
 from __future__ import annotations
@@ -26,7 +24,7 @@ from everstep.ntp.layout.atoms import (
 )
 from everstep.ntp.layout.model_metadata import EMBEDDING, OUTPUT, ModelMetadata
 
-# Transformer Engine fuses a norm with the linear layer behind it, which then owns its weights.
+# Transformer Engine fuses a norm with the following linear layer, which then owns its weights.
 FUSED_NORMS = {
     ".self_attention.linear_qkv.layer_norm_": ".input_layernorm.",
     ".mlp.linear_fc1.layer_norm_": ".pre_mlp_layernorm.",
@@ -37,7 +35,7 @@ FUSED_NORMS = {
 
 @dataclass(frozen=True, slots=True)
 class Chunk:
-    """Layers `first_layer` .. `first_layer + layers - 1`, and what comes before and after them."""
+    """A model chunk: consecutive layers, and possibly the embedding or the output layer."""
 
     first_layer: int
     layers: int
@@ -45,7 +43,7 @@ class Chunk:
     has_output: bool
 
     def holds(self, spec: TensorSpec, tied: bool) -> bool:
-        """Whether the chunk computes with the tensor."""
+        """Return whether the chunk uses a tensor."""
         if spec.name == EMBEDDING:
             return self.has_embedding or (tied and self.has_output)
         layer = _layer_of(spec.name)
@@ -54,26 +52,27 @@ class Chunk:
         return self.first_layer <= layer < self.first_layer + self.layers
 
     def global_name(self, name: str, tied: bool) -> str:
-        """What the whole model calls a parameter of this chunk, whose layers count from 0."""
+        """Translate a parameter name of this chunk, whose layers count from 0, to its global
+        name."""
         if name.endswith(EMBEDDING) or (tied and name == OUTPUT):
             return EMBEDDING
         if (layer := _layer_of(name)) is not None:
             name = name.replace(f".{layer}.", f".{layer + self.first_layer}.", 1)
-        for fused, apart in FUSED_NORMS.items():
-            name = name.replace(fused, apart)
+        for fused, unfused in FUSED_NORMS.items():
+            name = name.replace(fused, unfused)
         return name.replace("further.layers.", "mtp.layers.")
 
 
 def stage_chunks(layers: int, stages: int, stage: int, chunks: int) -> tuple[Chunk, ...]:
-    """The chunks of one stage, in the order in which data passes them.
+    """Return the chunks of one pipeline stage, in forward order.
 
-    Raises ValueError if there are fewer layers than chunks of all stages.
+    Raises ValueError if there are fewer layers than chunks in all stages together.
     """
     runs = stages * chunks
     if layers < runs:
         raise ValueError(
-            f"{layers} layers cannot fill {stages} stages x {chunks} chunks = {runs}; use at most "
-            f"{layers}"
+            f"{layers} layers cannot fill {stages} stages x {chunks} chunks = {runs} chunks. Use "
+            f"at most {layers} chunks in total."
         )
     share, longer = divmod(layers, runs)
     starts = [run * share + min(run, longer) for run in range(runs + 1)]
@@ -86,10 +85,10 @@ def stage_chunks(layers: int, stages: int, stage: int, chunks: int) -> tuple[Chu
 def stage_specs(
     model: ModelMetadata, chunks: tuple[Chunk, ...], sequence_parallel: bool
 ) -> tuple[TensorSpec, ...]:
-    """The tensors of a stage, in the model's order; a tied weight once, even with both uses.
+    """Return the tensors of a stage in model order. A tied weight appears only once.
 
-    With `sequence_parallel` a slot sees only its part of the sequence behind the embeddings, so its
-    gradients of all replicated tensors there are partial.
+    With `sequence_parallel`, a slot sees only its part of the sequence after the embeddings, so its
+    gradients of all later replicated tensors are partial.
     """
     return tuple(
         replace(spec, partial_gradient=True)
@@ -103,10 +102,11 @@ def stage_specs(
 
 
 def stage_work(model: ModelMetadata, chunks: tuple[Chunk, ...], length: int) -> AtomSizes:
-    """The multiplications of a stage for a token of a sequence of `length`, by atom.
+    """Return a stage's multiplications per token and atom, for sequences of `length` tokens.
 
-    Looking an embedding up is none. Experts get equal shares of the tokens. Causal attention sees
-    half of the sequence, with each channel once for the scores and once for their sums.
+    An embedding lookup counts as none. Tokens are assumed to be spread evenly over the experts.
+    Causal attention sees half of the sequence, and uses each channel once for the scores and once
+    for the weighted sum.
     """
     counts, has_output = model.counts, any(chunk.has_output for chunk in chunks)
     heads = KV_GROUP if counts.kv_groups else QUERY_HEAD
@@ -122,14 +122,15 @@ def stage_work(model: ModelMetadata, chunks: tuple[Chunk, ...], length: int) -> 
         elif spec.axis in (EXPERT, EXPERT_BLOCK):
             work = work * model.active_experts // spec.saved.shape[spec.atom_dim]
         elif spec.axis == heads:
-            # The scores are spread over the layers as the weights of attention are.
+            # The work on scores is attributed to the layers in proportion to attention weights.
             work += work * length * model.attention_channels // of_heads
         works.append((spec.axis, work))
     return summed(works)
 
 
 def copied_names(model: ModelMetadata, chunks: tuple[Chunk, ...]) -> frozenset[str]:
-    """Tensors of a stage that an earlier stage holds too: a tied weight behind the first stage."""
+    """Return the tensors of a stage that an earlier stage also holds: at most the tied
+    embedding."""
     first = any(chunk.has_embedding for chunk in chunks)
     last = any(chunk.has_output for chunk in chunks)
     return frozenset({EMBEDDING}) if model.shares_embedding and last and not first else frozenset()
