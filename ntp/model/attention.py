@@ -1,14 +1,17 @@
-"""The core of causal attention, without its matrix of scores.
+"""Causal core attention that never stores the matrix of scores.
 
-megatron-core's own core keeps ``heads x sequence x sequence`` scores for the backward pass. torch's
-`scaled_dot_product_attention` computes them block by block, and again in backward (Dao et al. 2022,
-FlashAttention): on CPUs in each precision, on GPUs in all but float64.
+megatron-core's core attention keeps ``heads x sequence x sequence`` scores for the backward pass.
+torch's `scaled_dot_product_attention` computes them block by block, and recomputes them in backward
+(Dao et al. 2022, FlashAttention). It does so on CPUs in every precision, and on GPUs in all but
+float64.
 
-It knows neither sinks, a soft cap nor the masks of `ntp.model.dropout`. With these the scores are
-computed for some queries at a time, and again in backward.
+That kernel supports neither attention sinks, soft capping nor the masks of `ntp.model.dropout`.
+With any of these, the scores are computed for a block of queries at a time, and recomputed in
+backward.
 
 A packed sequence is computed document by document, which needs no mask and skips all scores between
-documents. Transformer Engine's core gets all documents in one call, in its format ``thd``.
+documents. Transformer Engine's core attention gets all documents in one call, in its ``thd``
+format.
 """
 
 from __future__ import annotations
@@ -29,15 +32,15 @@ from everstep.ntp.model.dropout import dropped, hashes, query_hashes
 from everstep.ntp.model.slot import Slot
 
 QUERIES = 512
-"""Whose scores are there at one time."""
+"""The number of queries whose scores are in memory at one time."""
 
 
 class CausalAttention(nn.Module):
-    """Takes the place of megatron-core's DotProductAttention, and its arguments.
+    """A replacement for megatron-core's DotProductAttention that takes the same arguments.
 
-    `channels`: those of all heads, the mean of keys and values. `softmax_offset`: the score of each
-    head's sink, a key without a value. `slot` knows the context, the documents and the keys of
-    dropout, whose `site` the builder of the layer sets.
+    `channels` is the width of all local heads, averaged over keys and values. `softmax_offset` is
+    the score of each head's attention sink, a key without a value. `slot` provides the CP group,
+    the document boundaries and the dropout keys. The builder of the layer sets the dropout `site`.
     """
 
     def __init__(
@@ -55,7 +58,10 @@ class CausalAttention(nn.Module):
 
         super().__init__()
         if getattr(attn_mask_type, "name", "") in ("no_mask", "arbitrary"):
-            raise ModelRefused(f"attention is causal here, and the layer spec has {attn_mask_type}")
+            raise ModelRefused(
+                f"The layer spec has {attn_mask_type}, but everstep's loop supports only causal "
+                "attention. Use a causal mask type."
+            )
         heads = config.num_attention_heads // config.tensor_model_parallel_size
         keys = k_channels or config.kv_channels
         self.channels = heads * (keys + (v_channels or keys)) // 2
@@ -64,7 +70,7 @@ class CausalAttention(nn.Module):
         self.site = 0
         window, skipped = config.window_size, config.window_attn_skip_freq
         has_window = is_layer_window_attention(window, skipped, layer_number) and window[0] >= 0
-        self._behind = window[0] if has_window else None
+        self._window = window[0] if has_window else None
         self.softmax_offset: Tensor | None
         if config.softmax_type == "learnable":
             self.softmax_offset = nn.Parameter(torch.empty(heads, dtype=config.params_dtype))
@@ -75,21 +81,25 @@ class CausalAttention(nn.Module):
     def forward(
         self, query: Tensor, key: Tensor, value: Tensor, _mask: None, **_unused: Any
     ) -> Tensor:
-        """From ``[sequence, batch, heads or groups, channels]`` to ``[sequence, batch, heads *
-        channels]``."""
+        """Compute attention over inputs of shape ``[sequence, batch, heads or groups, channels]``.
+
+        The result has the shape ``[sequence, batch, heads * channels]``.
+        """
         if self._slot is not None and self._slot.context is not None:
             return self._slot.context.attend(self._attend, query, key, value)
         return self._attend(query, key, value)
 
     def _attend(self, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
-        """Keys begin at position 0, and there may be more of them than queries: the last of both
-        have one position."""
+        """Compute attention for keys that start at position 0 and end at the last query's position.
+
+        There may be more keys than queries.
+        """
         slot, rows = self._slot, None
         if slot is not None and self._rate and slot.sequences.keys:
             rows = query_hashes(slot, self.site, query, len(key))
         if slot is None or not slot.sequences.starts:
             return self._causal(query, key, value, rows)
-        queries, keys, values = (each.split(1, dim=1) for each in (query, key, value))
+        queries, keys, values = (tensor.split(1, dim=1) for tensor in (query, key, value))
         outputs = [
             self._by_documents(
                 starts, queries[n], keys[n], values[n], None if rows is None else rows[:, n, None]
@@ -101,30 +111,32 @@ class CausalAttention(nn.Module):
     def _by_documents(
         self, starts: Sequence[int], query: Tensor, key: Tensor, value: Tensor, rows: Tensor | None
     ) -> Tensor:
-        """The same for one sequence, whose documents have these `starts`."""
+        """Compute attention for one packed sequence, whose documents begin at `starts`."""
         first, stop = len(key) - len(query), len(key)
         bounds = [*starts[bisect_right(starts, first) - 1 : bisect_left(starts, stop)], stop]
-        # Split, as backward through each slice would fill a tensor of the whole sequence.
+        # Use split, because the backward pass of each slice would fill a full-length tensor.
         sizes = [b - a for a, b in pairwise([0, *bounds])]
-        keys, values = (each.split(sizes)[1:] for each in (key, value))
+        keys, values = (tensor.split(sizes)[1:] for tensor in (key, value))
         sizes = [b - a for a, b in pairwise([first, *bounds[1:]])]
         hashed = [None] * len(sizes) if rows is None else rows.split(sizes)
         documents = zip(query.split(sizes), keys, values, hashed, strict=True)
-        return torch.cat([self._causal(*each, is_part=True) for each in documents])
+        return torch.cat([self._causal(*document, is_part=True) for document in documents])
 
     def _causal(
         self, query: Tensor, key: Tensor, value: Tensor, rows: Tensor | None, is_part: bool = False
     ) -> Tensor:
-        """Attention within one sequence, or in a document that `is_part` of one. `rows` are the
-        hashes of the queries for dropout."""
+        """Compute attention within one sequence, or within a document that `is_part` of one.
+
+        `rows` are the dropout hashes of the queries.
+        """
         readers, length = query.shape[2] // key.shape[2], len(key)
         is_plain = self._cap is None and self.softmax_offset is None and rows is None
-        sees_all = self._behind is None or self._behind >= length - 1
-        # Of the kernels of cards only those for bfloat16 know groups; torch would keep the scores.
+        sees_all = self._window is None or self._window >= length - 1
+        # On GPUs, only the bfloat16 kernels support GQA. Otherwise torch would keep the scores.
         knows_groups = not query.is_cuda or (sees_all and query.dtype is torch.bfloat16)
         if readers > 1 and not (is_plain and knows_groups):
-            key, value = (each.repeat_interleave(readers, dim=2) for each in (key, value))
-        query, key, value = (each.permute(1, 2, 0, 3) for each in (query, key, value))
+            key, value = (tensor.repeat_interleave(readers, dim=2) for tensor in (key, value))
+        query, key, value = (tensor.permute(1, 2, 0, 3) for tensor in (query, key, value))
         is_short = query.shape[2] <= QUERIES
         if is_plain and (sees_all or is_short or not is_part):
             context = self._fused(query, key, value, sees_all)
@@ -142,7 +154,7 @@ class CausalAttention(nn.Module):
         if sees_all and query.shape[2] < key.shape[2]:
             from torch.nn.attention.bias import causal_lower_right
 
-            # The kernels of cards need no memory for this one.
+            # GPU kernels do not materialize this mask.
             mask = causal_lower_right(query.shape[2], key.shape[2])
         context = functional.scaled_dot_product_attention(
             query,
@@ -158,20 +170,25 @@ class CausalAttention(nn.Module):
     def _in_blocks(
         self, query: Tensor, key: Tensor, value: Tensor, rows: Tensor | None, is_plain: bool
     ) -> Tensor:
-        """Some queries at a time. Where attention `is_plain`, that only bounds a window's mask."""
+        """Compute attention for a block of queries at a time.
+
+        If attention `is_plain`, this only serves to bound the size of a sliding window's mask.
+        """
         blocks, ahead = [], key.shape[2] - query.shape[2]
         for start in range(ahead, key.shape[2], QUERIES):
-            seen = slice(max(0, start - (self._behind or start)), start + QUERIES)
+            seen = slice(max(0, start - (self._window or start)), start + QUERIES)
             own = slice(start - ahead, seen.stop - ahead)
-            some = [query[:, :, own], key[:, :, seen], value[:, :, seen]]
+            inputs = [query[:, :, own], key[:, :, seen], value[:, :, seen]]
             if rows is not None:
-                some += [rows[:, :, own], hashes(key.shape[2], key.device)[seen]]
+                inputs += [rows[:, :, own], hashes(key.shape[2], key.device)[seen]]
             compute = partial(self._fused, sees_all=False) if is_plain else self._by_scores
-            blocks.append(checkpoint(compute, *some, use_reentrant=False, preserve_rng_state=False))
+            blocks.append(
+                checkpoint(compute, *inputs, use_reentrant=False, preserve_rng_state=False)
+            )
         return torch.cat(blocks, dim=2)
 
     def _by_scores(self, query: Tensor, key: Tensor, value: Tensor, *hashed: Tensor) -> Tensor:
-        """`hashed`: the hashes of queries and keys, if there is dropout."""
+        """Compute attention from explicit scores. `hashed` has the dropout hashes, if any."""
         wide = torch.promote_types(query.dtype, torch.float32)
         scores: Tensor = (query @ key.mT).to(wide) * (self._scale or key.shape[-1] ** -0.5)
         if self._cap is not None:
@@ -184,15 +201,18 @@ class CausalAttention(nn.Module):
         return (dropped(weights, self._rate, *hashed) if hashed else weights) @ value
 
     def _seen(self, query: Tensor, key: Tensor) -> Tensor:
-        """Whether a query sees a key, ``[queries, keys]``; the last of both have one position."""
+        """Return the causal mask ``[queries, keys]``, aligning the last query with the last key."""
         ahead = key.shape[2] - query.shape[2]
         seen = query.new_ones(query.shape[2], key.shape[2], dtype=torch.bool).tril(ahead)
-        return seen if self._behind is None else seen.triu(ahead - self._behind)
+        return seen if self._window is None else seen.triu(ahead - self._window)
 
 
 def engine_attention(spec: Any, slot: Slot, config: Any, **options: Any) -> nn.Module:
-    """Build Transformer Engine's core of attention from its `spec`, so that it keeps documents
-    apart. Its kernels draw dropout masks of their own, so with dropout ours takes its place."""
+    """Build Transformer Engine's core attention from `spec`, with masking between documents.
+
+    Its kernels draw their own dropout masks, so CausalAttention is built instead if there is
+    attention dropout.
+    """
     from megatron.core.transformer.spec_utils import build_module
 
     if config.attention_dropout:
@@ -201,7 +221,7 @@ def engine_attention(spec: Any, slot: Slot, config: Any, **options: Any) -> nn.M
     def in_one_row(_core: nn.Module, given: tuple[Any, ...], named: dict[str, Any]) -> Any:
         if not slot.sequences.starts:
             return None
-        packed = (each.transpose(0, 1).flatten(0, 1).contiguous() for each in given[:3])
+        packed = (tensor.transpose(0, 1).flatten(0, 1).contiguous() for tensor in given[:3])
         parameters = slot.sequences.packed_seq_params
         return (*packed, *given[3:]), named | {"packed_seq_params": parameters}
 

@@ -1,15 +1,17 @@
-"""Sequences that the replicas of a context group share, each computing any of their positions.
+"""Context parallelism (CP) in which each replica may compute any positions of a sequence.
 
-Only attention looks beyond a position. There a slot gets the keys and values of all positions, for
-each of its KV groups from the slot that owns the same group in each other replica: so degrees may
-differ. Backward returns their gradients the same way. Keys and values are few beside queries, so
-they are gathered at once, as in Llama 3 (section 3.3.2), and do not travel round a ring.
+Only attention looks at other positions, so only attention communicates. For each of its KV groups,
+a slot receives the keys and values from the slot that owns the same group in each other replica.
+The replicas may therefore have different TP degrees. The backward pass returns the gradients along
+the same routes. Keys and values are small compared with queries, so they are gathered at once, as
+in Llama 3 (section 3.3.2), instead of being passed around a ring.
 
-The model is called with whole sequences, and gives whole losses, the same in each replica; only
-those of its own positions have a gradient. So a loss function need not know of the cut.
+The model is called with whole sequences, and returns the losses of all positions in each replica.
+Only the losses of the replica's own positions have a gradient. A loss function therefore need not
+know about the split.
 
-With sequence parallelism a replica's positions are padded to a multiple of its degree. Padding is
-no key, and has no loss.
+With sequence parallelism, a replica's positions are padded to a multiple of its TP degree. Padding
+is never used as a key, and has no loss.
 """
 
 from __future__ import annotations
@@ -32,8 +34,11 @@ KEYS_TAG = 11
 
 
 class CpRank(NamedTuple):
-    """A slot of a context group: its `replica`, the `positions` of that, and the KV group of each
-    of its heads of keys and values, in storage order."""
+    """One slot of a context-parallel group.
+
+    `positions` are the sequence positions that its `replica` computes. `groups` has the KV group of
+    each of its KV heads, in storage order.
+    """
 
     replica: int
     positions: tuple[Range, ...]
@@ -41,11 +46,10 @@ class CpRank(NamedTuple):
 
 
 class ContextParallel:
-    """What one slot does with the others of its context group: `cp_ranks`, by their ranks in
-    `ep_group`.
+    """One slot's communication with its CP group, whose `cp_ranks` are keyed by rank in `ep_group`.
 
-    It has `length` of the `whole_length` positions, in `runs`, and `padded` with the padding up to
-    a `multiple`.
+    The slot computes `length` of the `whole_length` positions, in the ranges `runs`. `padded` is
+    `length` rounded up to a multiple of `multiple`.
     """
 
     def __init__(
@@ -57,27 +61,34 @@ class ContextParallel:
         sums: PartialSums | None = None,
     ) -> None:
         rank = ep_group.rank()
-        me, cuts = cp_ranks[rank], {each.replica: each.positions for each in cp_ranks.values()}
-        places = {replica: _indexes(runs) for replica, runs in cuts.items()}
-        self.runs, self.length = me.positions, len(places[me.replica])
-        self.whole_length = sum(map(len, places.values()))
+        me, cuts = (
+            cp_ranks[rank],
+            {member.replica: member.positions for member in cp_ranks.values()},
+        )
+        indexes = {replica: _indexes(runs) for replica, runs in cuts.items()}
+        self.runs, self.length = me.positions, len(indexes[me.replica])
+        self.whole_length = sum(map(len, indexes.values()))
         self.padded = -(-self.length // multiple) * multiple
-        last = places[me.replica][-1:].expand(self.padded - self.length)
-        self.positions = torch.cat([places[me.replica], last]).to(device)
+        last = indexes[me.replica][-1:].expand(self.padded - self.length)
+        self.positions = torch.cat([indexes[me.replica], last]).to(device)
         got = _wanted(cp_ranks, rank)
         given = {peer: _wanted(cp_ranks, peer).get(rank, []) for peer in cp_ranks}
         peers = sorted(peer for peer in cp_ranks if got.get(peer) or given[peer])
         self.partners = AllToAll(ep_group, peers, KEYS_TAG, sums)
         self._heads = len(me.groups)
         self._given = torch.tensor([there for p in peers for _, there in given[p]], device=device)
-        # Several heads of a slot have the same keys where KV groups are cut.
-        is_single = all(len(set(each.groups)) == len(each.groups) for each in cp_ranks.values())
+        # If KV groups are split, several heads of a slot have the same keys.
+        is_single = all(
+            len(set(member.groups)) == len(member.groups) for member in cp_ranks.values()
+        )
         self._runs = [len(given[p]) for p in peers] if is_single else [1] * len(self._given)
         self._sent = [len(given[peer]) * self.length for peer in peers]
-        self._got = [len(got.get(peer, ())) * len(places[cp_ranks[peer].replica]) for peer in peers]
-        # Rows arrive by peer, head and position, and are wanted by head and position.
+        self._got = [
+            len(got.get(peer, ())) * len(indexes[cp_ranks[peer].replica]) for peer in peers
+        ]
+        # Rows arrive sorted by peer, head and position, and are needed by head and position.
         arriving = [
-            here * self.whole_length + places[cp_ranks[peer].replica]
+            here * self.whole_length + indexes[cp_ranks[peer].replica]
             for peer in peers
             for here, _ in got.get(peer, ())
         ]
@@ -87,27 +98,29 @@ class ContextParallel:
         )
 
     def own(self, whole: Tensor) -> Tensor:
-        """From ``[batch, sequence]`` to this replica's positions, and padding."""
+        """Select this replica's positions, with padding, from a ``[batch, sequence]`` tensor."""
         return whole.index_select(1, self.positions)
 
     def whole(self, own: Tensor) -> Tensor:
-        """From ``[batch, own positions, ...]`` to the whole sequence, with what others have."""
+        """Gather a ``[batch, own positions, ...]`` tensor from all replicas to the whole
+        sequence."""
         empty = own.new_zeros(len(own), self.whole_length, *own.shape[2:])
         at, own = self.positions[: self.length], own[:, : self.length]
         return self.sum(empty.index_copy(1, at, own)).index_copy(1, at, own)
 
     def sum(self, values: Tensor) -> Tensor:
-        """The sum, without a gradient, of what each replica gives; its slots all give the same."""
+        """Sum `values` over the replicas, without a gradient. A replica's slots pass equal
+        values."""
         ones = [1] * len(self.partners.peers)
         arrived = self.partners.start(values.detach().expand(len(ones), *values.shape), ones, ones)
         return arrived()[self._one_of_each].sum(dim=0)
 
     def attend(self, core: Any, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
-        """Attention over the whole sequence, of ``[own positions, batch, heads, channels]``.
+        """Attend to the whole sequence, given inputs ``[own positions, batch, heads, channels]``.
 
-        `core` computes it for queries whose last one has the position of the last key.
+        `core` computes attention for queries whose last position equals that of the last key.
         """
-        parts = [each[: self.length].unflatten(2, (self._heads, -1)) for each in (key, value)]
+        parts = [tensor[: self.length].unflatten(2, (self._heads, -1)) for tensor in (key, value)]
         # [heads, positions, batch, 1 or more, channels of both]
         both = torch.cat(parts, dim=-1).permute(2, 0, 1, 3, 4)
         rows = take_rows(both, self._given, self._runs).flatten(0, 1)
@@ -126,15 +139,15 @@ def _indexes(runs: Sequence[Range]) -> Tensor:
 
 
 def _wanted(cp_ranks: Mapping[int, CpRank], rank: int) -> dict[int, list[tuple[int, int]]]:
-    """From whom a slot gets keys and values: the number of each head here, and there."""
+    """Map each peer that sends keys and values to `rank` to its (local head, peer's head) pairs."""
     me = cp_ranks[rank]
     owners = {
-        (each.replica, group): (peer, head)
-        for peer, each in cp_ranks.items()
-        for head, group in enumerate(each.groups)
+        (member.replica, group): (peer, head)
+        for peer, member in cp_ranks.items()
+        for head, group in enumerate(member.groups)
     }
     wanted = {rank: [(head, head) for head in range(len(me.groups))]}
-    for replica in sorted({each.replica for each in cp_ranks.values()} - {me.replica}):
+    for replica in sorted({member.replica for member in cp_ranks.values()} - {me.replica}):
         for head, group in enumerate(me.groups):
             peer, there = owners[replica, group]
             wanted.setdefault(peer, []).append((head, there))

@@ -1,11 +1,12 @@
-"""Tokens to the slots of a team that have atoms of their experts, and the answers back.
+"""Dispatches tokens to the EP ranks that own atoms of their experts, and returns the results.
 
-A slot tells each other one how many rows it has for each of its experts, and then sends them. What
-comes back for a row is the sum over that slot's blocks of the expert, so any slot may own any
-atoms. Gates stay with the sender. There is no capacity, and nothing is padded or dropped.
+A slot tells every other slot how many rows it has for each of that slot's experts, and then sends
+the rows. The result for a row is the sum over the receiver's blocks of the expert, so any slot may
+own any atoms. The gates stay with the sender. There is no expert capacity, so nothing is padded or
+dropped.
 
-megatron-core's dispatcher sends a token to one owner of an expert, and by gloo's own all-to-all
-(`ntp.comm.all_to_all`), so it is not used.
+megatron-core's dispatcher is not used, because it sends a token to only one owner of an expert, and
+uses gloo's own all-to-all (see `ntp.comm.all_to_all`).
 """
 
 from __future__ import annotations
@@ -25,12 +26,12 @@ ROWS_TAG = 12
 
 
 def experts_of(owned: Sequence[Range], blocks: int) -> list[int]:
-    """The experts of which a slot owns atoms, in storage order, each once."""
+    """Return the distinct experts of which a slot owns atoms, in storage order."""
     return list(dict.fromkeys(expert for expert, _ in runs_of(owned, blocks)))
 
 
 class Dispatch:
-    """The exchange of one slot; `experts` are those of each rank of `ep_group`, by `experts_of`."""
+    """The token dispatcher of one slot. `experts` has `experts_of` for each rank of `ep_group`."""
 
     def __init__(
         self,
@@ -46,14 +47,14 @@ class Dispatch:
         self._own = self._lengths[ep_group.rank()]
 
     def plan(self, chosen: Tensor, experts: int) -> tuple[Tensor, list[int], Tensor]:
-        """Tell all what is to come, for the `chosen` ones ``[n]`` of so many `experts`.
+        """Exchange row counts with all ranks, given the `chosen` experts ``[n]`` out of `experts`.
 
-        Returns which of them travel, by rank and expert; the lengths of these runs; and, on the
-        host, the rows that come from each rank for each expert here, ``[ranks, own experts]``.
+        Returns the indexes into `chosen` to send, sorted by rank and expert, the lengths of these
+        runs, and a host tensor ``[ranks, own experts]`` with the number of incoming rows.
         """
         load, ranks = chosen.bincount(minlength=experts), len(self._lengths)
         heard = self.partners.start(load[self._on_device], self._lengths, [self._own] * ranks)()
-        # The one place where a layer waits for the device.
+        # This is the only point at which a layer synchronizes with the GPU.
         load, heard = self.partners.group.read(torch.cat([load, heard])).tensor_split([experts])
         by_expert = chosen.argsort(stable=True).split(load.tolist())
         runs = [by_expert[expert] for expert in self._all]
@@ -66,18 +67,18 @@ class Dispatch:
         heard: Tensor,
         compute: Callable[[Tensor, list[int]], Tensor],
     ) -> Callable[[], Tensor]:
-        """Start to send `rows` as planned. Returns what does the rest, and gives their answers.
+        """Start sending `rows` as planned. Return a function that finishes and returns the results.
 
-        `compute` takes the rows for this slot's experts, in runs of these lengths.
+        `compute` receives the rows for this slot's experts, and the number of rows of each expert.
         """
-        sent = [int(each.sum()) for each in torch.tensor(runs).split(self._lengths)]
+        sent = [int(lengths.sum()) for lengths in torch.tensor(runs).split(self._lengths)]
         got = heard.sum(dim=1).tolist()
         arrived = self.partners.start(rows, sent, got)
 
         def answers() -> Tensor:
             experts = torch.arange(self._own).repeat(len(heard)).repeat_interleave(heard.flatten())
             order = experts.argsort(stable=True)
-            order, back = (each.to(rows.device) for each in (order, order.argsort()))
+            order, back = (indexes.to(rows.device) for indexes in (order, order.argsort()))
             computed = compute(arrived().index_select(0, order), heard.sum(dim=0).tolist())
             return self.partners.start(computed.index_select(0, back), got, sent)()
 

@@ -1,11 +1,11 @@
 """Dropout whose masks are the same at any layout, in any microbatch and in any rerun.
 
-No generator is involved. Whether an element is dropped is a hash of the key of its sample, of its
-*site* in the model, of its position in the whole sequence, and of its channel; in attention, of its
-head in the whole model and of the key's position instead of the channel. The hash is that of a row
-combined with that of a column, so only a few operations have the size of the mask.
+No random generator is involved. A hash decides whether an element is dropped. It covers the
+sample's key, the *site* in the model, the position in the whole sequence, and the channel. In
+attention, the global head number and the key's position replace the channel. The hash combines a
+row hash with a column hash, so only a few operations work on tensors as large as the mask.
 
-These functions are part of the mathematics of a run: a change gives running jobs other masks.
+These functions determine the training result. Changing them gives resumed runs different masks.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.ntp.model.slot import Slot
 
 _FACTORS: Final = 0x85EBCA6B - 2**32, 0xC2B2AE35 - 2**32
-"""Those of the finalizer of MurmurHash3 (Appleby 2011), as signed numbers of 32 bits."""
+"""The multipliers of MurmurHash3's finalizer (Appleby 2011), as signed 32-bit integers."""
 _STRIDE: Final = 0x9E3779B9
-"""2**32 over the golden ratio, whose multiples are spread evenly."""
+"""2**32 divided by the golden ratio. Its multiples are spread evenly."""
 
 
 class Place(IntEnum):
-    """Where a layer has dropout."""
+    """The points in a layer at which dropout is applied."""
 
     EMBEDDING = 0
     SCORES = 1
@@ -36,13 +36,16 @@ class Place(IntEnum):
     AFTER_MLP = 3
 
     def of(self, layer: int) -> int:
-        """The site at this place of a layer of the whole model, counted from 0."""
+        """Return the dropout site of this point in a layer, given the global layer number from
+        0."""
         return layer * len(Place) + self
 
 
 def hidden_dropout(slot: Slot, config: Any, site: int, hidden: Tensor) -> Tensor:
-    """`hidden` states ``[sequence, batch, channels]`` after dropout; with sequence parallelism they
-    are the slot's part of the sequence."""
+    """Apply dropout to `hidden` states of shape ``[sequence, batch, channels]``.
+
+    With sequence parallelism, `hidden` is the slot's part of the sequence.
+    """
     if not (config.hidden_dropout and slot.sequences.keys):
         return hidden
     start = slot.group.rank() * len(hidden) if config.sequence_parallel else 0
@@ -56,25 +59,27 @@ def hidden_dropout(slot: Slot, config: Any, site: int, hidden: Tensor) -> Tensor
 
 
 def query_hashes(slot: Slot, site: int, query: Tensor, stop: int) -> Tensor:
-    """The hashes ``[queries, batch, heads, 1]`` of the rows of attention's weights, for the slot's
-    `query`, which ends before position `stop`."""
+    """Return the row hashes ``[queries, batch, heads, 1]`` for dropout on the attention weights.
+
+    `query` has the slot's queries, and ends before position `stop`.
+    """
     axis, device = QUERY_HEAD if slot.all_heads else KV_GROUP, query.device
-    runs, each = slot.owned[axis], query.shape[2] // slot.atoms(axis)
-    table = hashes(max(run.stop for run in runs) * each, device)
-    heads = torch.cat([table[run.start * each : run.stop * each] for run in runs])
+    runs, atom_heads = slot.owned[axis], query.shape[2] // slot.atoms(axis)
+    table = hashes(max(run.stop for run in runs) * atom_heads, device)
+    heads = torch.cat([table[run.start * atom_heads : run.stop * atom_heads] for run in runs])
     rows = _rows(slot, site, hashes(stop, device)[stop - len(query) :])
     return _mixed(rows.unsqueeze(-1) ^ heads).unsqueeze(-1)
 
 
 def dropped(values: Tensor, rate: float, rows: Tensor, columns: Tensor) -> Tensor:
-    """`values` after dropout, given the hashes of their `rows` and `columns`, which broadcast."""
+    """Apply dropout to `values`, given row and column hashes that broadcast to their shape."""
     # Both are well mixed already, and only the upper bits of the result matter.
     bits = _folded((rows ^ columns).mul_(_FACTORS[0]), 16).mul_(_FACTORS[1])
     return values.masked_fill(bits < int(rate * 2**32) - 2**31, 0.0) * (1 / (1 - rate))
 
 
 def hashes(count: int, device: torch.device) -> Tensor:
-    """Those of the numbers below `count`, as int32."""
+    """Return the int32 hashes of the numbers below `count`."""
     return _table(1 << (count - 1).bit_length(), device)[:count]
 
 
@@ -95,19 +100,19 @@ def drop_in_layer(layer: Any, slot: Slot, config: Any, number: int) -> None:
             setattr(layer, name, lambda _training, _fused, add=add: add)
         elif not isinstance(given, IdentityFuncOp):
             raise ModelRefused(
-                f"hidden_dropout is {config.hidden_dropout}, but layer {number + 1} does not add "
-                f"its residual with megatron-core's get_bias_dropout_add as {name}, so its masks "
-                "would depend on the layout; set hidden_dropout to 0"
+                f"hidden_dropout is {config.hidden_dropout}, but layer {number + 1} does not use "
+                f"megatron-core's get_bias_dropout_add as its {name}, so its dropout masks would "
+                "depend on the parallel layout. Set hidden_dropout to 0."
             )
 
 
 def refuse_other_dropout(model: nn.Module) -> None:
-    """Raises ModelRefused if a module of the user's has a dropout layer of torch."""
+    """Raise ModelRefused if the model contains an active torch.nn.Dropout."""
     for name, module in model.named_modules():
         if isinstance(module, nn.Dropout) and module.p:
             raise ModelRefused(
-                f"{name} is a torch.nn.Dropout, whose masks would depend on the layout; remove it. "
-                "hidden_dropout already applies to the output of each mixer and MLP"
+                f"{name} is a torch.nn.Dropout, whose masks would depend on the parallel layout. "
+                "Remove it. hidden_dropout already applies to the output of each mixer and MLP."
             )
 
 
@@ -125,7 +130,7 @@ def _bias_dropout_add(
 
 
 def _rows(slot: Slot, site: int, positions: Tensor) -> Tensor:
-    """The hashes ``[sequence, batch]`` of the tokens at a site, given those of the `positions`."""
+    """Return the token hashes ``[sequence, batch]`` at a site, given the hashes of `positions`."""
     tokens = positions.unsqueeze(-1) ^ slot.sequences.device_keys
     return _mixed(tokens.add_(site * _STRIDE % 2**32 - 2**31))
 
@@ -136,12 +141,12 @@ def _table(count: int, device: torch.device) -> Tensor:
 
 
 def _mixed(bits: Tensor) -> Tensor:
-    """MurmurHash3's finalizer, in place. Products wrap around."""
+    """Apply MurmurHash3's finalizer in place. The multiplications wrap around."""
     for shift, factor in zip((16, 13), _FACTORS, strict=True):
         _folded(bits, shift).mul_(factor)
     return _folded(bits, 16)
 
 
 def _folded(bits: Tensor, shift: int) -> Tensor:
-    # torch shifts the sign in, which the mask removes.
+    # torch's right shift extends the sign bit, which the mask removes.
     return bits.bitwise_xor_((bits >> shift).bitwise_and_((1 << 32 - shift) - 1))

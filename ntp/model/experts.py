@@ -1,30 +1,29 @@
-"""Mixture-of-experts layers whose experts are owned unevenly by the slots of a replica.
+"""Mixture-of-experts layers whose experts are distributed unevenly over the slots of a replica.
 
-Theory of operation. A router (`ntp.model.router`) gives each token `top_k` experts; its output is
-the sum of theirs, weighted by their gates, and of that of the shared experts, which are cut by
-columns.
-Experts, or equal blocks of their columns, are atoms: a slot holds some of them, in the place of the
-MLP of megatron-core's TransformerLayer. The blocks of an expert add up to its output, as the slots
-of a tensor-parallel MLP do.
+A router (`ntp.model.router`) assigns `top_k` experts to each token. The token's output is the sum
+of their outputs, weighted by their gates, plus the output of the shared experts, which are sharded
+by columns. The atoms are experts, or equal blocks of their columns. A slot holds some of them in a
+module that replaces the MLP of megatron-core's TransformerLayer. The outputs of an expert's blocks
+add up to its output, as the shards of a tensor-parallel MLP do.
 
-Within a replica this is expert parallelism without an exchange of tokens. Between attention and
-MLP, all slots of a replica have all of its tokens anyway (with sequence parallelism: after the
-gather that any tensor-parallel layer begins with). So every slot routes all tokens, all alike, runs
-the ones that are routed to its own experts, and the slots' outputs are summed as those of a
-tensor-parallel MLP are: the same collectives and bytes, at any degree and with any owners. The
-price is that each token visits each slot. Where a team owns the experts, each slot sends its part
-of the replica's tokens to those that have them (`ntp.model.dispatch`), and computes the shared
-experts while these travel.
+Within a replica, this is expert parallelism without a token exchange. Between attention and the
+MLP, all slots of a replica have all of its tokens anyway (with sequence parallelism, after the
+all-gather that starts any tensor-parallel layer). Every slot therefore routes all tokens
+identically, and computes the ones that go to its own experts. The outputs are summed as in a
+tensor-parallel MLP, with the same collectives and traffic at any degree and with any owners. The
+price is that each token visits each slot. If an expert-parallel group owns the experts, each slot
+instead sends its part of the replica's tokens to the owners (`ntp.model.dispatch`), and computes
+the shared experts in the meantime.
 
-Slots wait for each other in every layer, so an uneven routing costs time. Outputs and gradients are
-added expert by expert in storage order, and an expert has a token at most once: sums have one
-order, on GPUs too.
+Slots wait for each other in every layer, so uneven routing costs time. Outputs and gradients are
+added expert by expert in storage order, and an expert gets a token at most once. The order of the
+sums is therefore deterministic, also on GPUs.
 
-How many tokens each expert takes is read on the host, so a layer waits for the device once in
-each microbatch.
+The number of tokens per expert is read on the host, so a layer synchronizes with the GPU once per
+microbatch.
 
-A slot whose experts no token takes must still join the collectives of backward. It does: it runs
-them on no tokens, which keeps its graph whole and gives it gradients of zero.
+A slot whose experts get no tokens must still join the collectives of the backward pass. It runs its
+experts on empty inputs, which keeps its autograd graph connected and gives zero gradients.
 """
 
 from __future__ import annotations
@@ -48,11 +47,14 @@ from everstep.ntp.model.vocabulary import local_numbers
 
 
 class ExpertShard(nn.Module):
-    """A mixture-of-experts layer as one slot computes it; `config` is the slot's.
+    """One slot's shard of a mixture-of-experts layer. `config` is the slot's configuration.
 
-    Parameters, with local atoms e, their columns f and hidden size h: ``experts.weight1`` [e, f, h]
-    (gated: [e, 2, f, h], gates before ups) and ``experts.weight2`` [e, h, f]; where linear layers
-    have biases, ``experts.fc1_bias`` [e, (2,) f] and ``experts.fc2_bias`` [e, h / blocks].
+    With e local atoms of f columns each, and hidden size h, the parameters are:
+
+    - ``experts.weight1``: [e, f, h], or [e, 2, f, h] if gated, with gates before ups.
+    - ``experts.weight2``: [e, h, f].
+    - ``experts.fc1_bias``: [e, (2,) f], if linear layers have biases.
+    - ``experts.fc2_bias``: [e, h / blocks], if linear layers have biases.
     """
 
     def __init__(self, config: Any, slot: Slot) -> None:
@@ -79,9 +81,9 @@ class ExpertShard(nn.Module):
         self.register_buffer("_local", local, persistent=False)
 
     def forward(self, hidden: Tensor, **_unused: Any) -> tuple[Tensor, None]:
-        """Output of the layer, in the form of `hidden`, and None: biases are in it.
+        """Return the layer's output, shaped like `hidden`, and None, since the biases are included.
 
-        hidden ``[sequence, batch, h]``; with sequence parallelism this slot's part of the sequence.
+        `hidden` is ``[sequence, batch, h]``, or this slot's part of it with sequence parallelism.
         """
         entered = self._enter(hidden)
         routed = self._own_experts if self._slot.dispatch is None else self._ep_group_experts
@@ -91,12 +93,12 @@ class ExpertShard(nn.Module):
         return self._leave(output if shared is None else output + shared), None
 
     def _own_experts(self, tokens: Tensor, gates: Tensor, experts: Tensor) -> Callable[[], Tensor]:
-        """What gives all that the slot's experts add to the output of `tokens` [n, h]."""
+        """Return a function that computes the local experts' contribution for `tokens` [n, h]."""
         local = self._local[experts].flatten()  # type: ignore[index]
-        # (token, rank) pairs as numbers, ordered by expert, then token; those of others first.
+        # Indexes of (token, choice) pairs, by expert and then token. Other slots' pairs come first.
         pairs = local.argsort(stable=True)
         sizes = (local + 1).bincount(minlength=self._count + 1)
-        # The device may be in a collective of the group before it gets there.
+        # The GPU may still be in one of the group's collectives, so read through the group.
         elsewhere, *counts = self._group.read(sizes).tolist()
 
         def compute(values: Tensor) -> Callable[[], Tensor]:
@@ -107,7 +109,8 @@ class ExpertShard(nn.Module):
     def _ep_group_experts(
         self, tokens: Tensor, gates: Tensor, experts: Tensor
     ) -> Callable[[], Tensor]:
-        """The same for all that the team's experts add, to this slot's part of the tokens."""
+        """Return a function that computes the EP group's output for this slot's part of
+        `tokens`."""
         dispatch, parts = self._slot.dispatch, EvenParts(len(tokens), self._group.size())
         assert dispatch is not None
         start, stop = (parts.bound(self._group.rank() + n) * experts.shape[-1] for n in (0, 1))
@@ -123,7 +126,10 @@ class ExpertShard(nn.Module):
         runs: list[int],
         start: Callable[[Tensor], Callable[[], Tensor]],
     ) -> Callable[[], Tensor]:
-        """`start` on the rows of (token, rank) `pairs`; returns what adds the weighed answers."""
+        """Call `start` on the rows of the (token, choice) `pairs`.
+
+        Returns a function that sums the results, weighted by the gates.
+        """
         rows, gates = pairs // gates.shape[-1], gates.flatten()[pairs].unsqueeze(-1)
         values = take_rows(tokens, rows, runs)
         is_gated_first = self._config.moe_apply_probs_on_input
@@ -136,8 +142,8 @@ class ExpertShard(nn.Module):
         return added
 
     def _compute(self, values: Tensor, counts: list[int], sizes: Tensor | None = None) -> Tensor:
-        """Each of the slot's experts on its run of `values`; `sizes` are the `counts` of the runs,
-        on the device."""
+        """Apply each local expert to its `counts` rows of `values`. `sizes` is `counts` on the
+        GPU."""
         if self._slot.blocks == 1:
             return self._by_atoms(values, counts, sizes)
         rows = values.split(counts)
@@ -147,24 +153,24 @@ class ExpertShard(nn.Module):
         experts = [expert for expert, run in self._runs for _ in range(len(run))]
         counts = [counts[expert] for expert in experts]
         answers = self._by_atoms(torch.cat([rows[expert] for expert in experts]), counts)
-        outputs = [torch.zeros_like(each) for each in rows]
+        outputs = [torch.zeros_like(inputs) for inputs in rows]
         for expert, answer in zip(experts, answers.split(counts), strict=True):
             outputs[expert] = outputs[expert] + answer
         return torch.cat(outputs)
 
     def _by_atoms(self, values: Tensor, counts: list[int], sizes: Tensor | None = None) -> Tensor:
-        """Each atom on its run of `values`."""
+        """Apply each local atom to its `counts` rows of `values`."""
         sizes = torch.tensor(counts, device=values.device) if sizes is None else sizes
         values = _activate(self._config, self._linear(1, values, counts, sizes))
         return self._linear(2, values, counts, sizes)
 
     def _by_blocks(self, rows: Sequence[Tensor]) -> Tensor:
-        """What the slot's blocks of each expert make of its `rows`."""
+        """Apply the slot's blocks of each expert to that expert's `rows`."""
         lengths = [len(run) for _, run in self._runs]
-        parts = {name: each.split(lengths) for name, each in self.experts.items()}
-        outputs = [torch.zeros_like(each) for each in rows]
+        parts = {name: tensor.split(lengths) for name, tensor in self.experts.items()}
+        outputs = [torch.zeros_like(tensor) for tensor in rows]
         for number, (expert, run) in enumerate(self._runs):
-            own = {name: each[number] for name, each in parts.items()}
+            own = {name: tensors[number] for name, tensors in parts.items()}
             bias = own["fc1_bias"].flatten() if "fc1_bias" in own else None
             inner = functional.linear(rows[expert], own["weight1"].flatten(0, -2), bias)
             inner = _activate(self._config, inner.unflatten(1, (len(run), -1)))
@@ -176,10 +182,12 @@ class ExpertShard(nn.Module):
         return torch.cat(outputs)
 
     def _linear(self, number: int, values: Tensor, counts: list[int], sizes: Tensor) -> Tensor:
-        """Layer `number` of each expert on its run of `values`; `sizes` are the `counts` of the
-        runs, on the device."""
+        """Apply linear layer `number` of each expert to its `counts` rows of `values`.
+
+        `sizes` is `counts` as a tensor on the GPU.
+        """
         weights = self.experts[f"weight{number}"].flatten(1, -2)
-        # The kernel takes rows of whole multiples of 16 bytes, and at least one.
+        # The kernel needs at least one row, and row sizes that are multiples of 16 bytes.
         fits = len(values) and not any(size * weights.itemsize % 16 for size in weights.shape[1:])
         if self._config.moe_grouped_gemm and fits:
             ends = sizes.cumsum(0, dtype=torch.int32)
@@ -191,7 +199,8 @@ class ExpertShard(nn.Module):
         return values
 
     def _enter(self, hidden: Tensor) -> Tensor:
-        """All tokens; backward sums the slots' gradients of them."""
+        """Return all tokens of the replica. The backward pass sums their gradients over the
+        slots."""
         from megatron.core.tensor_parallel.mappings import (
             copy_to_tensor_model_parallel_region,
             gather_from_sequence_parallel_region,
@@ -202,7 +211,7 @@ class ExpertShard(nn.Module):
         return copy_to_tensor_model_parallel_region(hidden, group=self._group)  # type: ignore[no-any-return]
 
     def _leave(self, output: Tensor) -> Tensor:
-        """The sum over the slots; of this slot's part of the sequence where that is cut."""
+        """Sum the output over the slots, and scatter it if sequence parallelism is on."""
         from megatron.core.tensor_parallel.mappings import (
             reduce_from_tensor_model_parallel_region,
             reduce_scatter_to_sequence_parallel_region,
@@ -214,7 +223,7 @@ class ExpertShard(nn.Module):
 
 
 class _SharedExperts(nn.Module):
-    """What so many `columns` of the MLP that takes all tokens add to their output."""
+    """A shard of `columns` columns of the shared experts, the MLP that processes all tokens."""
 
     def __init__(self, config: Any, columns: int) -> None:
         super().__init__()
@@ -234,7 +243,7 @@ class _SharedExperts(nn.Module):
 
 
 def _activate(config: Any, columns: Tensor) -> Tensor:
-    """As between the two layers of megatron-core's MLP."""
+    """Apply the activation function, as megatron-core's MLP does between its linear layers."""
     if not config.gated_linear_unit:
         return config.activation_func(columns)  # type: ignore[no-any-return]
     gates, ups = columns.chunk(2, dim=-1)

@@ -1,9 +1,10 @@
 """Tells torch, megatron-core and Transformer Engine about the tensor-parallel group.
 
 All three keep process-wide state about groups, and assume that a group is created once, by
-`new_group`. Ours are created directly, and change their size (`ntp.comm.stable_group`). None of
-them has a public interface for that, so the private names that it takes are collected here.
-They also assume that a model is built once, and so their caches keep replaced models alive.
+`new_group`. everstep's groups are created directly, and change their size
+(`ntp.comm.stable_group`). None of the libraries has a public interface for that, so this module
+collects the necessary uses of private names. The libraries also assume that a model is built once,
+so their caches keep replaced models alive.
 """
 
 from __future__ import annotations
@@ -28,8 +29,10 @@ _TENSOR_GROUPS: Final = (
 
 
 def use_tensor_group(group: dist.ProcessGroup) -> Any:
-    """Make `group` the tensor-parallel group of the layers that are built next, and return their
-    ProcessGroupCollection. The layers see no other kind of parallelism."""
+    """Make `group` the TP group of the layers that are built next.
+
+    Returns the ProcessGroupCollection for these layers, which see no other kind of parallelism.
+    """
     from megatron.core.process_groups_config import ProcessGroupCollection
 
     alone = _group_of_one()
@@ -44,8 +47,10 @@ def use_tensor_group(group: dist.ProcessGroup) -> Any:
 
 @contextmanager
 def using_groups(tensor: dist.ProcessGroup, alone: dist.ProcessGroup) -> Iterator[None]:
-    """Within it, `parallel_state` has this `tensor` group. Its data-parallel and pipeline groups
-    become `alone`, and stay so."""
+    """Temporarily make `tensor` the TP group in `parallel_state`.
+
+    The data-parallel and pipeline groups are set to `alone`, and are not restored afterward.
+    """
     from megatron.core import parallel_state
 
     before = {name: getattr(parallel_state, name) for name in _TENSOR_GROUPS}
@@ -57,15 +62,19 @@ def using_groups(tensor: dist.ProcessGroup, alone: dist.ProcessGroup) -> Iterato
 
 
 def register(group: dist.ProcessGroup) -> None:
-    """Make `dist.get_rank`, `get_process_group_ranks`, `get_global_rank` and `get_group_rank` work
-    for `group`, whatever size it has later."""
+    """Register `group` with torch.distributed, so that its rank lookups work at any later size.
+
+    These are `get_rank`, `get_process_group_ranks`, `get_global_rank` and `get_group_rank`.
+    """
     ranks: Any = _GroupRanks(group)
     dist.distributed_c10d._world.pg_group_ranks[group] = ranks
 
 
 def forget_group_sizes() -> None:
-    """Clear Transformer Engine's caches of the size and rank of each group object. Call it before
-    a model is built or run with a group that may have changed."""
+    """Clear Transformer Engine's caches of the size and rank of each process group.
+
+    Call this before a model is built or run with a group that may have changed.
+    """
     if (engine := sys.modules.get("transformer_engine.pytorch.distributed")) is not None:
         engine.get_distributed_world_size.cache_clear()
         engine.get_distributed_rank.cache_clear()
@@ -79,18 +88,18 @@ def clear_method_caches(chunks: Iterable[nn.Module]) -> None:
     the GPU.
     """
     classes = {type(module) for chunk in chunks for module in chunk.modules()}
-    for base in {base for each in classes for base in each.__mro__}:
+    for base in {base for cls in classes for base in cls.__mro__}:
         for method in vars(base).values():
             if hasattr(method, "cache_clear"):
                 method.cache_clear()
 
 
 class _GroupRanks(Mapping[int, int]):
-    """Maps global ranks to the current ranks of a group, in the order of the latter.
+    """A mapping from global ranks to the current ranks of a group, ordered by group rank.
 
-    The default group is a world of one (`ntp.model.megatron_cpu`), so every process has global rank
-    0. The other members are numbered from this process on, which means that these global ranks are
-    valid only in this process.
+    The default group has size one (`ntp.model.megatron_cpu`), so every process has global rank 0.
+    The other members are numbered starting from this process, so these global ranks are valid only
+    in this process.
     """
 
     def __init__(self, group: dist.ProcessGroup) -> None:

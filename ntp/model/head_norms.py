@@ -21,36 +21,40 @@ from everstep.ntp.model.split_kv_groups import SplitKvGroups
 
 
 def normalize_across_heads(attention: nn.Module, whole: Any, slot: Slot) -> None:
-    """Replace the QK norms of a slot's `attention`. `whole` is the whole model's configuration."""
+    """Replace the QK norms of a slot's `attention`. `whole` is the unsharded configuration."""
     heads, groups = whole.num_attention_heads, whole.num_query_groups
     owned = slot.owned[QUERY_HEAD if slot.all_heads else KV_GROUP]
     atoms = [atom for run in owned for atom in range(run.start, run.stop)]
-    width, keys, share = heads // groups, atoms, 1.0
+    width, keys, fraction = heads // groups, atoms, 1.0
     if slot.all_heads:
         cut = SplitKvGroups.of(whole, slot)
         # Attention repeats a key head for every few atoms. All its copies together count once.
         keys = [atom // cut.pieces for atom in atoms[:: cut.together]]
-        width, share = cut.heads, cut.together / cut.pieces
+        width, fraction = cut.heads, cut.together / cut.pieces
     queries = [atom * width + head for atom in atoms for head in range(width)]
     attention.q_layernorm = _NormAcrossHeads(whole, heads, queries, 1.0, slot.group)
-    attention.k_layernorm = _NormAcrossHeads(whole, groups, keys, share, slot.group)
+    attention.k_layernorm = _NormAcrossHeads(whole, groups, keys, fraction, slot.group)
 
 
 class _NormAcrossHeads(nn.Module):
-    """A norm across so many `heads`. The slot has those in `own`, and each of them counts with this
-    `share` in the mean."""
+    """An RMSNorm across `heads` heads, of which this slot has the ones in `own`.
+
+    Each local head is weighted with `fraction` in the mean.
+    """
 
     _own: Tensor
 
-    def __init__(self, config: Any, heads: int, own: list[int], share: float, group: Any) -> None:
+    def __init__(
+        self, config: Any, heads: int, own: list[int], fraction: float, group: Any
+    ) -> None:
         super().__init__()
         self.weight = nn.Parameter(torch.ones(heads * config.kv_channels))
         self.register_buffer("_own", torch.tensor(own), persistent=False)
-        self._factor, self._epsilon = share / len(self.weight), config.layernorm_epsilon
+        self._factor, self._epsilon = fraction / len(self.weight), config.layernorm_epsilon
         self._group = group
 
     def forward(self, heads: Tensor) -> Tensor:
-        """`heads` and the result are ``[sequence, batch, own heads, channels]``."""
+        """Normalize a tensor of shape ``[sequence, batch, own heads, channels]``."""
         wide = torch.promote_types(heads.dtype, torch.float32)
         length = torch.linalg.vector_norm(heads, dim=(2, 3), keepdim=True, dtype=wide)
         mean = length.square() * self._factor
@@ -61,7 +65,8 @@ class _NormAcrossHeads(nn.Module):
 
 
 class _Summed(torch.autograd.Function):
-    """A sum over the group that each slot applies to other heads, so its gradient is summed too."""
+    """An all-reduce whose gradient is all-reduced too, since each slot applies it to other
+    heads."""
 
     @staticmethod
     def forward(ctx: Any, part: Tensor, group: Any) -> Tensor:

@@ -1,11 +1,11 @@
-"""What multi-latent attention needs with uneven shards.
+"""Support for multi-latent attention (MLA) with uneven shards.
 
-Its projections down belong to no head, so every slot has them whole.
+The down projections belong to no head, so they are replicated on every slot.
 
-One positional key is shared by all heads. No column-parallel layer lies between it and them, so
-without sequence parallelism nothing in megatron-core sums its gradient over the slots, at even
-degrees either (Megatron-LM issue 1699). Once that is mended a second sum would count twice, so
-`ntp.model.measure` finds out whether one is needed.
+All heads share one positional key. No column-parallel layer lies between that key and the heads, so
+without sequence parallelism megatron-core never sums its gradient over the TP group, even with
+equal shards (Megatron-LM issue 1699). Once megatron-core fixes that, a second sum would count the
+gradient twice, so `ntp.model.measure` tests whether the sum is needed.
 """
 
 from __future__ import annotations
@@ -21,24 +21,24 @@ KEYS_DOWN = "linear_kv_down_proj"
 
 
 class WholeLinear(nn.Module):
-    """A linear layer without bias that every slot has whole, called as megatron-core's are."""
+    """A replicated linear layer without bias, with the interface of megatron-core's layers."""
 
     def __init__(self, inputs: int, outputs: int, *, config: Any, **_unused: Any) -> None:
         super().__init__()
         self.weight = nn.Parameter(torch.empty(outputs, inputs, dtype=config.params_dtype))
 
     def forward(self, hidden: Tensor) -> tuple[Tensor, None]:
-        """The product, and no bias."""
+        """Return the output, and None for the bias."""
         return functional.linear(hidden, self.weight), None
 
 
 def whole_linear() -> type:
-    """WholeLinear, which megatron-core accepts as a projection down from now on."""
+    """Make megatron-core accept WholeLinear as a down projection, and return that class."""
     from megatron.core.transformer.multi_latent_attention import MLASelfAttention
 
     names = vars(sys.modules[MLASelfAttention.__module__])
     names["Linear"] = WholeLinear
-    # It asks for instances of these, which are no classes without Transformer Engine.
+    # megatron-core passes these to isinstance, but without Transformer Engine they are not classes.
     for name in ("QuantizedTensor", "TELinear"):
         if not isinstance(names.get(name), type):
             names[name] = type(name, (), {})
@@ -46,7 +46,7 @@ def whole_linear() -> type:
 
 
 def sum_shared_keys(model: nn.Module, channels: int, group: Any) -> None:
-    """Have the gradients of the positional keys, of so many `channels`, summed over `group`."""
+    """Add hooks that sum the gradient of the positional key (`channels` wide) over `group`."""
     from megatron.core.tensor_parallel.mappings import copy_to_tensor_model_parallel_region
 
     def summed(_module: nn.Module, _inputs: Any, output: tuple[Tensor, None]) -> Any:

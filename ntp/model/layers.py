@@ -1,11 +1,11 @@
-"""Models with uneven tensor-parallel shards, on unchanged megatron-core layers.
+"""Builds models with uneven tensor-parallel shards from unchanged megatron-core layers.
 
-`build_chunk` builds what one slot computes of one pipeline stage (or of one of its virtual stages):
-a GPTModel with only these layers, which have their numbers in the whole model.
-`ntp.model.definition` explains how megatron-core builds uneven shards. Parts that must know not
-only how much the slot owns, but what, are replaced: the embedding and the cross-entropy by those of
-`ntp.model.vocabulary`, others as `ntp.model.megatron_layers` says. `ntp.model.binding` gives the
-parameters their values.
+`build_chunk` builds one slot's shard of one pipeline stage or virtual stage. The result is a
+GPTModel with only that stage's layers, which keep their global layer numbers.
+`ntp.model.definition` explains how megatron-core builds uneven shards. Modules that must know which
+atoms the slot owns, and not only how many, are replaced. `ntp.model.vocabulary` replaces the
+embedding and the cross-entropy, and `ntp.model.megatron_layers` lists the others.
+`ntp.model.binding` names the parameters, so that they can be bound to their values.
 """
 
 from __future__ import annotations
@@ -60,14 +60,16 @@ from everstep.ntp.model.vocabulary import (
 def build_chunk(
     model: Definition, numerics: ModelNumerics, slot: Slot, chunk: Chunk | None = None
 ) -> nn.Module:
-    """Build the shard of `slot` for `chunk`, or for the whole model; it is to be bound to its
-    values before use, which also puts it on their device.
+    """Build a slot's shard of `chunk`, or of the whole model if `chunk` is None.
 
-    It maps token ids (or, behind the first stage, its input tensor) and labels, both ``[batch,
-    sequence]``, to per-token losses ``[batch, sequence]``; without labels to the slot's logits; and
-    to hidden states ``[sequence, batch, hidden]`` where the chunk has no output layer. With
-    sequence parallelism the sequence must divide by the degree, unless it is shared: then hidden
-    states and logits are those of the slot's `context`.
+    Before use, the parameters must be bound to their values, which also moves them to the GPU.
+
+    The module takes token ids (after the first stage, its input tensor) and labels, both ``[batch,
+    sequence]``. It returns per-token losses ``[batch, sequence]``, or the slot's logits if there
+    are no labels. A chunk without the output layer returns hidden states ``[sequence, batch,
+    hidden]``. With sequence parallelism, the TP degree must divide the sequence length, unless
+    context parallelism is on. In that case, hidden states and logits cover only the positions of
+    the slot's `context`.
     """
     prepare()
     from megatron.core.transformer.transformer_block import TransformerBlockSubmodules
@@ -76,16 +78,16 @@ def build_chunk(
     chunk = chunk or Chunk(0, config.num_layers, has_embedding=True, has_output=True)
     specs, norm = layer_specs(model.spec, config, slot)
     if not config.pre_layernorm:
-        specs = [without_pre_norms(each) for each in specs]
+        specs = [without_pre_norms(spec) for spec in specs]
     if slot.all_heads:
-        specs = [with_split_kv_groups(each, SplitKvGroups.of(model.config, slot)) for each in specs]
+        specs = [with_split_kv_groups(spec, SplitKvGroups.of(model.config, slot)) for spec in specs]
     if numerics.shares_sequences:
-        specs = [with_context(each, slot) for each in specs]
+        specs = [with_context(spec, slot) for spec in specs]
     layer = partial(_layer, specs, model.config, config, groups, slot, numerics.recompute)
     numbers = range(chunk.first_layer, chunk.first_layer + chunk.layers)
     built = _gpt_model_class()(
         config,
-        TransformerBlockSubmodules([builder(partial(layer, each)) for each in numbers], norm),
+        TransformerBlockSubmodules([builder(partial(layer, number)) for number in numbers], norm),
         pre_process=chunk.has_embedding,
         post_process=chunk.has_output,
         pg_collection=groups,
@@ -99,7 +101,7 @@ def build_chunk(
     if chunk.has_embedding:
         _own_rows(built.embedding, rows, slot)
     if chunk.has_output and (depth := model.config.mtp_num_layers):
-        last = [layer(config.num_layers - 1, further) for further in range(1, depth + 1)]
+        last = [layer(config.num_layers - 1, mtp_depth) for mtp_depth in range(1, depth + 1)]
         built.further = MultiTokenPrediction(config, last, _embedding_at_end(built), slot)
     if chunk.has_output and (cap := config.final_logit_softcapping):
         built.output_layer.register_forward_hook(
@@ -123,11 +125,13 @@ def _layer(
     slot: Slot,
     recompute: str | None,
     number: int,
-    further: int = 0,
+    mtp_depth: int = 0,
     **_unused: Any,
 ) -> nn.Module:
-    """Layer `number` of the whole model, from 0; or a copy of it for the `further`-th token.
-    `whole` is the configuration of the whole model, and `local` that of the slot."""
+    """Build layer `number` (counted from 0), or a copy of it as the MTP layer at `mtp_depth`.
+
+    `whole` is the configuration of the unsharded model, and `local` is the slot's.
+    """
     from megatron.core.transformer.spec_utils import build_module
 
     config = local
@@ -150,25 +154,26 @@ def _layer(
             linear.register_forward_hook(lambda it, _, out: (it.post_layernorm(out[0]), out[1]))
     core = getattr(attention, "core_attention", None)
     if config.hidden_dropout:
-        drop_in_layer(layer, slot, config, number + further)
+        drop_in_layer(layer, slot, config, number + mtp_depth)
     if isinstance(core, CausalAttention):
-        core.site = Place.SCORES.of(number + further)
+        core.site = Place.SCORES.of(number + mtp_depth)
     elif core is not None and config.attention_dropout:
         raise ModelRefused(
             f"attention_dropout is {config.attention_dropout}, but layer {number + 1} has "
-            f"{type(core).__name__} as its core_attention, whose masks would depend on the layout; "
-            "use megatron-core's or Transformer Engine's, or set attention_dropout to 0"
+            f"{type(core).__name__} as its core_attention, whose dropout masks would depend on the "
+            "parallel layout. Use the core attention of megatron-core or Transformer Engine, or "
+            "set attention_dropout to 0."
         )
     if attention is not None:
         fuse_where_possible(attention, config, slot)
-    again = layer if recompute == "full" else core
-    if recompute and again is not None:
-        again.forward = partial(_recomputed, again.forward, slot)
+    recomputed = layer if recompute == "full" else core
+    if recompute and recomputed is not None:
+        recomputed.forward = partial(_recomputed, recomputed.forward, slot)
     return layer  # type: ignore[no-any-return]
 
 
 def _recomputed(forward: Callable[..., Any], slot: Slot, *given: Any, **named: Any) -> Any:
-    """Call `forward` now, and again in backward instead of keeping its activations."""
+    """Call `forward` with activation checkpointing."""
     sequences = slot.sequences
 
     def run(*given: Any, **named: Any) -> Any:
@@ -176,24 +181,24 @@ def _recomputed(forward: Callable[..., Any], slot: Slot, *given: Any, **named: A
         slot.sequences = sequences
         return forward(*given, **named)
 
-    # torch's checkpointing, as megatron-core's own saves the state of a GPU's random numbers, which
-    # these models do not draw. All slots recompute at the same places, so their collectives match.
+    # megatron-core's checkpointing saves the GPU's RNG state, which these models do not use, so
+    # this uses torch's. All slots recompute at the same points, so their collectives match.
     return checkpoint(run, *given, use_reentrant=False, preserve_rng_state=False, **named)
 
 
 def _own_rows(embedding: Any, rows: Tensor, slot: Slot) -> None:
-    """Make megatron-core's embedding one of the token ids that the slot owns."""
+    """Restrict megatron-core's embedding to the token ids that the slot owns."""
     embedding.word_embeddings = VocabularyShard(
         embedding.word_embeddings.weight, rows, slot.group, embedding.reduce_scatter_embeddings
     )
-    # The callers drop, as they know for which layer they embed.
+    # The callers apply dropout, because they know which layer the embedding is for.
     embedding.embedding_dropout = nn.Identity()
     if factor := embedding.config.embedding_multiplier:
         embedding.register_forward_hook(lambda _, _inputs, output: output * factor)
 
 
 def _embedding_at_end(model: Any) -> nn.Module:
-    """The embedding for the last chunk, which may have none yet."""
+    """Return the embedding for the last chunk's MTP layers, building one if the chunk has none."""
     from megatron.core.models.gpt.gpt_model import LanguageModelEmbedding
 
     if model.chunk.has_embedding:
@@ -208,7 +213,7 @@ def _embedding_at_end(model: Any) -> nn.Module:
 
 @cache
 def _gpt_model_class() -> Any:
-    """GPTModel with our losses; made on call so that importing this file stays cheap."""
+    """Return the GPTModel subclass, which is defined lazily to keep importing this module cheap."""
     from megatron.core.models.gpt import GPTModel
 
     class UnevenGPTModel(GPTModel):  # type: ignore[misc]
@@ -218,7 +223,7 @@ def _gpt_model_class() -> Any:
         chunk: Chunk
         local_rows: Tensor
         padding_rows: Tensor | None
-        # Not `mtp`, where schedules expect megatron-core's own block.
+        # The MTP layers. Not named `mtp`, where the schedules expect megatron-core's own block.
         further: MultiTokenPrediction | None
 
         @cached_property
@@ -233,9 +238,9 @@ def _gpt_model_class() -> Any:
             """Prepare Transformer Engine's layers for the microbatches of a step or validation."""
             linears, attentions = self._engine_modules
             for linear in linears:
-                # A layer without cached FP8 weights casts them in its next forward pass. One that
-                # is told of a first microbatch would also overwrite the gradients, which may be
-                # those kept from an interrupted attempt.
+                # A layer without cached FP8 weights casts them in its next forward pass. Marking
+                # a first microbatch instead would also overwrite the gradients, which may have
+                # been kept from an interrupted attempt.
                 linear._fp8_workspaces.clear()
                 linear.is_first_microbatch = False
             # By itself, attention reads these two only when it is built.
@@ -244,12 +249,12 @@ def _gpt_model_class() -> Any:
                 attention.deterministic = is_pinned or torch.are_deterministic_algorithms_enabled()
 
         def set_is_first_microbatch(self) -> None:
-            """The schedules call this; `begin_run` takes its place."""
+            """Ignore this call from the schedules, because `begin_run` replaces it."""
 
         def forward(self, tokens: Tensor, positions: Tensor | None, mask: Any, **more: Any) -> Any:
             labels, weights = more.get("labels"), more.get("loss_mask")
             if self.further is not None:
-                # Later tokens may be another replica's.
+                # MTP needs later tokens, which another CP rank may compute.
                 self._whole = tokens, labels, weights
             if (context := self.slot.context) is None:
                 return super().forward(tokens, positions, mask, **more)
@@ -279,10 +284,10 @@ def _gpt_model_class() -> Any:
                     if context is None and self.slot.length is not None:
                         weights[:, self.slot.length :] = 0
                 own = context.own if context else lambda whole: whole
-                further = self.further(
+                mtp_loss = self.further(
                     hidden_states, tokens, labels, weights, rotary, self._losses, own
                 )
-                hidden_states = self.slot.with_loss(hidden_states, further)
+                hidden_states = self.slot.with_loss(hidden_states, mtp_loss)
             return super()._postprocess(hidden_states=hidden_states, **more)
 
         def _losses(self, hidden: Tensor, labels: Tensor) -> Tensor:
@@ -292,13 +297,16 @@ def _gpt_model_class() -> Any:
             return self.compute_language_model_loss(labels, logits)[:, : self.slot.length]
 
         def compute_language_model_loss(self, labels: Tensor, logits: Tensor) -> Tensor:
-            """labels ``[batch, sequence]``, logits ``[sequence, batch, local vocabulary]``."""
+            """Return per-token losses for labels ``[batch, sequence]``.
+
+            The logits are ``[sequence, batch, local vocabulary]``.
+            """
             rows, group = self.local_rows[labels], self.slot.group
             if self.config.cross_entropy_loss_fusion:
-                # The kernels take it that slot i has the ids from i times its own rows on.
+                # The kernels assume that slot i's ids start at i times its own number of rows.
                 ids = torch.where(rows < 0, -1, rows + group.rank() * logits.shape[-1])
-                # Transformer Engine's ranks exchange -inf for a target that they lack, for which a
-                # search for wrong numbers would blame them. It gets the logits instead.
+                # Transformer Engine's ranks exchange -inf for a target that they do not own. The
+                # search for numerical faults would blame them for it, so it sees the logits.
                 if sums := getattr(group, "sums", None):
                     sums.gave(logits)
                 mask_padding(logits, self.padding_rows)

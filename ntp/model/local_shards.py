@@ -1,19 +1,19 @@
 """One slot's tensors as views into flat buffers.
 
-The master parameters of a slot live in one flat tensor, and so does each moment of the optimizer. A
-buffer begins with the tensor-parallel tensors in the order of their specs and ends with the
+The master parameters of a slot are stored in one flat tensor, and so is each optimizer moment. A
+buffer begins with the tensor-parallel tensors in the order of their specs, and ends with the
 replicated ones.
 
-A model in full precision computes with the master parameters themselves. So every parameter starts
-at a multiple of 16 bytes: grouped and FP8 GEMMs refuse other addresses, and cuBLAS falls back to
-slower kernels. The padding is always zero, so it adds nothing to digests. It is never sent or
-saved.
+A full-precision model computes directly with the master parameters. Every parameter therefore
+starts at a multiple of 16 bytes, because grouped and FP8 GEMMs reject other addresses, and cuBLAS
+falls back to slower kernels. The padding is always zero, so it adds nothing to digests. It is never
+sent or saved.
 
-A map may describe a shard of the distributed optimizer (`ntp.layout.buckets`). It then has only a
-run of the elements of each tensor-parallel tensor, and all of the replicated ones. `blocks` works
-for any map, and `tensor` only for whole tensors.
+A `LocalShards` map may describe a shard of the distributed optimizer (`ntp.layout.buckets`). It
+then covers only a range of the elements of each tensor-parallel tensor, and all replicated tensors.
+`blocks` works for any map, but `tensor` works only for complete local tensors.
 
-Frozen tensors have no moments, so the buffers of the moments have a map without them.
+Frozen tensors have no moments, so the moment buffers use a map without them.
 """
 
 from __future__ import annotations
@@ -40,8 +40,11 @@ ALIGNMENT = 8
 
 @dataclass(frozen=True, slots=True)
 class BufferPlacement:
-    """Where one tensor lies in a flat buffer. `shape` is that of the slot's local tensor, of whose
-    flattened elements the buffer has `elements`, from `offset` on."""
+    """The location of one tensor in a flat buffer.
+
+    `shape` is the shape of the slot's local tensor. The buffer holds the range `elements` of that
+    flattened tensor, starting at `offset`.
+    """
 
     spec: TensorSpec
     offset: int
@@ -50,12 +53,12 @@ class BufferPlacement:
 
     @property
     def stop(self) -> int:
-        """The index after its last element."""
+        """The buffer index after the tensor's last element."""
         return self.offset + len(self.elements)
 
 
 class StateBlock(NamedTuple):
-    """A view of the `values` of a `box` of the whole tensor, which has the shape of `spec`."""
+    """A view of the `values` in one `box` of the global tensor that `spec` describes."""
 
     spec: TensorSpec
     box: Box
@@ -63,11 +66,11 @@ class StateBlock(NamedTuple):
 
 
 BlockPlace = tuple[TensorSpec, Box, list[int], int]
-"""A box of a whole tensor, with its strides and its offset in a flat buffer."""
+"""A box of a global tensor, with its strides and its offset in a flat buffer."""
 
 
 def block_places(placement: BufferPlacement, owned: Sequence[Range]) -> Iterator[BlockPlace]:
-    """Where a buffer has its part of a tensor, of which the slot owns the atoms `owned`."""
+    """Yield the locations of a tensor's boxes in a buffer, for a slot with the atoms `owned`."""
     shape = placement.shape
     strides = [prod(shape[dim + 1 :]) for dim in range(len(shape))]
     origin = placement.offset - placement.elements.start
@@ -76,7 +79,7 @@ def block_places(placement: BufferPlacement, owned: Sequence[Range]) -> Iterator
 
 
 def blocks_at(flat: torch.Tensor, places: Iterable[BlockPlace]) -> list[StateBlock]:
-    """Views of these places in `flat`."""
+    """Return views into `flat` at the given locations."""
     origin = int(flat.storage_offset())
     return [
         StateBlock(spec, box, flat.as_strided(box.shape, strides, origin + first))
@@ -85,9 +88,12 @@ def blocks_at(flat: torch.Tensor, places: Iterable[BlockPlace]) -> list[StateBlo
 
 
 def common_views(kinds: Sequence[Sequence[StateBlock]], theirs: Boxes) -> list[torch.Tensor]:
-    """Views of what some blocks share with another rank's boxes, in one order on both ranks.
-    `kinds` have these blocks in several buffers, whose views follow each other. A kind has all
-    blocks of the first, or only those that are not frozen."""
+    """Return views of the intersection of local blocks with another rank's boxes.
+
+    Both ranks get the same order. `kinds` lists the blocks of several buffers, whose views are
+    concatenated. Each kind has either all blocks of the first kind, or only the ones that are not
+    frozen.
+    """
     by_count = {len(blocks): blocks for blocks in kinds}
     places = {count: _common_places(blocks, theirs) for count, blocks in by_count.items()}
     return [
@@ -108,11 +114,11 @@ def _common_places(
 
 
 class LocalShards:
-    """The map from atoms to places in one slot's flat buffers.
+    """The map from atoms to locations in one slot's flat buffers.
 
-    A buffer has ``total`` elements, and ``elements`` without padding. Its first ``sharded``
-    elements hold the tensor-parallel tensors, and the rest the replicated ones. `part` is the
-    optimizer shard that the map describes, of buckets of `bucket_elements`, or None for the whole
+    A buffer has ``total`` elements, or ``elements`` without padding. Its first ``sharded`` elements
+    hold the tensor-parallel tensors, and the rest hold the replicated ones. `part` is the optimizer
+    shard that the map describes, for buckets of size `bucket_elements`, or None for the whole
     state.
     """
 
@@ -147,42 +153,47 @@ class LocalShards:
 
     @property
     def kinds(self) -> tuple[LocalShards, ...]:
-        """The map of each kind of state: of the master parameters, and of the two moments."""
+        """The maps of the master parameters and of the two Adam moments."""
         moments = self._without_frozen or self
         return self, moments, moments
 
     @cached_property
     def _without_frozen(self) -> LocalShards | None:
-        """Frozen tensors have buckets of their own, so the others' parts are the same here."""
-        specs = [each for each in self._specs if not each.is_frozen]
+        """The map without frozen tensors, or None if no tensor is frozen.
+
+        Frozen tensors have their own buckets, so the shards of the other tensors do not change.
+        """
+        specs = [spec for spec in self._specs if not spec.is_frozen]
         if len(specs) == len(self._specs):
             return None
         return LocalShards(specs, self._shards, self.slot, self.part, self._bucket_elements)
 
     def new_buffer(self, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
-        """A flat buffer whose padding is zero, and whose tensors are yet to be written."""
+        """Allocate a flat buffer with zeroed padding. The caller must write the tensors."""
         make = torch.empty if self.total == self.elements else torch.zeros
         return make(self.total, dtype=dtype, device=device)
 
     def atoms(self, spec: TensorSpec) -> tuple[Range, ...]:
-        """The atoms that the slot owns of a tensor, in local order; () for a replicated one."""
+        """Return the slot's atoms of a tensor in storage order, or () for a replicated tensor."""
         return owned_atoms(spec, self._shards, self.slot)
 
     def blocks(self, flat: torch.Tensor) -> list[StateBlock]:
-        """Views of all elements of `flat`, each once, with their places in the whole tensors."""
+        """Return views that cover each element of `flat` once, with their global boxes."""
         return blocks_at(flat, self._places)
 
     @cached_property
     def _places(self) -> list[BlockPlace]:
-        return [each for p in self.placements for each in block_places(p, self.atoms(p.spec))]
+        return [
+            location for p in self.placements for location in block_places(p, self.atoms(p.spec))
+        ]
 
     def tensor(self, flat: torch.Tensor, placement: BufferPlacement) -> torch.Tensor:
-        """View of one tensor in `flat`, in its split local shape."""
+        """Return a view of one tensor in `flat`, in its local shape with an atom dimension."""
         return flat[placement.offset : placement.stop].view(placement.shape)
 
     def is_like(self, other: LocalShards) -> bool:
-        """Whether another map of the same tensors has the same elements in the same places."""
-        specs = (each.spec for each in self.placements)
+        """Return whether another map of the same tensors stores the same elements at each index."""
+        specs = (placement.spec for placement in self.placements)
         return (self.part, self.placements) == (other.part, other.placements) and all(
             self.atoms(spec) == other.atoms(spec) for spec in specs
         )

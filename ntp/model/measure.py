@@ -1,15 +1,17 @@
-"""Finds the tensors of a model and their cuts in the model itself.
+"""Finds the tensors of a model, and how they are sharded, by building the model.
 
-*Cuts.* The model is built on the meta device, once as it is, and once for each axis with one more
-atom: what grew belongs to that axis, by as much as an atom takes. Growth does not show that a
-parameter packs several things behind each other, such as gates and ups. That is read from its
-``partition_sizes`` or ``partition_stride``, or from the pieces in which megatron-core saves it.
+*Sharding.* The model is built on the meta device, once unchanged, and once for each axis with one
+more atom. A tensor that grows belongs to that axis, and the growth is the size of an atom. Growth
+does not reveal that a parameter fuses several blocks, such as gates and ups. That is read from its
+``partition_sizes`` or ``partition_stride``, or from the way in which megatron-core saves it.
 
-*Partial gradients.* A narrow copy runs forward and backward as one of two slots. All of its cut
-weights are nan, and its group gives numbers for every sum. So a whole tensor has a gradient of nan
-if that depends on the slot's own atoms with no sum in between.
+*Partial gradients.* A scaled-down copy runs forward and backward as one of two slots. All of its
+sharded weights are NaN, and its fake process group returns finite numbers for every all-reduce. A
+replicated tensor therefore gets a NaN gradient if that gradient depends on the slot's own atoms
+with no all-reduce in between.
 
-*Own values.* In that copy, memory that nobody has filled is nan too.
+*Custom initialization.* In a scaled-down copy, uninitialized memory is set to NaN too, which
+reveals the tensors that their modules initialize.
 """
 
 from __future__ import annotations
@@ -42,39 +44,39 @@ _OF_GROUPS = ("linear_qkv.weight", "linear_qkv.bias", "linear_proj.weight", "sof
 
 
 class Pretended(dist.ProcessGroup):
-    """The first of so many `ranks`, without the others: a sum over several is 1."""
+    """A fake process group that acts as rank 0 of `ranks`. With several ranks, every sum is 1."""
 
     def __init__(self, ranks: int = 1) -> None:
         super().__init__(0, ranks)  # type: ignore[call-arg]
 
     def allreduce(self, tensors: Any, _options: Any = None) -> Any:  # type: ignore[override]
-        """Pretend to sum."""
+        """Fake an all-reduce."""
         if self.size() > 1:
             tensors[0].data.fill_(1)
         return self
 
     def wait(self) -> None:
-        """Nothing is under way."""
+        """Return at once, since no operation is pending."""
 
     def read(self, tensor: Tensor) -> Tensor:
-        """As a StableGroup does."""
+        """Return the tensor, standing in for `StableGroup.read`."""
         return tensor
 
 
 class _Built(NamedTuple):
-    """A tensor's shape, and the widths of its blocks along the cut, if it has several."""
+    """A tensor's shape, and the widths of its fused blocks along the sharded dimension, if any."""
 
     shape: tuple[int, ...]
     blocks: Sequence[int] | None
 
 
 def whole_slot(model: Definition, ranks: int = 1) -> Slot:
-    """A slot that owns all atoms, and takes itself for one of so many."""
+    """Return a slot that owns all atoms, in a fake TP group of size `ranks`."""
     return Slot({axis: (Range(0, model.atoms(axis)),) for axis in model.axes}, Pretended(ranks))
 
 
 def measure(model: Definition) -> ModelMetadata:
-    """Describe a model. Raises ModelRefused, and what its modules raise as they are built."""
+    """Return a model's metadata. Raises ModelRefused, and any error from building its modules."""
     prepare()
     config, whole = model.config, _on_meta(model, whole_slot(model))
     base = _sizes(whole)
@@ -100,7 +102,7 @@ def measure(model: Definition) -> ModelMetadata:
         for spec in cuts.get(name, [TensorSpec(name, None, base[name].shape or (1,), -1)])
     )
     used = {spec.axis for spec in specs}
-    cores = (each for each in whole.modules() if isinstance(each, CausalAttention))
+    cores = (module for module in whole.modules() if isinstance(module, CausalAttention))
     return ModelMetadata(
         layers=config.num_layers,
         tensors=specs,
@@ -119,45 +121,51 @@ def measure(model: Definition) -> ModelMetadata:
 
 def _own_modules(model: nn.Module) -> tuple[str, ...]:
     libraries = ("torch", "megatron", "everstep", "transformer_engine", "apex", "mamba_ssm", "fla")
-    kinds = {type(each) for each in model.modules()}
+    kinds = {type(module) for module in model.modules()}
     return tuple(sorted(k.__name__ for k in kinds if k.__module__.split(".")[0] not in libraries))
 
 
 def _other_mixers(model: nn.Module) -> tuple[str, ...]:
-    """The classes of modules in the places of attention and MLP that may mix positions in ways of
-    their own: all but megatron-core's attention and MLP, and our experts."""
+    """Return the classes of the attention and MLP modules that may mix positions in unknown ways.
+
+    These are all classes except megatron-core's attention and MLP, and everstep's replacements.
+    """
     harmless = ["IdentityOp", "MLP", "ExpertShard", "SelfAttention", "MLASelfAttention"]
     harmless += ("CausalAttention", "TEDotProductAttention")
-    places = (".self_attention", ".core_attention", ".mlp")
-    found = {type(each).__name__ for name, each in model.named_modules() if name.endswith(places)}
+    suffixes = (".self_attention", ".core_attention", ".mlp")
+    found = {
+        type(module).__name__ for name, module in model.named_modules() if name.endswith(suffixes)
+    }
     return tuple(sorted(found.difference(harmless)))
 
 
 def _pieces(model: Definition, specs: Sequence[TensorSpec]) -> int:
-    """Into how many atoms `ntp.model.split_kv_groups` can cut a KV group."""
+    """Return the number of atoms into which `ntp.model.split_kv_groups` can split a KV group."""
     heads, groups = model.config.num_attention_heads, model.config.num_query_groups
-    attention = [each for each in specs if each.axis == KV_GROUP]
+    attention = [spec for spec in specs if spec.axis == KV_GROUP]
     if not attention or heads == groups or len(model.axes[KV_GROUP]) != 2:
         return 1
-    if not all(each.name.endswith(_OF_GROUPS) for each in attention):
+    if not all(spec.name.endswith(_OF_GROUPS) for spec in attention):
         return 1
-    return gcd(heads // groups, *(each.shape[each.atom_dim + 1] for each in attention))
+    return gcd(heads // groups, *(spec.shape[spec.atom_dim + 1] for spec in attention))
 
 
 def usual_value(name: str) -> float | None:
-    """What all elements of a tensor of this name begin with; None: they are drawn."""
+    """Return the default initial value of a tensor with this name, or None if it is random."""
     if "norm" in name and name.endswith("weight"):
         return 1.0
     return 0.0 if name.endswith(("bias", Update.EXPERT_SHARES)) else None
 
 
 def filled(model: Definition, slot: Slot, seed: int) -> nn.Module:
-    """The model with the values that its modules give it. Linear layers with the usual
-    `init_method` stay untouched, and so take no memory."""
+    """Build the model with the initial values that its modules give it.
+
+    Linear layers with the default `init_method` stay uninitialized, and so take no memory.
+    """
     from megatron.core.tensor_parallel import layers
 
     methods = ("init_method", "output_layer_init_method", "embedding_init_method")
-    usual = {repr(None), *(repr(getattr(model.config, each)) for each in methods)}
+    usual = {repr(None), *(repr(getattr(model.config, name)) for name in methods)}
 
     def fill(weight: Tensor, *sizes_and_method: Any, **_: Any) -> None:
         if repr(method := sizes_and_method[4]) not in usual:
@@ -176,7 +184,7 @@ def _on_meta(model: Definition, slot: Slot) -> nn.Module:
 def _sizes(model: Any) -> dict[str, _Built]:
     from megatron.core import parallel_state
 
-    # The MambaMixer of megatron-core 0.16 asks for this group there.
+    # The MambaMixer of megatron-core 0.16 reads this group from `parallel_state`.
     with patch.object(parallel_state, "_DATA_PARALLEL_GROUP_WITH_CP", model.pg_collection.dp_cp):
         saved = dict(_saved_blocks(model))
     sizes = {}
@@ -189,7 +197,8 @@ def _sizes(model: Any) -> dict[str, _Built]:
 
 
 def _saved_blocks(model: Any) -> Iterator[tuple[str, list[int]]]:
-    """The parameters of mixers and MLPs that megatron-core saves in pieces, with their rows."""
+    """Yield each mixer or MLP parameter that megatron-core saves in blocks, with their row
+    counts."""
     for prefix, module in model.named_modules():
         if prefix.endswith((".self_attention", ".mlp")) and hasattr(module, "sharded_state_dict"):
             metadata = {"dp_cp_group": model.pg_collection.dp_cp}
@@ -202,7 +211,7 @@ def _saved_blocks(model: Any) -> Iterator[tuple[str, list[int]]]:
 
 
 def _cuts(model: Definition, base: Mapping[str, _Built]) -> dict[str, list[TensorSpec]]:
-    """The parameters that are cut, each with its tensors."""
+    """Return the tensor specs of each sharded parameter."""
     cuts: dict[str, list[TensorSpec]] = {}
     for axis, fields in model.axes.items():
         atoms, slot = model.atoms(axis), whole_slot(model)
@@ -210,20 +219,21 @@ def _cuts(model: Definition, base: Mapping[str, _Built]) -> dict[str, list[Tenso
         grown = _sizes(_on_meta(model, slot))
         if new := sorted(grown.keys() ^ base.keys()):
             raise ModelRefused(
-                f"{new[0]} comes or goes with {atoms + 1} atoms of {axis} in the place of {atoms}; "
-                "keep all atoms in one tensor, with a dimension for them"
+                f"{new[0]} appears or disappears when axis {axis} grows from {atoms} to "
+                f"{atoms + 1} atoms (units of sharding). Keep all atoms in one tensor, with a "
+                "dimension for them."
             )
         changed = [name for name in base if grown[name].shape != base[name].shape]
         if not changed and axis in model.own_axes:
             raise ModelRefused(
-                f"no tensor grows with {', '.join(fields)}, the fields of axis {axis}; take sizes "
-                "from the configuration that a module is given, or leave the axis out"
+                f"No tensor grows with {', '.join(fields)}, the fields of axis {axis}. Take sizes "
+                "from the configuration that is passed to each module, or remove the axis."
             )
         for name in changed:
             if name in cuts:
                 raise ModelRefused(
-                    f"{name} grows with {cuts[name][0].axis} and with {axis}, but can be cut along "
-                    "one axis only; name the fields of both in one axis"
+                    f"{name} grows with {cuts[name][0].axis} and with {axis}, but can be sharded "
+                    "along only one axis. List the fields of both in one axis."
                 )
             cuts[name] = _cut(model, name, axis, base[name], grown[name])
     return cuts
@@ -232,63 +242,65 @@ def _cuts(model: Definition, base: Mapping[str, _Built]) -> dict[str, list[Tenso
 def _cut(model: Definition, name: str, axis: Axis, base: _Built, grown: _Built) -> list[TensorSpec]:
     atoms, shape = model.atoms(axis), base.shape
     dim, *others = (dim for dim, size in enumerate(shape) if size != grown.shape[dim])
-    before, after = (list(each.blocks or [each.shape[dim]]) for each in (base, grown))
+    before, after = (list(built.blocks or [built.shape[dim]]) for built in (base, grown))
     if sum(before) != shape[dim]:
         raise ModelRefused(
-            f"the partition_sizes of {name} add up to {sum(before)}, but it has {shape[dim]} rows; "
-            "give the rows that the slot has of each block"
+            f"The partition_sizes of {name} add up to {sum(before)}, but it has {shape[dim]} rows. "
+            "Set them to the local number of rows of each block."
         )
     rows = [more - some for some, more in zip(before, after, strict=True)]
-    if others or [atoms * each for each in rows] != before:
+    if others or [atoms * width for width in rows] != before:
         raise ModelRefused(
-            f"{name} is {shape} with {atoms} atoms of {axis} and {grown.shape} with {atoms + 1}, "
-            f"so no one dimension is in proportion to them; {_unnamed(model, name, shape)}"
+            f"{name} is {shape} with {atoms} atoms (units of sharding) of {axis} and {grown.shape} "
+            f"with {atoms + 1}, so no single dimension is proportional to the atoms. "
+            + _unnamed(model, name, shape)
         )
 
-    def split(each: int, *blocks: int) -> tuple[int, ...]:
-        return (*shape[:dim], *blocks, atoms, *([each] if each > 1 else []), *shape[dim + 1 :])
+    def split(width: int, *blocks: int) -> tuple[int, ...]:
+        return (*shape[:dim], *blocks, atoms, *([width] if width > 1 else []), *shape[dim + 1 :])
 
     if len(set(rows)) == 1:
         blocks = [len(rows)] if len(rows) > 1 else []
         return [TensorSpec(name, axis, split(rows[0], *blocks), dim + len(blocks))]
     if dim:
         raise ModelRefused(
-            f"{name} has blocks of {before} along dimension {dim}; blocks of unlike width must be "
-            "along the first one, or parameters of their own"
+            f"{name} has blocks of {before} along dimension {dim}. Put blocks of different widths "
+            "along the first dimension, or make them separate parameters."
         )
-    return [TensorSpec(f"{name}#{n}", axis, split(each), 0) for n, each in enumerate(rows)]
+    return [TensorSpec(f"{name}#{n}", axis, split(width), 0) for n, width in enumerate(rows)]
 
 
 def _check_division(model: Definition, base: Mapping[str, _Built], cuts: Mapping[str, Any]) -> None:
-    """A slot that owns everything has the same tensors at any degree."""
+    """Check that a slot that owns all atoms builds the same shapes at TP degrees 1 and 2."""
     for name, tensor in tensors_of(_on_meta(model, whole_slot(model, 2))).items():
         shape, wanted = tuple(tensor.shape), base[name].shape
         if shape != wanted:
-            remedy = "its module ignores its group: divide sizes by pg_collection.tp.size()"
+            remedy = "Its module ignores the TP group. Divide its sizes by pg_collection.tp.size()."
             raise ModelRefused(
-                f"{name} is {wanted} at degree 1, but {shape} with the same atoms at degree 2; "
+                f"{name} is {wanted} at TP degree 1, but {shape} for the same shard at degree 2. "
                 + (remedy if name in cuts else _unnamed(model, name, wanted))
             )
 
 
 def _unnamed(model: Definition, name: str, shape: tuple[int, ...]) -> str:
-    """The remedy for a tensor that grows with fields which are on no axis."""
-    named = {"num_layers", "hidden_size", *(each for some in model.axes.values() for each in some)}
+    """Return the remedy for a tensor that grows with configuration fields that are on no axis."""
+    named = {"num_layers", "hidden_size"}.union(*model.axes.values())
     found = []
     for field, value in vars(model.config).items():
         if type(value) is int and field not in named:
-            with suppress(Exception):  # Most fields cannot be just any number.
+            with suppress(Exception):  # Most fields do not accept arbitrary values.
                 other = model.changed({field: 2 * value})
                 if tensors_of(_on_meta(other, whole_slot(other)))[name].shape != shape:
                     found.append(f"{field} ({value})")
     return (
-        f"it grows with {', '.join(found) or 'no other field'}: have the provider name all fields "
-        'that count its atoms in one axis, as in `return config, spec, {"head": ("num_heads",)}`'
+        f"It grows with {', '.join(found) or 'no other field'}. Have the provider list all fields "
+        "that scale with the sharded dimension in one axis, as in "
+        '`return config, spec, {"head": ("num_heads",)}`.'
     )
 
 
 def _with_own_values(small: Definition) -> set[str]:
-    """The tensors that their modules fill, with other values than usual."""
+    """Return the names of the tensors that their modules initialize with non-default values."""
     empty = torch.empty
 
     def unfilled(*size: Any, **options: Any) -> Tensor:
@@ -301,54 +313,58 @@ def _with_own_values(small: Definition) -> set[str]:
             one, other = (filled(small, whole_slot(small), seed) for seed in (0, 1))
     except Exception as error:
         raise ModelRefused(
-            f"a narrow copy of the model cannot be built ({error}); give the sizes that it needs "
-            "in model.megatron.scaled_down"
+            f"A scaled-down copy of the model cannot be built ({error}). Give the sizes that it "
+            "needs in model.megatron.scaled_down."
         ) from None
     tensors = tensors_of(one)
     saved = set(map(id, tensors.values()))
     for (name, buffer), again in zip(one.named_buffers(), other.buffers(), strict=True):
         if id(buffer) not in saved and not torch.equal(buffer.nan_to_num(), again.nan_to_num()):
             raise ModelRefused(
-                f"{name} is random and is not saved, so each worker would have another one; draw "
-                "it from a generator with a fixed seed"
+                f"{name} is random and is not saved, so it would differ between workers. Draw it "
+                "from a generator with a fixed seed."
             )
     return {
         name
-        for name, each in tensors.items()
-        # torch fills a table of positions, which megatron-core would draw anew.
+        for name, tensor in tensors.items()
+        # torch initializes the position embeddings, but megatron-core would draw them again.
         if not name.startswith("embedding.")
-        and not each.isnan().any()
-        and each.unique().tolist() != [usual_value(name)]
+        and not tensor.isnan().any()
+        and tensor.unique().tolist() != [usual_value(name)]
     }
 
 
 def _partial(small: Definition, numerics: ModelNumerics, cuts: Mapping[str, Any]) -> set[str]:
-    """The whole tensors whose gradients are partial."""
+    """Return the names of the replicated tensors whose gradients are partial."""
     model = build_chunk(small, numerics, whole_slot(small, 2)).double()
     tensors = tensors_of(model)
-    for name, each in tensors.items():
-        each.data.fill_(torch.nan if name in cuts else 0.1)
+    for name, tensor in tensors.items():
+        tensor.data.fill_(torch.nan if name in cuts else 0.1)
     tokens = torch.zeros(1, 8, dtype=torch.long)
     model(tokens, None, None, labels=tokens).sum().backward()
     return {
         name
-        for name, each in tensors.items()
-        if name not in cuts and each.grad is not None and each.grad.isnan().any()
+        for name, tensor in tensors.items()
+        if name not in cuts and tensor.grad is not None and tensor.grad.isnan().any()
     }
 
 
 def _update(name: str, tensor: Tensor) -> Update:
-    counting = (each for each in Update if name.endswith(f".router.{each}"))
+    counting = (update for update in Update if name.endswith(f".router.{update}"))
     return Update.GRADIENT if tensor.requires_grad else next(counting, Update.NONE)
 
 
 def _multiplied(
     config: Any, tensors: Mapping[str, Tensor], cuts: Mapping[str, list[TensorSpec]]
 ) -> Iterator[int]:
-    """For each matrix, with how many of its elements a token is multiplied."""
+    """Yield, for each matrix, the number of its elements that a token is multiplied with."""
     yield tensors[EMBEDDING].numel() * (1 + (config.mtp_num_layers or 0))
-    for name, each in tensors.items():
+    for name, tensor in tensors.items():
         if name in cuts and cuts[name][0].axis == EXPERT:
-            yield 0 if name.endswith("bias") else each.numel() // len(each) * config.moe_router_topk
-        elif each.ndim > 1 and not name.startswith(("embedding.", OUTPUT)):
-            yield each.numel()
+            yield (
+                0
+                if name.endswith("bias")
+                else tensor.numel() // len(tensor) * config.moe_router_topk
+            )
+        elif tensor.ndim > 1 and not name.startswith(("embedding.", OUTPUT)):
+            yield tensor.numel()

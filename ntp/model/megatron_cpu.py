@@ -1,12 +1,12 @@
 """Makes megatron-core run on CPUs.
 
-megatron-core calls a few ``torch.cuda`` functions and global registries while it builds and runs a
-model, even with CPU initialisation. ``prepare`` replaces them once per process and may be called
+megatron-core uses a few ``torch.cuda`` functions and global registries while it builds and runs a
+model, even with CPU initialization. ``prepare`` replaces them once per process, and may be called
 any number of times. On a machine with GPUs it leaves ``torch.cuda`` alone.
 
-megatron-core also checks that torch.distributed is initialised before it uses a group that it was
-given. The default group is therefore a world of one: every group that matters is passed explicitly,
-and code that uses the default group cannot block on a peer.
+megatron-core also checks that torch.distributed is initialized before it uses a group that it was
+given. The default group therefore has size one. Every group that matters is passed explicitly, and
+code that uses the default group cannot block on a peer.
 """
 
 from __future__ import annotations
@@ -49,27 +49,30 @@ def prepare() -> None:
         dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     if parallel_state._GLOBAL_MEMORY_BUFFER is None:
         parallel_state._set_global_memory_buffer()
-    # Asked for where layer specs are made: those are of the whole model.
+    # megatron-core reads these when it makes layer specs, which must cover the whole model.
     parallel_state.set_pipeline_model_parallel_rank(0)
     parallel_state.set_pipeline_model_parallel_world_size(1)
-    # No layer draws from the tracker (`ntp.model.dropout`); this tracker's fork() is free, where
-    # the training one switches generator states twice a layer.
+    # No layer draws from the RNG tracker (`ntp.model.dropout`). The inference tracker's fork() is
+    # free, whereas the training tracker switches generator states twice per layer.
     random.initialize_rng_tracker(inference_rng_tracker=True)
 
 
 class _TorchWithoutCuda:
-    """torch as some modules of megatron-core see it: its schedules count tokens in a tensor on the
-    GPU, and from 0.21 on its rotary embeddings name the GPU as their place."""
+    """A stand-in for the torch module that redirects megatron-core's GPU tensors to the CPU.
+
+    The pipeline schedules count tokens in a GPU tensor. From 0.21 on, the rotary embeddings also
+    ask for a GPU.
+    """
 
     def __getattr__(self, name: str) -> Any:
         return getattr(torch, name)
 
     def zeros(self, *size: Any, **options: Any) -> torch.Tensor:
-        """torch.zeros on the CPU."""
+        """Call torch.zeros on the CPU."""
         return torch.zeros(*size, **{**options, "device": "cpu"})
 
     def device(self, *_: Any) -> torch.device:
-        """The CPU, whatever is asked for."""
+        """Return the CPU, whichever device is requested."""
         return _cpu_device()
 
 

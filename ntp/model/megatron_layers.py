@@ -1,12 +1,12 @@
-"""The specs of a model's layers, with our modules in the places of some of megatron-core's.
+"""Layer specs in which everstep's modules replace some of megatron-core's.
 
-| megatron-core's | ours | because that one |
-| norms | `Norm` | refuses sequence parallelism, although a norm works on one position at a time |
-| DotProductAttention | `ntp.model.attention` | keeps all scores, and refuses latent attention |
-| MoELayer | `ntp.model.experts` | needs as many experts on each slot |
-| projections down | `ntp.model.latent` | cuts them evenly |
+| megatron-core's module | replacement | reason |
+| norms | `Norm` | They reject sequence parallelism, although norms work per position. |
+| DotProductAttention | `ntp.model.attention` | It keeps all scores, and rejects MLA. |
+| MoELayer | `ntp.model.experts` | It needs the same number of experts on each slot. |
+| MLA down projections | `ntp.model.latent` | They are sharded evenly. |
 
-A hybrid model is a GPT whose layers have either a mixer or an MLP, as HybridModel's have.
+A hybrid model is built as a GPT whose layers have either a mixer or an MLP, as in HybridModel.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ HYBRID_LAYERS: Final = {
 
 
 def layer_specs(spec: Any, config: Any, slot: Slot) -> tuple[list[Any], Any]:
-    """The spec of each layer of the whole model for a slot with `config`, and the final norm's.
+    """Return the specs of all layers and of the final norm, for a slot with `config`.
 
-    `spec` is that of a `Definition`. Raises ModelRefused.
+    `spec` is a `Definition.spec`. Raises ModelRefused.
     """
     from megatron.core.transformer.spec_utils import ModuleSpec
 
@@ -53,31 +53,35 @@ def layer_specs(spec: Any, config: Any, slot: Slot) -> tuple[list[Any], Any]:
     if not isinstance(layers, list) or len(layers) != config.num_layers:
         found = f"{len(layers)} layers" if isinstance(layers, list) else type(layers).__name__
         raise ModelRefused(
-            f"the layer spec is {found}, and num_layers is {config.num_layers}; give a ModuleSpec "
-            "for all layers, or a list or TransformerBlockSubmodules with one for each"
+            f"The layer spec is {found}, but num_layers is {config.num_layers}. Give one "
+            "ModuleSpec for all layers, or a list or TransformerBlockSubmodules with one per layer."
         )
-    ours = {key: _ours(each, slot) for key, each in {id(each): each for each in layers}.items()}
+    ours = {
+        key: _ours(layer, slot) for key, layer in {id(layer): layer for layer in layers}.items()
+    }
     norm = _ours(getattr(spec, "layer_norm", None) or Norm, slot)
-    return [ours[id(each)] for each in layers], norm
+    return [ours[id(layer)] for layer in layers], norm
 
 
 def with_split_kv_groups(spec: Any, split_kv_groups: SplitKvGroups, place: str = "") -> Any:
-    """A copy of a layer's spec for a slot that owns query heads."""
+    """Return a copy of a layer spec for a slot that owns query heads instead of KV groups."""
     if place == "linear_qkv":
         return builder(partial(split_kv_groups.projection, spec))
     return _with_parts(spec, lambda part, name: with_split_kv_groups(part, split_kv_groups, name))
 
 
 def with_context(spec: Any, slot: Slot, place: str = "") -> Any:
-    """A copy of a layer's spec for a slot that shares its sequences; Transformer Engine's core of
-    attention makes way too, as it knows even cuts only."""
+    """Return a copy of a layer spec for context parallelism.
+
+    Transformer Engine's core attention is replaced too, because it supports only even splits.
+    """
     if place == "core_attention":
         return builder(partial(CausalAttention, slot=slot))
     return _with_parts(spec, lambda part, name: with_context(part, slot, name))
 
 
 def without_pre_norms(spec: Any, place: str = "") -> Any:
-    """A copy of a layer's spec that has no norm before attention or before the MLP."""
+    """Return a copy of a layer spec without the norms before attention and before the MLP."""
     from megatron.core.extensions import transformer_engine as engine
     from megatron.core.transformer.identity_op import IdentityOp
 
@@ -90,12 +94,12 @@ def without_pre_norms(spec: Any, place: str = "") -> Any:
 
 
 def builder(make: Callable[..., nn.Module]) -> type:
-    """A function as a class: megatron-core calls nothing else to build a module."""
+    """Wrap a function in a class, because megatron-core builds modules only from classes."""
     return type("Builder", (), {"__new__": lambda _, *some, **named: make(*some, **named)})
 
 
 class Norm:
-    """Builds torch's norm of the configured kind."""
+    """A factory for torch's RMSNorm or LayerNorm, as the configuration selects."""
 
     def __new__(  # type: ignore[misc]
         cls, config: Any, hidden_size: int, eps: float = 1e-5, **_unused: Any
@@ -107,7 +111,7 @@ class Norm:
 
 
 class _ZeroCentered(nn.Module):
-    """A norm whose weight is what it adds to 1."""
+    """A norm with zero-centered gamma, which scales by 1 + weight."""
 
     def __init__(self, norm: Any) -> None:
         super().__init__()
@@ -130,7 +134,7 @@ def _usual_block(config: Any) -> Any:
     if variant := config.experimental_attention_variant:
         raise ModelRefused(
             f"experimental_attention_variant is {variant}, for which megatron-core has no local "
-            "layer spec; have a provider return one with that module in the place of attention"
+            "layer spec. Have a provider return a spec that uses this module as its attention."
         )
     has_engine = config.transformer_impl == "transformer_engine"
     if config.heterogeneous_block_specs:
@@ -143,8 +147,10 @@ def _usual_block(config: Any) -> Any:
 
 
 def _without_query_norm(config: Any) -> Any:
-    """The usual block for latent attention whose queries have no latent, as in DeepSeek-V2-Lite.
-    With qk_layernorm, megatron-core 0.21 would insist on a norm for them."""
+    """Return the default block spec for MLA without a query latent, as in DeepSeek-V2-Lite.
+
+    With qk_layernorm, megatron-core 0.21 would require a norm for the missing query latent.
+    """
     from megatron.core.transformer.multi_latent_attention import MLASelfAttention
 
     def plain(config: Any) -> Any:
@@ -164,7 +170,7 @@ def _without_query_norm(config: Any) -> Any:
 
 
 def _with_delta_nets(config: Any) -> Any:
-    """The usual block with delta nets; megatron-core's spec for that needs Transformer Engine."""
+    """Return a block spec with delta nets. megatron-core's own needs Transformer Engine."""
     plain = copy(config)
     plain.experimental_attention_variant = None
     block = _usual_block(plain)
@@ -177,11 +183,15 @@ def _with_delta_nets(config: Any) -> Any:
 
 
 def _hybrid_layer(stack: Any, config: Any, symbol: str) -> Any:
-    """The spec of one layer of a hybrid model: that of the spec of its `stack`, if it has one."""
+    """Return the spec of one layer of a hybrid model, taken from the `stack` spec if there is
+    one."""
     from megatron.core.transformer.identity_op import IdentityFuncOp, IdentityOp
 
     if symbol not in HYBRID_LAYERS:
-        raise ModelRefused(f"hybrid_layer_pattern has {symbol!r}; use {' '.join(HYBRID_LAYERS)}")
+        raise ModelRefused(
+            f"hybrid_layer_pattern has the unknown symbol {symbol!r}. Use only "
+            f"{' '.join(HYBRID_LAYERS)}."
+        )
     if stack is not None and symbol != "M":
         return getattr(stack.submodules, HYBRID_LAYERS[symbol])
     one = copy(config)
@@ -197,7 +207,7 @@ def _hybrid_layer(stack: Any, config: Any, symbol: str) -> Any:
 
 
 def _ours(spec: Any, slot: Slot, place: str = "") -> Any:
-    """A copy of a spec, or of the part of one that is at `place`, with our modules."""
+    """Return a copy of a spec, or of the submodule spec named `place`, with everstep's modules."""
     built = spec.func if isinstance(spec, partial) else getattr(spec, "module", spec)
     is_megatrons = getattr(built, "__module__", "").startswith("megatron.core")
     match getattr(built, "__name__", "") if is_megatrons else "":
@@ -216,9 +226,9 @@ def _ours(spec: Any, slot: Slot, place: str = "") -> Any:
 
 
 def _with_parts(spec: Any, changed: Callable[[Any, str], Any]) -> Any:
-    """A copy of a spec whose parts are `changed`, each with its name."""
+    """Return a copy of a spec in which each part is replaced with ``changed(part, name)``."""
     if isinstance(spec, partial):
-        return partial(spec, **{name: changed(each, name) for name, each in spec.keywords.items()})
+        return partial(spec, **{name: changed(part, name) for name, part in spec.keywords.items()})
     if is_dataclass(spec) and not isinstance(spec, type):
         parts = {f.name: changed(getattr(spec, f.name), f.name) for f in fields(spec)}
         return replace(spec, **parts)
@@ -226,11 +236,11 @@ def _with_parts(spec: Any, changed: Callable[[Any, str], Any]) -> Any:
 
 
 def _refuse_own_parts(arguments: dict[str, Any]) -> None:
-    """A user's module within a MoELayer would be passed over."""
+    """Raise ModelRefused if a MoELayer contains a custom module, which would be ignored."""
     for place, part in vars(arguments["submodules"]).items():
         built = getattr(part, "func", None) or getattr(part, "module", part)
         if not getattr(built, "__module__", "megatron.core").startswith("megatron.core"):
             raise ModelRefused(
                 f"MoELayer has {built.__name__} as its {place}, but everstep computes these layers "
-                "itself; say it with the moe_ fields of the configuration"
+                "itself. Remove the module, and use the moe_* fields of the configuration instead."
             )

@@ -1,8 +1,9 @@
-"""Multi-token prediction (DeepSeek-V3, section 2.2), with megatron-core's names and loss.
+"""Multi-token prediction (MTP; DeepSeek-V3, section 2.2), with megatron-core's names and loss.
 
-Layer k joins the hidden state before it with the embedding of the token k ahead, and predicts the
-one behind that. megatron-core's own block cuts its projection evenly, and takes padding for tokens.
-In a packed sequence no prediction reaches into the next document.
+Layer k combines the previous hidden state with the embedding of the token k positions ahead, and
+predicts the token after that one. megatron-core's own block is not used, because it shards its
+projection evenly and treats padding as tokens. In a packed sequence, no prediction reaches into the
+next document.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from everstep.ntp.model.slot import Slot
 
 
 class MultiTokenPrediction(nn.Module):
-    """Predicts one more token with each of the transformer `layers`."""
+    """The MTP block, which predicts one more token with each of the transformer `layers`."""
 
     def __init__(
         self, config: Any, layers: list[nn.Module], embedding: nn.Module, slot: Slot
@@ -60,32 +61,32 @@ class MultiTokenPrediction(nn.Module):
         losses: Callable[[Tensor, Tensor], Tensor],
         own: Callable[[Tensor], Tensor],
     ) -> Tensor:
-        """The sum of the further losses.
+        """Return the sum of the MTP losses.
 
-        `hidden` is what the decoder made of `tokens` [batch, sequence] with the `rotary` embedding.
-        `losses` gives those of hidden states and labels, without padding. `mask` weighs the labels.
-        `own` takes the positions of `hidden` from a sequence.
+        `hidden` is the decoder's output for `tokens` [batch, sequence] with the `rotary` embedding.
+        `mask` weights the labels. `losses` computes per-token losses, without padding, from hidden
+        states and labels. `own` selects the positions of `hidden` from a whole sequence.
         """
         sums, main_tokens = [], mask.sum()
         config, packing = self._config, self._slot.sequences.packing
         # Whether the next token is in the same document.
-        goes_on = functional.pad(packing.positions[:, 1:], (0, 1)) > 0 if packing else None
+        same_document = functional.pad(packing.positions[:, 1:], (0, 1)) > 0 if packing else None
         for number, layer in enumerate(self.layers, config.num_layers):
             tokens, labels, mask = (
                 functional.pad(t[:, 1:], (0, 1)) for t in (tokens, labels, mask)
             )
-            if goes_on is not None:
-                tokens, mask = tokens * goes_on, mask * goes_on
+            if same_document is not None:
+                tokens, mask = tokens * same_document, mask * same_document
             embedded = self.embedding(own(tokens), None)
             embedded = hidden_dropout(self._slot, config, Place.EMBEDDING.of(number), embedded)
             both = [layer.enorm(embedded), layer.hnorm(hidden)]
             hidden, _ = layer.eh_proj(torch.cat(both, dim=-1))
             hidden, _ = layer.mtp_model_layer(hidden, rotary_pos_emb=rotary)
             hidden = layer.final_layernorm(hidden)
-            each = losses(hidden, own(labels))
-            sums.append((each * own(mask)[:, : each.shape[1]]).sum())
+            token_losses = losses(hidden, own(labels))
+            sums.append((token_losses * own(mask)[:, : token_losses.shape[1]]).sum())
             if self._is_weighed:
-                # As in Megatron, the fewer tokens of a later layer weigh as much as the main ones.
+                # As in Megatron, a later layer's fewer tokens weigh as much as the main tokens.
                 sums[-1] = sums[-1] * main_tokens / mask.sum().clamp(min=1)
         total: Tensor = torch.stack(sums).sum() * self._factor
         return total

@@ -1,15 +1,14 @@
-"""Forward and backward of a step's microbatches through the pipeline stages of one replica.
+"""Runs the forward and backward passes of a step through the pipeline stages of one replica.
 
-The schedules are megatron-core's: one-forward-one-backward, and the interleaved one where a stage
-has several chunks. They communicate through `ntp.comm.pipeline_link`, on a stable group, so that
-stages keep their connections in recoveries that leave their replica whole. A stage waits for its
-sent messages in the next step, whose beginning proves that all were received. Until then its
-ForwardBackward must stay alive: the sends end with it. `ntp.layout.micro_batches` has the order of
-the microbatches.
+The schedules are megatron-core's: 1F1B, or the interleaved schedule if a stage has several chunks.
+They communicate through `ntp.comm.pipeline_link` on a stable group, so stages keep their
+connections in recoveries that do not affect their replica. A stage waits for its sends only in the
+next step, whose start proves that all were received. Its ForwardBackward must stay alive until
+then, because it owns the pending sends. `ntp.layout.micro_batches` defines the order of the
+microbatches.
 
-The sequence is padded to a multiple of the degree where it is cut (sequence parallelism). Padding
-comes last and attention is causal, so no token sees it; its losses are dropped, so it has no
-gradient.
+With sequence parallelism, the sequence is padded to a multiple of the TP degree. Padding comes last
+and attention is causal, so no token attends to it. Its losses are dropped, so it has no gradient.
 """
 
 from __future__ import annotations
@@ -38,26 +37,27 @@ TIED_TAG = 10
 
 @dataclass(frozen=True, slots=True)
 class MicroBatch:
-    """Token ids and labels, int64, ``[batch, sequence]``, and a factor for their losses. Passes
-    with a loss of their own have other inputs. One of factor 0 is a *filler*, which a replica runs
-    as others of its team have more microbatches; nothing of it counts.
-
-    Without a `packing` each sequence is one document, with a loss on every label. `keys` has a
-    number for each sample, from which its dropout masks follow.
-    """
+    """The inputs and labels of one microbatch."""
 
     inputs: Any
+    """Token ids, int64 ``[batch, sequence]`` like the labels. With a custom loss function, the
+    inputs may be anything."""
     labels: Any
     factor: float = 1.0
+    """The weight of the losses. With 0, this is a dummy microbatch, which a replica runs because
+    others in its EP group have more microbatches, and which contributes nothing."""
     packing: Packing | None = None
+    """The document boundaries. With None, each sequence is one document, and every label has a
+    loss."""
     keys: Sequence[int] = ()
+    """One number per sample, from which its dropout masks are derived."""
 
 
 class ForwardBackward:
-    """Runs microbatches through the chunks of this stage.
+    """The runner of microbatches through the model chunks of this pipeline stage.
 
-    `pipeline` has one rank per stage; None where there is a single stage. `tensor_group` is that of
-    this slot's stage. `sums` sees what stages exchange, if there is one.
+    `pipeline` has one rank per stage, or is None with a single stage. `tensor_group` is the TP
+    group of this stage. `sums`, if given, observes the tensors that stages exchange.
     """
 
     def __init__(
@@ -76,10 +76,10 @@ class ForwardBackward:
         self._device = device
         self._sent: list[SentinelExchange] = []
         self.position = 0, 0
-        """The step, and the samples before it, for a loss function of the user's."""
+        """The step number and the samples consumed before it, for a custom loss function."""
         self.counts: Any = 0.0
-        """What a loss function of the user's has counted in the newest run: its tokens, the sum
-        and the count of each metric, and last the ids that are outside the vocabulary."""
+        """The totals of a custom loss function in the latest run: its tokens, the sum and count of
+        each metric, and finally the number of ids outside the vocabulary."""
 
     @property
     def _context(self) -> ContextParallel | None:
@@ -93,12 +93,15 @@ class ForwardBackward:
         length: int,
         scale: float = 1.0,
     ) -> Tensor:
-        """Accumulate the gradients of all microbatches; returns this stage's sum of token losses.
+        """Accumulate the gradients of all microbatches, and return this stage's sum of token
+        losses.
 
-        Gradients are those of the loss times `scale`. There may be no microbatches, on all stages.
-        `batches` gives the microbatches from the first, once for each chunk; `sizes` are their
-        numbers of samples, `length` is that of the sequence. The sum is 0 on all stages but the
-        last. It is a float64 on the device, which nobody waits for here.
+        The gradients are those of the loss times `scale`. `batches` is called once per chunk, and
+        yields all microbatches each time. `sizes` are their numbers of samples, and may be empty if
+        they are empty on all stages. `length` is the sequence length.
+
+        The sum is 0 on all stages but the last. It is a float64 tensor on the GPU, and this method
+        does not wait for it.
         """
         self._begin()
         self._scale = scale
@@ -110,7 +113,7 @@ class ForwardBackward:
         if not sizes:
             return self._sum(())
         for chunk in self._chunks:
-            # It is called with the loss, and with a tensor of one.
+            # The schedule calls this with the loss, and with a tensor that holds 1.
             chunk.config.grad_scale_func = (  # type: ignore[union-attr]
                 None if scale == 1.0 else lambda loss: loss * scale
             )
@@ -119,9 +122,9 @@ class ForwardBackward:
     def evaluate(
         self, batches: Callable[[], Iterator[MicroBatch]], sizes: Sequence[int], length: int
     ) -> Tensor:
-        """This stage's sum of token losses, in float64 and without gradients; else as `run`.
+        """Return this stage's sum of token losses in float64, like `run` but without gradients.
 
-        When it returns, all stages have received what was sent to them.
+        When this method returns, all stages have received their messages.
         """
         self._begin()
         for chunk in self._chunks:
@@ -136,21 +139,21 @@ class ForwardBackward:
                     return loss
                 (model,) = self._chunks
                 losses = (self._pass(model, batch) for batch in batches())
-                return self._sum(each.sum(dtype=torch.float64) for each in losses)
+                return self._sum(token_losses.sum(dtype=torch.float64) for token_losses in losses)
         finally:
             for chunk in self._chunks:
                 chunk.train()
 
     def sum_tied(self, gradient: Tensor) -> None:
-        """Replace a contiguous `gradient` of the first and of the last stage by the sum of both.
+        """Sum the contiguous `gradient` of a tied weight over the first and last stage, in place.
 
-        A sum of two is the same bits on both sides, whichever comes first.
+        A sum of two terms is bitwise identical on both stages, whatever their order.
         """
         pipeline = self._pipeline
         if pipeline is None or pipeline.rank() not in (0, pipeline.size() - 1):
             return
         peer = pipeline.size() - 1 - pipeline.rank()
-        # The sum takes the gradient's place, which may still be on its way.
+        # Send a copy, because the sum overwrites the gradient while the send may be in flight.
         mine, theirs = gradient.clone(), torch.empty_like(gradient)
         exchange = SentinelExchange(
             pipeline, [Message(peer, mine)], [Message(peer, theirs)], TIED_TAG
@@ -174,7 +177,7 @@ class ForwardBackward:
 
     def _one(self, model: nn.Module, batch: MicroBatch, scale: float) -> Tensor:
         loss = self._pass(model, batch).sum()
-        # A multiplication by 1 would be a step of backward too.
+        # A multiplication by 1 would add an operation to the backward pass.
         (loss if scale == 1.0 else loss * scale).backward()
         return loss.detach()
 
@@ -189,12 +192,14 @@ class ForwardBackward:
         return self._forward(model, batch)
 
     def _forward(self, model: nn.Module, batch: MicroBatch) -> Tensor:
-        """Losses ``[batch, sequence]`` where the chunk has the output layer, else hidden states."""
+        """Return losses ``[batch, sequence]`` if the chunk has the output layer, else hidden
+        states.
+        """
         length = batch.inputs.shape[1]
         inputs, labels = batch.inputs, batch.labels
-        # Padding by nothing would copy, and cutting nothing off is a step of backward too.
+        # Empty padding would still copy, and an empty slice would add a backward operation.
         if padding := self._padded(length) - length:
-            inputs, labels = (functional.pad(each, (0, padding)) for each in (inputs, labels))
+            inputs, labels = (functional.pad(ids, (0, padding)) for ids in (inputs, labels))
         has_output = model.chunk.has_output  # type: ignore[union-attr]
         packing = cast(Slot, model.slot).sequences.packing
         positions, learned = (packing.positions, packing.learned) if packing else (None, None)
@@ -206,7 +211,7 @@ class ForwardBackward:
             output = output * learned
         if has_output and padding:
             output = output[:, :length]
-        # Most are 1, and a multiplication would be a step of backward too.
+        # Most factors are 1, and a multiplication would add an operation to the backward pass.
         return output * batch.factor if has_output and batch.factor != 1.0 else output
 
     def _padded(self, length: int) -> int:
@@ -231,7 +236,7 @@ class ForwardBackward:
         if chunks > 1:
             group = group_size(len(sizes), stages)
             sizes = [*sizes, *[0] * (stages - len(sizes))]
-        # Nothing comes to the first chunk of the model, and nothing back to its last one.
+        # The model's first chunk receives no activations, and its last chunk no gradients.
         coming = (
             arrivals(sizes, group, chunks - (stage == 0)),
             arrivals(sizes, group, chunks - (stage == stages - 1)),
@@ -268,7 +273,7 @@ class ForwardBackward:
         return self._sum(losses)
 
     def _forward_step(self, batches: Iterator[MicroBatch], model: nn.Module) -> tuple[Tensor, Any]:
-        """What megatron-core's schedules call: the chunk's output, and how to make a loss of it."""
+        """Return a chunk's output and its loss function, as megatron-core's schedules expect."""
         batch = next(batches, None)
         precision = None if torch.is_grad_enabled() else torch.float64
 

@@ -1,7 +1,7 @@
-"""megatron-core's Mamba and gated delta net layers in the place of attention.
+"""Uses megatron-core's Mamba and gated delta net layers in place of attention.
 
-On GPUs they compute with the Triton kernels of `mamba_ssm` and `fla`. A process without a GPU gives
-them those of `ntp.model.recurrent_kernels`, so that models are measured, checked and sampled from
+On GPUs, these layers run the Triton kernels of `mamba_ssm` and `fla`. A process without a GPU
+substitutes `ntp.model.recurrent_kernels`, so that models can be measured, checked and sampled from
 without these packages.
 """
 
@@ -21,13 +21,14 @@ from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.ntp.model import recurrent_kernels as kernels
 
 DELTA_NET: Final = ("gated_delta_net", "gdn")
-"""Its `experimental_attention_variant`; newer versions of megatron-core change it to the second."""
+"""The values of `experimental_attention_variant` for gated delta nets. Newer versions of
+megatron-core change the first to the second."""
 _SSM: Final = "megatron.core.ssm"
 _FOR_INFERENCE: Final = "megatron.core.inference.contexts.attention_context.triton.tensor_ops"
 
 
 def mamba(config: Any, layer_number: int, pg_collection: Any, **_unused: Any) -> nn.Module:
-    """Build a MambaMixer that is called as attention is."""
+    """Build a MambaMixer that accepts the arguments of an attention module."""
     from megatron.core.ssm.mamba_mixer import MambaMixer, MambaMixerSubmodules
     from megatron.core.tensor_parallel import ColumnParallelLinear, RowParallelLinear
 
@@ -50,16 +51,17 @@ def delta_net(config: Any, layer_number: int, pg_collection: Any, **_unused: Any
 
 
 def delta_layers(config: Any) -> list[bool]:
-    """Whether each layer has a delta net. Raises ModelRefused."""
+    """Return, for each layer, whether it has a delta net. Raises ModelRefused."""
     every, layers = config.linear_attention_freq, config.num_layers
     if isinstance(every, int) and every > 0:
         return [(number + 1) % every != 0 for number in range(layers)]
     if not isinstance(every, list) or len(every) != layers:
         raise ModelRefused(
-            f"linear_attention_freq is {every}; give N for attention in every Nth layer, or a list "
-            f"with 1 (delta net) or 0 (attention) for each of the {layers} layers"
+            f"linear_attention_freq is {every}, which is not valid. Give N for attention in every "
+            f"Nth layer, or a list with 1 (delta net) or 0 (attention) for each of the {layers} "
+            "layers."
         )
-    return [bool(each) for each in every]
+    return [bool(flag) for flag in every]
 
 
 def provide_kernels(config: Any) -> None:
@@ -94,10 +96,10 @@ def _mamba_on_cpu() -> None:
 
 
 def _rearranged(x: Tensor, pattern: str) -> Tensor:
-    """What MambaMixer asks of einops, which comes with `mamba_ssm`."""
+    """Replace the calls that MambaMixer makes to einops, which is a dependency of `mamba_ssm`."""
     if pattern == "d 1 w -> d w":
         return x.squeeze(1)
-    assert pattern in ("l b d -> b l d", "b l d -> l b d"), f"{pattern} needs a GPU"
+    assert pattern in ("l b d -> b l d", "b l d -> l b d"), f"The pattern {pattern} needs a GPU."
     return x.transpose(0, 1)
 
 

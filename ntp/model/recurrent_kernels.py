@@ -1,7 +1,7 @@
-"""The Triton kernels of Mamba and gated delta net layers in plain torch, for CPUs.
+"""Plain torch versions of the Triton kernels of Mamba and gated delta net layers, for CPUs.
 
-They have the names and arguments of those in `mamba_ssm` and `fla`, as far as megatron-core uses
-them to train on sequences that are not packed. Autograd differentiates them.
+The functions have the names and arguments of the kernels in `mamba_ssm` and `fla`, as far as
+megatron-core uses them to train on unpacked sequences. Autograd provides their gradients.
 """
 
 from __future__ import annotations
@@ -25,8 +25,11 @@ def mamba_split_conv1d_scan_combined(
     seq_idx: Tensor | None = None,
     **named: Any,
 ) -> Tensor:
-    """Mamba-2 with its gate and without its norm: quadratic within a chunk, and recurrent between
-    chunks (Dao and Gu 2024). `projected` is ``[batch, time, channels of z, x, B, C and dt]``."""
+    """Compute Mamba-2 with its gate and without its norm.
+
+    The computation is quadratic within a chunk, and recurrent between chunks (Dao and Gu 2024).
+    `projected` is ``[batch, time, channels of z, x, B, C and dt]``.
+    """
     assert seq_idx is None, "These kernels take no packed sequences."
     heads, wide = len(rates), _widened(projected)
     inner = projected.shape[-1] - len(weight) - heads
@@ -39,10 +42,10 @@ def mamba_split_conv1d_scan_combined(
     series = (x * steps, b, c, steps * rates.view(ngroups, -1, 1))
     state, outputs = x.new_zeros(1, 1, 1, b.shape[-1], x.shape[-1]), []
     for values, keys, queries, logs in zip(
-        *(each.movedim(1, -2).split(chunk_size, -2) for each in series), strict=True
+        *(tensor.movedim(1, -2).split(chunk_size, -2) for tensor in series), strict=True
     ):
         is_past = x.new_ones(logs.shape[-2], logs.shape[-2]).tril()
-        # Unlike cumsum, this product has a deterministic kernel on every device.
+        # Unlike cumsum, this matmul has a deterministic kernel on every device.
         decayed = is_past @ logs
         decay = (decayed - decayed.mT).masked_fill(is_past == 0, -torch.inf).exp()
         outputs.append((queries @ keys.mT * decay) @ values + queries @ state * decayed.exp())
@@ -54,7 +57,7 @@ def mamba_split_conv1d_scan_combined(
 
 
 class RMSNorm(nn.Module):
-    """Normalizes each group of channels. In training, the gate is applied before it is called."""
+    """An RMSNorm over each group of channels. In training, the caller applies the gate first."""
 
     def __init__(
         self, size: int, eps: float, group_size: int, norm_before_gate: bool, **place: Any
@@ -64,7 +67,7 @@ class RMSNorm(nn.Module):
         self.weight = nn.Parameter(torch.ones(size, **place))
 
     def forward(self, x: Tensor) -> Tensor:
-        """`x` has the channels last."""
+        """Normalize `x`, whose last dimension has the channels."""
         groups = _widened(x).unflatten(-1, (-1, self.group_size))
         normed: Tensor = groups * (groups.square().mean(-1, keepdim=True) + self.eps).rsqrt()
         return (normed.flatten(-2) * self.weight).to(x.dtype)
@@ -73,19 +76,19 @@ class RMSNorm(nn.Module):
 def causal_conv1d(
     x: Tensor, weight: Tensor, bias: Tensor | None, activation: str, **named: Any
 ) -> tuple[Tensor, None]:
-    """SiLU of the causal convolution of each channel of `x`, ``[batch, time, channels]``."""
+    """Apply a per-channel causal convolution and SiLU to `x`, ``[batch, time, channels]``."""
     assert named.get("cu_seqlens") is None, "These kernels take no packed sequences."
     assert activation in ("silu", "swish")
     return _convolved(_widened(x), weight, bias).to(x.dtype), None
 
 
 def l2norm(x: Tensor, dim: int = -1, eps: float = 1e-6) -> Tensor:
-    """`x` divided by its length along `dim`."""
+    """Divide `x` by its L2 norm along `dim`."""
     return (x * (_widened(x).square().sum(dim, keepdim=True) + eps).rsqrt()).to(x.dtype)
 
 
 def chunk_gated_delta_rule(*given: Any, **named: Any) -> Any:
-    """megatron-core has this one in plain torch, for its deterministic mode."""
+    """Call the plain torch version that megatron-core has for its deterministic mode."""
     from megatron.core.ssm.gated_delta_net import torch_chunk_gated_delta_rule
 
     return torch_chunk_gated_delta_rule(*given, **named)

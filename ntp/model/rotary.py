@@ -1,4 +1,4 @@
-"""Rotary position embeddings: which positions a slot rotates by, and with which base."""
+"""Adapts rotary position embeddings (RoPE) to a slot's positions and to other rotary bases."""
 
 from __future__ import annotations
 
@@ -13,12 +13,15 @@ from everstep.ntp.model.global_state import clear_method_caches
 from everstep.ntp.model.slot import Slot
 
 SAME_BASE: Final = "same"
-"""As `window_rotary_base`: the model's `rotary_base`, also after a training stage changes it."""
+"""The value of `window_rotary_base` that follows the model's `rotary_base`, even after a training
+stage changes it."""
 
 
 def rotate_own_positions(model: nn.Module, slot: Slot) -> None:
-    """Have the tables of angles made for the whole sequence, and give each of the slot's tokens the
-    row of its position, which is that in its document if the sequence is packed."""
+    """Add hooks that build RoPE tables for the whole sequence and select the slot's positions.
+
+    In a packed sequence, a token's position is counted within its document.
+    """
 
     def whole(_module: nn.Module, given: tuple[Any, ...]) -> tuple[Any, ...] | None:
         return (slot.context.whole_length, *given[1:]) if slot.context else None
@@ -63,8 +66,11 @@ def rotate_windows(chunk: Any) -> None:
 
 
 def layer_config(config: Any, layer_number: int) -> Any:
-    """The configuration for a layer, counted from 1. Attention reads YaRN's factor on queries and
-    keys from there, so a layer with unscaled RoPE needs a copy without it."""
+    """Return the configuration for a layer, counted from 1.
+
+    Attention reads YaRN's factor for queries and keys from the configuration, so a layer with
+    unscaled RoPE needs a copy without that factor.
+    """
     if hasattr(config, "yarn_rotary_scaling_factor") and _has_window_base(config, layer_number):
         config = copy(config)
         config.yarn_rotary_scaling_factor = 1.0
@@ -80,8 +86,11 @@ def _has_window_base(config: Any, layer_number: int) -> bool:
 
 
 def fuse_where_possible(attention: nn.Module, config: Any, slot: Slot) -> None:
-    """Turn the fused rotary kernels off for the microbatches that they cannot compute. They take
-    one position for all sequences, and that of latent attention counts from 0 by itself."""
+    """Turn the fused RoPE kernels off for the microbatches that they cannot compute.
+
+    The kernels use the same positions for all sequences, and the MLA kernel always counts positions
+    from 0.
+    """
     fused = [n for n in ("apply_rope_fusion", "fused_single_qkv_rope") if getattr(config, n, False)]
     most = 0 if config.multi_latent_attention else 1
 
@@ -93,7 +102,7 @@ def fuse_where_possible(attention: nn.Module, config: Any, slot: Slot) -> None:
 
 
 def set_rotary_base(chunk: Any, base: int | None) -> None:
-    """Give a chunk the frequencies that it would have if built with this `base`; None: its own.
+    """Recompute a chunk's RoPE frequencies for `base`, or for its configured base if None.
 
     Raises ModelRefused if the model has no rotary embedding.
     """
@@ -103,8 +112,8 @@ def set_rotary_base(chunk: Any, base: int | None) -> None:
         return
     if not config.multi_latent_attention and not hasattr(chunk, "rotary_pos_emb"):
         raise ModelRefused(
-            f"a stage sets rotary_base, but position_embedding_type is "
-            f"{config.position_embedding_type}; remove rotary_base from the stage"
+            "A training stage sets rotary_base, but position_embedding_type is "
+            f"{config.position_embedding_type}. Remove rotary_base from the stage."
         )
     if config.multi_latent_attention:
         # Each of its layers has an embedding of its own.
@@ -132,7 +141,7 @@ def scale_band(chunk: Any) -> None:
 
 
 def _set_base(rotary: Any, base: int, channels: int, config: Any, is_on_cpu: bool) -> None:
-    """Compute as the constructor does, and on its device, as powers may round otherwise there."""
+    """Recompute the frequencies as the constructor does, on the same device for equal rounding."""
     device = "cpu" if is_on_cpu else torch.cuda.current_device()
 
     def periods(count: int) -> Tensor:
@@ -142,7 +151,7 @@ def _set_base(rotary: Any, base: int, channels: int, config: Any, is_on_cpu: boo
         rotary.rotary_base = base
         rotary.inv_freq_extra = 1.0 / periods(rotary.dim)
         rotary.inv_freq_inter = 1.0 / (rotary.scaling_factor * periods(rotary.dim))
-        # It keeps the sines and cosines of so many positions for the fused kernel.
+        # Invalidate the sines and cosines that the module caches for the fused kernel.
         rotary.max_seq_len_cached = 0
     else:
         rotary.inv_freq = 1.0 / periods(int(channels * min(1.0, config.rotary_percent)))

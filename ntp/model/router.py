@@ -1,21 +1,23 @@
-"""Which experts take a token, with the options of megatron-core's TopKRouter, and their balance.
+"""The MoE router, with the options of megatron-core's TopKRouter, and its load balancing.
 
-There is no capacity, no token is dropped, and nothing is random: a token's experts depend on this
-token alone. Scores are compared in float32 (float64 in a float64 model), and of equal ones the
-lower expert goes first, so that the choice is defined.
+There is no expert capacity, no token is dropped, and nothing is random, so a token's experts depend
+on that token alone. Scores are compared in float32 (float64 in a float64 model). Ties go to the
+lower expert number, so the choice is deterministic.
 
 No loss may depend on how the replicas divide a batch. The z loss (Zoph et al. 2022) is a sum over
-tokens, and ``seq_aux_loss`` one over sequences. ``aux_loss`` (Fedus et al. 2021) weighs each
-expert's score with its share of the microbatch's tokens, as in Megatron, if the job has fixed
-microbatches. Otherwise, and for ``global_aux_loss``, it takes the shares of the whole step before.
+tokens, and ``seq_aux_loss`` is a sum over sequences. If the job has fixed microbatches,
+``aux_loss`` (Fedus et al. 2021) weights each expert's score with its fraction of the microbatch's
+tokens, as in Megatron. Otherwise, and for ``global_aux_loss``, the fractions come from the whole
+previous step.
 
-In packed sequences only the positions whose labels are learned count, in all of these. So padding
-takes no part, and a coefficient weighs the same against the main loss however few labels that has.
+In packed sequences, all of these losses count only the positions whose labels have a loss. Padding
+is therefore ignored, and a coefficient has the same weight relative to the main loss however few
+labels there are.
 
-These shares, and the expert bias (Wang et al. 2024), are buffers that follow from how many tokens
-each expert took. Backward adds these counts where a parameter would have its gradient. So they are
-summed over all replicas once a step, counted once where layers are computed again, and kept or
-dropped with the gradients of a step that is interrupted.
+The token fractions (`expert_shares`) and the expert bias (Wang et al. 2024) are buffers that are
+computed from the number of tokens per expert. The backward pass adds these counts to the buffer's
+`main_grad`. Like gradients, the counts are therefore summed over all replicas once per step,
+counted only once under activation checkpointing, and kept or dropped when a step is interrupted.
 """
 
 from __future__ import annotations
@@ -31,7 +33,10 @@ from everstep.ntp.model.slot import Slot
 
 
 class Router(nn.Module):
-    """Whole on each slot: ``weight`` [experts, h], and ``bias`` where linear layers have one."""
+    """A top-k router that is replicated on each slot.
+
+    Its parameters are ``weight`` [experts, h], and ``bias`` if linear layers have biases.
+    """
 
     expert_bias: Tensor | None
     expert_shares: Tensor | None
@@ -41,25 +46,30 @@ class Router(nn.Module):
         self._config, self._slot = config, slot
         experts = config.num_moe_experts
         kinds, factors = config.moe_router_load_balancing_type, config.moe_aux_loss_coeff
-        of = {kinds: factors} if isinstance(kinds, str) else dict(zip(kinds, factors, strict=True))
-        self._by_sequence = of.get("seq_aux_loss", 0.0)
-        self._by_step = of.get("aux_loss", 0.0) + of.get("global_aux_loss", 0.0)
-        has_shares, self._by_microbatch = self._by_step, 0.0
+        coefficients = (
+            {kinds: factors} if isinstance(kinds, str) else dict(zip(kinds, factors, strict=True))
+        )
+        self._by_sequence = coefficients.get("seq_aux_loss", 0.0)
+        self._by_step = coefficients.get("aux_loss", 0.0) + coefficients.get("global_aux_loss", 0.0)
+        has_fractions, self._by_microbatch = self._by_step, 0.0
         if getattr(config, "fixed_microbatches", False):
-            # The model keeps its tensors, so that its description does not depend on the job.
-            self._by_microbatch = of.get("aux_loss", 0.0)
-            self._by_step = of.get("global_aux_loss", 0.0)
+            # The buffer stays, so that the model metadata does not depend on the job.
+            self._by_microbatch = coefficients.get("aux_loss", 0.0)
+            self._by_step = coefficients.get("global_aux_loss", 0.0)
         self.weight = nn.Parameter(torch.empty(experts, config.hidden_size))
         self.bias = nn.Parameter(torch.empty(experts)) if config.add_bias_linear else None
         for update, is_there in (
             (Update.EXPERT_BIAS, config.moe_router_enable_expert_bias),
-            (Update.EXPERT_SHARES, has_shares),
+            (Update.EXPERT_SHARES, has_fractions),
         ):
             self.register_buffer(update.value, torch.zeros(experts) if is_there else None)
 
     def forward(self, hidden: Tensor) -> tuple[Tensor, Tensor]:
-        """Gates and global numbers of the experts of all tokens ``[sequence, batch, h]``, both
-        ``[sequence, batch, top_k]``, the best first. Gates are float32 or wider."""
+        """Return the gates and global expert numbers for the tokens ``[sequence, batch, h]``.
+
+        Both are ``[sequence, batch, top_k]``, with the best expert first. Gates are float32 or
+        wider.
+        """
         config, wide = self._config, torch.promote_types(hidden.dtype, torch.float32)
         bias = None if self.bias is None else self.bias.to(wide)
         scores = logits = functional.linear(hidden.to(wide), self.weight.to(wide), bias)
@@ -80,7 +90,7 @@ class Router(nn.Module):
         real, learned = slice(self._slot.length), self._slot.sequences.learned
         learned = None if learned is None else learned[real].unsqueeze(-1)
         if self._by_sequence or self._by_microbatch or self._by_step or config.moe_z_loss_coeff:
-            # All slots compute it, and their gradients are summed.
+            # Every slot computes this loss, and their gradients are summed.
             loss = self._loss(logits[real], learned)
             gates = self._slot.with_loss(gates, loss / self._slot.group.size())
         is_counting = self.expert_bias is not None or self.expert_shares is not None
@@ -101,27 +111,33 @@ class Router(nn.Module):
         return _best(scores, config.moe_router_topk)
 
     def _loss(self, logits: Tensor, learned: Tensor | None) -> Tensor:
-        """The sum of the auxiliary losses of tokens with `logits` [sequence, batch, experts], or of
-        those that are `learned` [sequence, batch, 1]."""
+        """Return the summed auxiliary losses for `logits` [sequence, batch, experts].
+
+        If the loss mask `learned` [sequence, batch, 1] is given, only its tokens count.
+        """
         config, top_k = self._config, self._config.moe_router_topk
         is_sigmoid = config.moe_router_score_function == "sigmoid"
         scores = _normalized(logits.sigmoid()) if is_sigmoid else logits.softmax(dim=-1)
-        shares = 0.0 if self.expert_shares is None else self._by_step * self.expert_shares
+        fractions = 0.0 if self.expert_shares is None else self._by_step * self.expert_shares
         if self._by_sequence or self._by_microbatch:
             taken = torch.zeros_like(scores).scatter(-1, _best(scores, top_k), 1 / top_k)
-            of_sequence, of_microbatch = self._shares(taken, learned)
-            shares = shares + self._by_sequence * of_sequence + self._by_microbatch * of_microbatch
+            of_sequence, of_microbatch = self._token_fractions(taken, learned)
+            fractions = (
+                fractions + self._by_sequence * of_sequence + self._by_microbatch * of_microbatch
+            )
         scores = scores if learned is None else scores * learned
-        loss: Tensor = (scores.sum(dim=0) * shares).sum() * config.num_moe_experts
+        loss: Tensor = (scores.sum(dim=0) * fractions).sum() * config.num_moe_experts
         if config.moe_z_loss_coeff:
             squares = logits.logsumexp(dim=-1, keepdim=True).square()
             squares = squares if learned is None else squares * learned
             loss = loss + squares.sum() * config.moe_z_loss_coeff
         return loss
 
-    def _shares(self, taken: Tensor, learned: Tensor | None) -> tuple[Tensor, Tensor]:
-        """The experts' shares of each whole sequence and of the microbatch, given those that they
-        have `taken` of each token."""
+    def _token_fractions(self, taken: Tensor, learned: Tensor | None) -> tuple[Tensor, Tensor]:
+        """Return each expert's fraction of the tokens, per whole sequence and per microbatch.
+
+        `taken` is each expert's fraction of each single token.
+        """
         context = self._slot.context
         if learned is None:
             if context is None:
@@ -138,14 +154,14 @@ class Router(nn.Module):
     def _count(self, experts: Tensor, learned: Tensor | None) -> None:
         for buffer in self.buffers():
             if (total := getattr(buffer, "main_grad", None)) is not None:
-                # Whole numbers first: a float32 of 2**24 does not grow by ones.
+                # Count in integers first, because adding 1 to a float32 of 2**24 has no effect.
                 counts = experts.new_zeros(len(buffer))
                 ones = torch.ones_like(experts) if learned is None else learned.expand_as(experts)
                 total += counts.index_add_(0, experts.flatten(), ones.flatten())
 
 
 def follow_counts(update: Update, values: Tensor, counts: Tensor, bias_rate: float) -> None:
-    """Update a router's buffer by the `counts` of a step."""
+    """Update a router's buffer from the `counts` of tokens per expert in a step."""
     counts = counts.double()
     if update is Update.EXPERT_SHARES:
         values.copy_(counts / counts.sum().clamp(min=1))
@@ -154,7 +170,7 @@ def follow_counts(update: Update, values: Tensor, counts: Tensor, bias_rate: flo
 
 
 def _best(scores: Tensor, count: int) -> Tensor:
-    # Not topk, which leaves open what comes first among equals.
+    # topk is not used, because it does not define the order of ties.
     return scores.argsort(dim=-1, descending=True, stable=True)[..., :count]
 
 

@@ -1,7 +1,7 @@
-"""Rows that are taken or added more than once, with sums in one order.
+"""Deterministic gather and scatter-add of rows that may occur more than once.
 
-On a GPU `index_add` has no fixed order where a row comes twice. So rows are given in *runs*, none
-of which has a row twice, and are added run by run.
+On a GPU, `index_add` has no fixed order if a row occurs twice. Rows are therefore given in *runs*
+without duplicates, and are added run by run.
 """
 
 from __future__ import annotations
@@ -13,15 +13,15 @@ from torch import Tensor
 
 
 def take_rows(matrix: Tensor, rows: Tensor, runs: list[int]) -> Tensor:
-    """`rows` of `matrix`, in `runs` of these lengths."""
+    """Select `rows` of `matrix`, with a deterministic backward pass. `runs` are the run lengths."""
     taken: Tensor = _TakeRows.apply(matrix, rows, runs)  # type: ignore[no-untyped-call]
     return taken
 
 
 def add_rows(total: Tensor, rows: Tensor, values: Tensor, runs: list[int]) -> Tensor:
-    """`total`, with `values` added to these of its rows in place."""
-    for row, each in zip(rows.split(runs), values.split(runs), strict=True):
-        total.index_add_(0, row, each)
+    """Add `values` to `rows` of `total` in place, run by run, and return `total`."""
+    for row, run_values in zip(rows.split(runs), values.split(runs), strict=True):
+        total.index_add_(0, row, run_values)
     return total
 
 

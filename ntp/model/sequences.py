@@ -1,7 +1,7 @@
-"""What the layers must know about the microbatch that they compute, beyond its hidden states.
+"""Information about the current microbatch that layers need in addition to its hidden states.
 
-megatron-core's layers have no argument for it, so they find it in their `Slot`. The borders of
-documents stay on the host, and so no layer waits for the device to learn them.
+megatron-core's layers have no argument for this information, so they read it from their `Slot`.
+Document boundaries stay on the host, so no layer synchronizes with the GPU to read them.
 """
 
 from __future__ import annotations
@@ -24,28 +24,28 @@ class Packing:
     """The documents in the sequences of a microbatch. Tensors are int64, ``[batch, sequence]``."""
 
     starts: Sequence[Sequence[int]]
-    """For each sequence, where its documents begin. The first one begins at 0."""
+    """The start positions of the documents in each sequence. The first document starts at 0."""
     positions: Tensor
     """The position of each token in its document."""
     learned: Tensor
-    """1 where the label of a position has a loss, and 0 elsewhere."""
+    """The loss mask: 1 where the label of a position has a loss, and 0 elsewhere."""
 
     def padded(self, padding: int) -> Packing:
-        """The same with so many positions more, which join the last document and have no loss."""
+        """Append `padding` positions, which join the last document and have no loss."""
         if not padding:
             return self
         positions, learned = (
-            functional.pad(each, (0, padding)) for each in (self.positions, self.learned)
+            functional.pad(tensor, (0, padding)) for tensor in (self.positions, self.learned)
         )
         return replace(self, positions=positions, learned=learned)
 
 
 @dataclass(frozen=True)
 class Sequences:
-    """A microbatch with its `packing`, if it has one, as a replica with this `context` computes it.
+    """One replica's view of a microbatch, with its `packing` and its CP `context`, if any.
 
-    `keys` has a number for each sample, from which its dropout masks follow. Without them nothing
-    is dropped.
+    `keys` has one number per sample, from which its dropout masks are derived. Without keys,
+    dropout is off.
     """
 
     packing: Packing | None = None
@@ -55,25 +55,27 @@ class Sequences:
 
     @cached_property
     def starts(self) -> Sequence[Sequence[int]]:
-        """Those of the packing; empty if no sequence has more than one document."""
+        """The document starts of each sequence, or () if no sequence has more than one document."""
         starts = self.packing.starts if self.packing else ()
-        return starts if any(len(each) > 1 for each in starts) else ()
+        return starts if any(len(row) > 1 for row in starts) else ()
 
     @cached_property
     def positions(self) -> Tensor | None:
-        """Those of the replica's tokens in their documents, ``[sequence, batch]``; None if they do
-        not restart."""
+        """The positions of the replica's tokens within their documents, ``[sequence, batch]``.
+
+        The value is None if every sequence is a single document.
+        """
         return self._own(self.packing.positions) if self.packing and self.starts else None
 
     @cached_property
     def learned(self) -> Tensor | None:
-        """Which of the replica's positions have a loss, ``[sequence, batch]``; None: all do."""
+        """The loss mask of the replica's positions, ``[sequence, batch]``, or None if all count."""
         return self._own(self.packing.learned) if self.packing else None
 
     @cached_property
     def device_keys(self) -> Tensor:
-        """32 bits of each of the `keys`."""
-        return self._uploaded([each % 2**32 - 2**31 for each in self.keys])
+        """The dropout keys, reduced to 32 bits, as a tensor on the GPU."""
+        return self._uploaded([key % 2**32 - 2**31 for key in self.keys])
 
     @cached_property
     def packed_seq_params(self) -> Any:
@@ -82,7 +84,7 @@ class Sequences:
 
         assert self.packing is not None
         batch, length = self.packing.positions.shape
-        bounds = [row * length + each for row, some in enumerate(self.starts) for each in some]
+        bounds = [row * length + at for row, starts in enumerate(self.starts) for at in starts]
         bounds.append(batch * length)
         longest = max(stop - start for start, stop in pairwise(bounds))
         # cuDNN builds a kernel for each bound that it is given, so there should be few.
@@ -103,5 +105,5 @@ class Sequences:
         host = torch.tensor(numbers, dtype=torch.int32)
         if self.device is None or self.device.type != "cuda":
             return host
-        # A copy from memory that is not pinned would hold the host up until the device is idle.
+        # A copy from unpinned memory would block the host until the GPU is idle.
         return host.pin_memory().to(self.device, non_blocking=True)

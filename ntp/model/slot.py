@@ -1,4 +1,4 @@
-"""What the modules of one slot know beyond their sizes, and losses beside that of the tokens."""
+"""The state that the modules of one slot (TP rank) share, and support for auxiliary losses."""
 
 from __future__ import annotations
 
@@ -19,39 +19,45 @@ from everstep.ntp.model.sequences import Sequences
 
 @dataclass(slots=True)
 class Slot:
-    """The atoms that a slot owns, in storage order, and its `group`: one rank per active slot of
-    the stage, in slot order; a StableGroup where there are experts.
-
-    In the passes under way, positions from `length` on are padding, and gradients are those of the
-    loss times `loss_scale`, which is 0 for a filler. `all_heads` are the query heads of all slots,
-    where these are atoms. An expert has so many `blocks`. In a team, the plan gives it a `context`
-    and a `dispatch`. `sequences` are those of the microbatch whose forward pass runs, or is
-    recomputed.
-    """
+    """The atoms, process group and current microbatch of one TP rank, shared by its modules."""
 
     owned: Mapping[Axis, Sequence[Range]]
+    """The atoms that the slot owns on each axis, in storage order."""
     group: Any
+    """The TP group, with one rank per active slot of the stage, in slot order. It must be a
+    StableGroup if the model has experts."""
     length: int | None = None
+    """The position at which padding starts in the current passes."""
     loss_scale: float = 1.0
+    """The factor on the loss in the current passes. It is 0 for a dummy microbatch."""
     all_heads: Sequence[Range] = ()
+    """The query heads of all slots, if query heads are the atoms."""
     blocks: int = 1
+    """The number of atoms per expert."""
     context: ContextParallel | None = None
+    """The context-parallel exchange, if the plan has one."""
     dispatch: Dispatch | None = None
+    """The token dispatcher, if an expert-parallel group owns the experts."""
     sequences: Sequences = field(default_factory=Sequences)
+    """The microbatch whose forward pass is running or being recomputed."""
 
     @classmethod
     def of(cls, shards: ShardMap, slot: int, group: Any) -> Slot:
-        """A slot of a replica."""
-        heads = [run for each in range(shards.tp_base) for run in shards.owned(QUERY_HEAD, each)]
-        return cls({each.axis: each.owned[slot] for each in shards.axes}, group, all_heads=heads)
+        """Build slot number `slot` of a replica from the replica's shard map."""
+        heads = [run for other in range(shards.tp_base) for run in shards.owned(QUERY_HEAD, other)]
+        return cls(
+            {on_axis.axis: on_axis.owned[slot] for on_axis in shards.axes}, group, all_heads=heads
+        )
 
     def atoms(self, axis: Axis) -> int:
-        """How many it owns."""
+        """Return the number of atoms that this slot owns on `axis`."""
         return sum(map(len, self.owned[axis]))
 
     def with_loss(self, values: Tensor, loss: Tensor) -> Tensor:
-        """`values`; backward through them also takes the gradient of `loss`, a sum over tokens,
-        which is not part of the loss that is reported."""
+        """Attach an auxiliary `loss` to `values`, so that backward through them includes it.
+
+        `loss` is a sum over tokens, and is not part of the reported loss.
+        """
         joined: Tensor = _WithLoss.apply(values, loss, self.loss_scale)
         return joined
 

@@ -1,14 +1,14 @@
-"""Attention whose slots own query heads, so that a KV group may lie on several of them.
+"""Attention that is sharded by query head, so that a KV group may span several slots.
 
-The rows of a group in the projection to queries, keys and values are cut into equal pieces, one for
-each atom, wherever queries end and keys begin. So every weight has one owner, as on any other axis,
-and sync, norms, digests and optimizer know nothing of this. Each slot computes its rows. What they
-give for the groups that are cut is put together by an all-reduce, of which a slot takes its own
-queries and the group's keys and values; in backward the same all-reduce sums the gradients of
-these. Whole groups do not travel: at TP7 with eight groups, one does.
+A group's rows in the QKV projection are split into equal parts, one per atom, regardless of where
+queries end and keys begin. Every weight therefore has one owner, as on any other axis, and gradient
+synchronization, norms, digests and the optimizer need no special case. Each slot computes its own
+rows. An all-reduce assembles the outputs of the split groups, from which a slot takes its own
+queries and the group's keys and values. In the backward pass, the same all-reduce sums their
+gradients. Unsplit groups are not communicated: at TP7 with eight groups, only one group is.
 
-Kernels expect groups of one size. A slot with 8 heads of one group and 2 of another gives them five
-groups of 2, of which four have the same keys and values.
+Attention kernels expect groups of equal size. A slot with 8 heads of one group and 2 of another
+passes them five groups of 2 heads, four of which have the same keys and values.
 """
 
 from __future__ import annotations
@@ -28,23 +28,26 @@ from everstep.ntp.layout.ranges import Range, runs_of
 from everstep.ntp.model.slot import Slot
 
 Run = tuple[int, Range]
-"""A KV group, and some of its atoms, counted within it."""
+"""A KV group, and a range of its atoms, counted within the group."""
 
 
 @dataclass(frozen=True, slots=True)
 class SplitKvGroups:
-    """The `runs` of a slot, in storage order. A group has `pieces` atoms of `heads` heads each, and
-    those that are `cut` are whole on no slot of the tensor-parallel `group`."""
+    """One slot's part of the KV groups, when query heads are the atoms."""
 
     runs: tuple[Run, ...]
+    """The slot's atoms by KV group, in storage order."""
     cut: tuple[int, ...]
+    """The KV groups that are split, because no slot of the TP `group` has them whole."""
     pieces: int
+    """The number of atoms per KV group."""
     heads: int
+    """The number of query heads per atom."""
     group: Any
 
     @classmethod
     def of(cls, config: Any, slot: Slot) -> SplitKvGroups:
-        """Those of a slot that owns query heads; `config` is that of the whole model."""
+        """Describe a slot that owns query heads. `config` is the unsharded configuration."""
         atoms = sum(map(len, slot.all_heads))
         pieces = atoms // config.num_query_groups
         cut = sorted({group for group, run in runs_of(slot.all_heads, pieces) if len(run) < pieces})
@@ -53,17 +56,17 @@ class SplitKvGroups:
 
     @property
     def atoms(self) -> int:
-        """How many the slot owns."""
+        """The number of atoms that the slot owns."""
         return sum(len(run) for _, run in self.runs)
 
     @property
     def together(self) -> int:
-        """The atoms of what the slot's attention takes for a group."""
+        """The number of atoms in each of the equal groups that the attention kernel sees."""
         return gcd(*(len(run) for _, run in self.runs))
 
     @property
     def fields(self) -> dict[str, int]:
-        """Those of the slot's configuration."""
+        """The numbers of heads and query groups for the slot's configuration."""
         total = self.atoms * self.group.size()
         return {
             "num_attention_heads": total * self.heads,
@@ -71,7 +74,9 @@ class SplitKvGroups:
         }
 
     def projection(self, spec: Any, inputs: int, outputs: int, **options: Any) -> nn.Module:
-        """Build `linear_qkv` with the slot's rows; it gives the `outputs` that are asked for."""
+        """Build a `linear_qkv` that holds the slot's rows and returns the `outputs` attention
+        needs.
+        """
         from megatron.core.transformer.spec_utils import ModuleSpec, build_module
 
         degree, shared = self.group.size(), 2 * options["config"].kv_channels
@@ -84,8 +89,11 @@ class SplitKvGroups:
         return linear
 
     def _own(self, computed: Tensor, shared: int) -> Tensor:
-        """From ``[sequence, batch, rows]`` of the slot's atoms to queries, keys and values of its
-        heads. `shared`: the channels of a group's keys and values."""
+        """Turn the slot's projection output into the queries, keys and values of its heads.
+
+        `computed` is ``[sequence, batch, rows]``. `shared` is the number of channels of a group's
+        keys and values.
+        """
         rows = computed.shape[-1] // self.atoms
         computed, pool = _Pooled.apply(computed, self)
         parts = computed.split([len(run) * rows for _, run in self.runs], dim=-1)
@@ -93,7 +101,7 @@ class SplitKvGroups:
         for (group, run), part in zip(self.runs, parts, strict=True):
             whole = pool[:, :, self.cut.index(group)].flatten(2) if group in self.cut else part
             count, channels = len(run) // self.together, self.heads * shared // 2
-            # Where attention has a gate, that follows the queries and is cut like them.
+            # If attention has an output gate, it follows the queries and is split like them.
             queries = whole[..., :-shared].unflatten(-1, (-1, self.pieces, channels))
             mine = queries[:, :, :, run.start : run.stop].flatten(3).unflatten(-1, (count, -1))
             keys_and_values = whole[:, :, None, -shared:].expand(-1, -1, count, -1)
@@ -101,8 +109,10 @@ class SplitKvGroups:
         return torch.cat(found, dim=-1)
 
     def places(self, computed: Tensor, pool: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-        """Each run of a cut group, as a view of the slot's rows and of the `pool` of all such
-        groups, ``[sequence, batch, groups, pieces, rows]``."""
+        """Yield each local run of a split group as a pair of views, into `computed` and `pool`.
+
+        `pool` holds all split groups, as ``[sequence, batch, groups, pieces, rows]``.
+        """
         parts = computed.unflatten(-1, (self.atoms, -1)).split([len(r) for _, r in self.runs], 2)
         for (group, run), part in zip(self.runs, parts, strict=True):
             if group in self.cut:
@@ -110,8 +120,11 @@ class SplitKvGroups:
 
 
 class _Pooled(torch.autograd.Function):
-    """A slot's rows, and the groups that are cut. The rows pass through, so that backward comes
-    here also on a slot that has nothing of such a group."""
+    """The all-reduce that assembles the split KV groups. It returns the slot's rows and the pool.
+
+    The rows pass through, so that the backward pass gets here even on a slot that has no part of a
+    split group.
+    """
 
     @staticmethod
     def forward(ctx: Any, computed: Tensor, own: SplitKvGroups) -> tuple[Tensor, Tensor]:

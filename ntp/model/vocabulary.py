@@ -1,10 +1,10 @@
-"""Embedding and cross-entropy over a vocabulary whose rows are owned unevenly.
+"""Embedding and cross-entropy over an unevenly sharded vocabulary.
 
-Both know more of a slot than a size: which token ids it owns. After a loss these are not
-contiguous, so a table maps a token id to the local row, or to -1 where another slot owns it.
+Both need to know which token ids a slot owns, and not only how many. After a failure these ids are
+not contiguous, so a table maps each token id to its local row, or to -1 if another slot owns it.
 
-Two all-reduces of the cross-entropy (maximum, then the target logit and the sum of exponentials
-together) follow Shoeybi et al., "Megatron-LM" (2019), section 3.
+The cross-entropy uses two all-reduces: one for the maximum, and one for both the target logit and
+the sum of exponentials. This follows Shoeybi et al., "Megatron-LM" (2019), section 3.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from torch import Tensor, nn
 from everstep.ntp.layout.ranges import Range
 
 NO_PROBABILITY: Final = -(2.0**15)
-"""A logit whose exponential is 0, in float16 too. With -inf, fused kernels give NaN for a block of
-padding, and a slot that has only padding would be blamed for wrong numbers."""
+"""A logit whose exponential is 0, even in float16. With -inf, fused kernels return NaN for a block
+of padding, and a slot that has only padding would be blamed for a numerical fault."""
 
 
 class VocabularyShard(nn.Module):
-    """Embedding of the token ids one slot owns; the sum over the group is the whole embedding.
+    """The embedding of the token ids that one slot owns, summed over the TP group.
 
-    `rows` maps a token id to the local row of `weight`, or -1 where another slot owns it. With
-    `sequence_parallel` each slot gets the sum for its part of the sequence only.
+    `rows` maps a token id to its local row of `weight`, or to -1 if another slot owns it. With
+    `sequence_parallel`, each slot gets the sum only for its part of the sequence.
     """
 
     def __init__(
@@ -43,7 +43,7 @@ class VocabularyShard(nn.Module):
     def forward(self, token_ids: Tensor) -> Tensor:
         """Embed ``[batch, sequence]`` ids as ``[batch, sequence, hidden]``.
 
-        With sequence parallelism as ``[sequence / degree, batch, hidden]``.
+        With sequence parallelism, the result is ``[sequence / degree, batch, hidden]``.
         """
         from megatron.core.tensor_parallel.mappings import (
             reduce_from_tensor_model_parallel_region,
@@ -64,15 +64,15 @@ class VocabularyShard(nn.Module):
 
 
 class VocabularyCrossEntropy(torch.autograd.Function):
-    """Per-token cross-entropy over logits whose vocabulary is spread unevenly over a group.
+    """Per-token cross-entropy over logits whose vocabulary is sharded unevenly over a group.
 
-    logits ``[..., local vocabulary]``; target rows ``[...]``: local row of the target, or -1.
-    Computed in the logits' dtype, in float32 where that is narrower.
+    The logits are ``[..., local vocabulary]``. `target_rows` ``[...]`` has the local row of each
+    target, or -1. The loss is computed in the logits' dtype, but at least in float32.
     """
 
     @staticmethod
     def forward(ctx: Any, logits: Tensor, target_rows: Tensor, group: dist.ProcessGroup) -> Tensor:
-        """Loss ``[...]`` of each token."""
+        """Return the loss ``[...]`` of each token."""
         wide = logits if logits.dtype in (torch.float32, torch.float64) else logits.float()
         maximum = wide.max(dim=-1).values
         dist.all_reduce(maximum, op=dist.ReduceOp.MAX, group=group)
@@ -91,7 +91,7 @@ class VocabularyCrossEntropy(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *grad_outputs: Tensor) -> tuple[Tensor, None, None]:
-        """Gradient of the local logits: probability, less one at the target, times the incoming."""
+        """Return the local logits' gradient: (softmax - one-hot target) * incoming gradient."""
         probabilities, target_rows = ctx.saved_tensors
         gradient = probabilities.clone()
         owned = (target_rows >= 0).to(gradient.dtype).unsqueeze(-1)
@@ -100,17 +100,24 @@ class VocabularyCrossEntropy(torch.autograd.Function):
         return gradient.to(ctx.logits_dtype), None, None
 
 
-def local_numbers(owned: Sequence[Range], total: int, each: int = 1) -> Tensor:
-    """Local number of each of `total` things in a slot, -1 where it does not own it; an atom has
-    `each` of them."""
+def local_numbers(owned: Sequence[Range], total: int, per_atom: int = 1) -> Tensor:
+    """Return a slot's local index for each of `total` items, or -1 for items that it does not own.
+
+    An atom has `per_atom` items.
+    """
     numbers = torch.full((total,), -1, dtype=torch.long, device="cpu")
-    mine = torch.cat([torch.arange(r.start * each, r.stop * each, device="cpu") for r in owned])
+    mine = torch.cat(
+        [torch.arange(r.start * per_atom, r.stop * per_atom, device="cpu") for r in owned]
+    )
     numbers[mine] = torch.arange(len(mine), device="cpu")
     return numbers
 
 
 def split_padding(rows: Tensor, token_ids: int | None) -> tuple[Tensor, Tensor | None]:
-    """The `local_numbers` of the token ids, and the slot's rows of padding if it has any."""
+    """Split the `local_numbers` of a vocabulary into the real token ids and local padding rows.
+
+    The second result is None if the slot has no padding.
+    """
     if token_ids is None:
         return rows, None
     padding = rows[token_ids:][rows[token_ids:] >= 0]
@@ -118,7 +125,8 @@ def split_padding(rows: Tensor, token_ids: int | None) -> tuple[Tensor, Tensor |
 
 
 def mask_padding(logits: Tensor, padding: Tensor | None) -> None:
-    """Take the `padding` out of the softmax of logits ``[..., local vocabulary]``, in place."""
+    """Exclude the `padding` rows from the softmax of logits ``[..., local vocabulary]``, in
+    place."""
     if padding is not None:
         # Autograd would copy the whole gradient to zero what the cross-entropy leaves zero anyway.
         logits.data.index_fill_(-1, padding, NO_PROBABILITY)

@@ -1,8 +1,8 @@
-"""How much is computed at once where all of a slot's state is gone through.
+"""Window sizes for operations that scan all of a slot's state.
 
-Results on the way take the memory of a window, whatever the size of the state. A processor is
-fastest where that stays in its cache; an accelerator, where each launch keeps it busy for longer
-than the next one takes.
+Intermediate results take only the memory of one window, whatever the size of the state. A CPU is
+fastest when a window fits in its cache. A GPU is fastest when each kernel runs for longer than it
+takes to launch the next one.
 """
 
 from __future__ import annotations
@@ -14,19 +14,19 @@ from torch import Tensor
 
 CACHED = 1 << 16
 LAUNCHED = 1 << 24
-"""128 MiB in numbers of 64 bits, which are needed only while no activations are kept."""
+"""The window size on GPUs: 128 MiB of 64-bit numbers, needed only while no activations are kept."""
 
 
 def window_on(device: torch.device) -> int:
-    """Elements of a window."""
+    """Return the number of elements in a window on `device`."""
     return CACHED if device.type == "cpu" else LAUNCHED
 
 
 def square_norm(parts: Sequence[Tensor]) -> Tensor:
-    """The squared norm of flat tensors, at least one, in float64 on their device."""
+    """Return the squared L2 norm of one or more flat tensors, in float64 on their device."""
     if parts[0].is_cuda:
         return torch.stack(torch._foreach_norm(list(parts))).double().square().sum()
-    # A CPU adds in one long run, in which float32 would lose digits.
+    # A CPU accumulates sequentially, which would lose precision in float32.
     windows = (window for part in parts for window in part.split(CACHED))
     norms = [torch.linalg.vector_norm(window, dtype=torch.float64) for window in windows]
     return torch.stack(norms).square().sum()
