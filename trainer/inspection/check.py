@@ -1,12 +1,13 @@
-"""Holds a model with uneven shards against the same model in one piece.
+"""Checks that a model with uneven shards computes the same as the unsharded model.
 
-A narrow copy trains three steps in float64, in one process and on three slots of four, as after a
-loss: with shares of unlike size that are not in one piece, with and without sequence parallelism,
-and with the batch divided in another way. Losses and all gradients must agree.
+A scaled-down copy trains three steps in float64, once in one process and once on three of four
+slots, as after a GPU failure. The shards then have different sizes and are not contiguous. The
+sharded run is done with and without sequence parallelism, and with a different batch split. The
+losses and all gradients must agree.
 
-Where they do not, all gradients before the fault are wrong. A tensor that packs several things
-without saying so is found apart from that: if nothing reads the outputs of an atom, none of its
-rows has a gradient, unless these belong to other atoms.
+If they do not, the gradients of all layers before the faulty one are wrong too. A tensor that fuses
+several blocks without declaring them is detected separately: if nothing reads the outputs of an
+atom, none of its rows has a gradient, unless these rows really belong to other atoms.
 """
 
 from __future__ import annotations
@@ -45,12 +46,13 @@ from everstep.trainer.step.shard_state import ShardState
 
 STEPS, SAMPLES, LENGTH = 3, 3, 11
 TOLERANCE: Final = 1e-5
-"""Some layers compute in float32 whatever they are given; a wrong cut is off by far more."""
+"""The largest relative error allowed. Some layers always compute in float32, and wrong sharding
+causes far larger errors."""
 WAIT_SECONDS: Final = 120.0
 
 
 class _Step(NamedTuple):
-    """`outputs` are those of mixers and MLPs for the first sample, in order."""
+    """The results of one step. `outputs` has each mixer's and MLP's output for the first sample."""
 
     loss: float
     gradients: dict[str, Tensor]
@@ -58,21 +60,26 @@ class _Step(NamedTuple):
 
 
 def check(request: Request) -> Checked:
-    """Raises ModelRefused, which names the tensor or module. This process must have no threads."""
-    ((model, wanted),) = in_copies(1, lambda _: _in_one_piece(request))
+    """Compare a sharded model with the unsharded one, and return the largest errors.
+
+    Raises ModelRefused, which names the faulty tensor or module. This function forks, so the
+    process must have no threads.
+    """
+    ((model, wanted),) = in_copies(1, lambda _: _train_unsharded(request))
     base = min(4, *map(model.counts.of, model.counts.axes))
     active = tuple(slot for slot in range(base) if slot != 1 or base == 2)
     layout = with_active(full_layout(model.counts, base, 1).replicas[0], active)
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as directory:
         found = in_copies(
-            len(active), lambda rank: _in_slots(request, model, layout, rank, folder, wanted)
+            len(active),
+            lambda rank: _train_sharded(request, model, layout, rank, directory, wanted),
         )
-    loss, gradient = map(max, zip(*(each for rank in found for each in rank), strict=True))
+    loss, gradient = map(max, zip(*(errors for rank in found for errors in rank), strict=True))
     return Checked(len(active), STEPS, loss, gradient)
 
 
 class _Trial:
-    """A slot of the narrow copy, with weights that leave nothing at zero or one."""
+    """One slot of the scaled-down model, with noise on its weights so that none is zero or one."""
 
     def __init__(
         self,
@@ -99,7 +106,7 @@ class _Trial:
         )
         chunk = build_chunk(small, numerics, Slot.of(layout.shards, slot, group))
         self._passes = ForwardBackward([chunk], group, None, CPU)
-        # With a small epsilon Adam would make a step of a rounding error.
+        # With a small epsilon, Adam would amplify a rounding error to a full step.
         settings = AdamSettings(0.9, 0.95, 1.0, 0.0)
         self._optimizer = Optimizer(state, tensors_of(chunk), torch.float64, settings)
         self._outputs: dict[str, Tensor] = {}
@@ -109,25 +116,26 @@ class _Trial:
                 module.register_forward_hook(self._keep)
 
     def step(self, number: int) -> _Step:
-        """Train a step."""
+        """Train one step, and return its results."""
         state, self._outputs = self.state, {}
         tokens = torch.randint(self._vocabulary, (SAMPLES, LENGTH + 1), generator=self._random)
         sizes = [SAMPLES] if isinstance(self._group, Pretended) else [1, SAMPLES - 1]
-        batches = [MicroBatch(each[:, :-1], each[:, 1:]) for each in tokens.split(sizes)]
-        torch._foreach_zero_([each.gradients for each in self._optimizer.buckets])
+        batches = [MicroBatch(ids[:, :-1], ids[:, 1:]) for ids in tokens.split(sizes)]
+        torch._foreach_zero_([bucket.gradients for bucket in self._optimizer.buckets])
         before = self._named(state.master.clone())
         loss = self._passes.run(lambda: iter(batches), sizes, LENGTH)
-        gradients = {n: self._optimizer.gradient(n).view_as(each) for n, each in before.items()}
+        gradients = {n: self._optimizer.gradient(n).view_as(tensor) for n, tensor in before.items()}
         for spec in self.specs:
             if not torch.equal(before[spec.name], self.weights[spec.name]):
                 raise ModelRefused(
-                    f"{spec.name} is changed by its module, so replicas would differ in it; make "
-                    "it a parameter, or a buffer with persistent=False if no result depends on it"
+                    f"{spec.name} is changed by its module, so it would differ between replicas. "
+                    "Make it a parameter, or a buffer with persistent=False if no result depends "
+                    "on it."
                 )
             if spec.partial_gradient:
                 dist.all_reduce(gradients[spec.name], group=self._group)
         # A view would be pickled with all of its buffer.
-        copies = {name: each.clone() for name, each in gradients.items()}
+        copies = {name: tensor.clone() for name, tensor in gradients.items()}
         self._optimizer.update(number, [0.01], 1.0)
         return _Step(float(loss), copies, self._outputs)
 
@@ -137,33 +145,35 @@ class _Trial:
 
     def _named(self, flat: Tensor) -> dict[str, Tensor]:
         shards = self.state.shards
-        return {each.spec.name: shards.tensor(flat, each) for each in shards.placements}
+        return {
+            placement.spec.name: shards.tensor(flat, placement) for placement in shards.placements
+        }
 
 
-def _in_one_piece(request: Request) -> tuple[ModelMetadata, list[_Step]]:
+def _train_unsharded(request: Request) -> tuple[ModelMetadata, list[_Step]]:
     small = definition_of(request).small()
     model = measure(small)
     if model.not_run:
         raise ModelRefused(
-            f"a narrow copy of the model cannot be run on a CPU:\n{model.not_run}\nIf it needs "
-            "other sizes, give them in model.megatron.scaled_down. If it needs a GPU, set "
-            "model.check to false, and parallel.sequence_parallel to true"
+            f"A scaled-down copy of the model cannot be run on a CPU:\n{model.not_run}\nIf it "
+            "needs other sizes, give them in model.megatron.scaled_down. If it needs a GPU, set "
+            "model.check to false and parallel.sequence_parallel to true."
         )
     trial = _Trial(small, model)
     return model, [trial.step(number) for number in range(STEPS)]
 
 
-def _in_slots(
+def _train_sharded(
     request: Request,
     model: ModelMetadata,
     layout: ReplicaLayout,
     rank: int,
-    folder: str,
+    directory: str,
     wanted: list[_Step],
 ) -> list[tuple[float, float]]:
-    """The differences of loss and gradients in each step."""
+    """Train one rank of the sharded model, and return its loss and gradient errors in each step."""
     small, group = definition_of(request).small(), StableGroup(GroupAxis.TENSOR)
-    store = dist.FileStore(f"{folder}/store", -1)
+    store = dist.FileStore(f"{directory}/store", -1)
     store.set_timeout(timedelta(seconds=WAIT_SECONDS))
     settings = GroupSettings("gloo", "127.0.0.1", WAIT_SECONDS, WAIT_SECONDS)
     group.communicator = gloo.connect(settings, store, rank, tuple(map(str, layout.active)))
@@ -172,8 +182,8 @@ def _in_slots(
         trial = _Trial(small, model, layout, group, is_parallel)
         for number, whole in enumerate(wanted):
             step = trial.step(number)
-            # A gradient that is nothing but rounding, as that of the bias of keys, says nothing.
-            least = 1e-4 * max(float(each.abs().max()) for each in whole.gradients.values())
+            # Ignore gradients that are only rounding noise, such as that of the key bias.
+            least = 1e-4 * max(float(gradient.abs().max()) for gradient in whole.gradients.values())
             parts = [trial.state.local_part(s, whole.gradients[s.name]) for s in trial.specs]
             own = (step.gradients[spec.name] for spec in trial.specs)
             errors = torch.stack([_error(*pair, least) for pair in zip(own, parts, strict=True)])
@@ -185,9 +195,9 @@ def _in_slots(
                 return found
             wrong = {s.name: float(e) for s, e in zip(trial.specs, errors, strict=True)}
             raise ModelRefused(
-                f"at TP{layout.degree}{' with sequence parallelism' * is_parallel} the model is "
-                f"not what it is at TP1 (loss {step.loss:.9g} and {whole.loss:.9g}): "
-                + next(_reasons(small, model, step, whole, wrong))
+                f"At TP{layout.degree}{' with sequence parallelism' * is_parallel}, the model "
+                f"computes different results than at TP1 (loss {step.loss:.9g} and "
+                f"{whole.loss:.9g}). " + next(_reasons(small, model, step, whole, wrong))
             )
     return found
 
@@ -195,28 +205,30 @@ def _in_slots(
 def _reasons(
     small: Definition, model: ModelMetadata, step: _Step, whole: _Step, errors: dict[str, float]
 ) -> Iterator[str]:
-    """What may be wrong, the most exact first."""
-    for name in _packed(small, model):
+    """Yield possible causes of a mismatch, the most specific first."""
+    for name in _undeclared_fusions(small, model):
         yield (
-            f"rows of {name} belong to other atoms than their places say. If it packs several "
-            "things behind each other, set its partition_sizes to the rows of each"
+            f"Some rows of {name} belong to a different shard than their positions imply. If it "
+            "fuses several blocks, set its partition_sizes to the number of rows of each block."
         )
     for name, output in step.outputs.items():
         if (error := _error(output[:LENGTH], whole.outputs[name][: len(output)])) > TOLERANCE:
             yield (
-                f"the output of {name} is off by {error:.1e}. It must sum over pg_collection.tp, "
-                "and mix neither atoms nor samples before that"
+                f"The output of {name} is off by {error:.1e}. The module must sum its output over "
+                "pg_collection.tp, and must mix neither atoms (units of sharding) nor samples "
+                "before that."
             )
     enough = min(TOLERANCE, max(errors.values()))
     *_, name = (name for name, error in errors.items() if error >= enough)
     yield (
-        f"the gradient of {name} is off by {errors[name]:.1e}. If all slots compute with it or "
-        "its result, pass that through copy_to_tensor_model_parallel_region, which sums gradients"
+        f"The gradient of {name} is off by {errors[name]:.1e}. If all TP ranks use this tensor or "
+        "a result of it, pass that through copy_to_tensor_model_parallel_region, which sums "
+        "gradients."
     )
 
 
-def _packed(small: Definition, model: ModelMetadata) -> Iterator[str]:
-    """The tensors that have a gradient in an atom whose outputs nothing reads."""
+def _undeclared_fusions(small: Definition, model: ModelMetadata) -> Iterator[str]:
+    """Yield the parameters that get a gradient in an atom whose outputs nothing reads."""
     for axis in sorted(set(model.counts.axes) - {VOCAB_ROW}):
         specs = [spec for spec in model.tensors if spec.axis == axis]
         readers = [s for s in specs if s.atom_dim and s.shape[0] == small.config.hidden_size]

@@ -1,5 +1,7 @@
-"""Runs a user's code in copies of this process, which so stays as it is. What it prints is
-dropped."""
+"""Runs user code in forked child processes, so that this process stays unchanged.
+
+The standard output of the children is discarded.
+"""
 
 from __future__ import annotations
 
@@ -19,8 +21,10 @@ Result = TypeVar("Result")
 
 
 def in_copies(count: int, function: Callable[[int], Result]) -> list[Result]:
-    """``function(rank)`` in so many copies of this process. Raises ModelRefused for the first that
-    fails, and ends the others."""
+    """Call ``function(rank)`` in `count` forked child processes, and return their results.
+
+    Raises ModelRefused for the first child that fails, and kills the others.
+    """
     parent, copies = os.getpid(), {}
     try:
         for rank in range(count):
@@ -31,23 +35,23 @@ def in_copies(count: int, function: Callable[[int], Result]) -> list[Result]:
                     os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
                     # `send` would pass tensors as shared memory, which ends with this process.
                     theirs.send_bytes(pickle.dumps(_outcome(function, rank)))
-                    # The others may still read from its sockets.
+                    # Stay alive, because the other children may still read from its sockets.
                     theirs.poll(None)
                 finally:
                     os._exit(1)
             theirs.close()
             copies[ours] = pid
         results: dict[Any, Result] = {}
-        while waiting := [each for each in copies if each not in results]:
+        while waiting := [pipe for pipe in copies if pipe not in results]:
             ready: Any = select(waiting, [], [])[0][0]
             results[ready] = ready.recv()
             if isinstance(error := results[ready], ModelRefused):
                 raise error
-        return [results[each] for each in copies]
+        return [results[pipe] for pipe in copies]
     except EOFError:
         code = os.waitstatus_to_exitcode(os.waitpid(copies.pop(ready), 0)[1])
         how = f"code {code}" if code >= 0 else signal.Signals(-code).name
-        raise ModelRefused(f"a process that tried the model ended with {how}") from None
+        raise ModelRefused(f"The subprocess that tested the model ended with {how}.") from None
     finally:
         for connection, pid in copies.items():
             os.kill(pid, signal.SIGKILL)
@@ -59,9 +63,9 @@ def _outcome(function: Callable[[int], Result], rank: int) -> Result | ModelRefu
     try:
         return function(rank)
     except Exception as error:
-        # megatron-core raises what a module raises again, for each module around it.
+        # megatron-core re-raises a module's exception once for each enclosing module.
         while isinstance(error.__context__, type(error)) and "when instantiating" in str(error):
             error = error.__context__
         if isinstance(error, ModelRefused):
             return error
-        return ModelRefused(f"the model, its data or its loss raised:\n{users_traceback(error)}")
+        return ModelRefused(f"The model, its data or its loss raised:\n{users_traceback(error)}")

@@ -14,13 +14,13 @@ _OF_ONE_GRID = "context", "adjacent_replicas", "virtual_stages", "microbatch_gro
 
 
 def of_language_model(args: Namespace, grids: Grids) -> Namespace:
-    """The flags with the world size that they describe: that of the language model's grid."""
-    sizes = (len(each.ranks) for each in grids.modules if each.name == LANGUAGE)
+    """Return the flags with the world size of the language model's grid, which they describe."""
+    sizes = (len(module.ranks) for module in grids.modules if module.name == LANGUAGE)
     return Namespace(**vars(args) | {"world_size": next(sizes, args.world_size)})
 
 
 def add_grids(settings: dict[str, Any], args: Namespace, grids: Grids) -> None:
-    """Correct the `settings` that were made from the flags of the language model."""
+    """Adjust the `settings`, which came from the language model's flags, to the MIMO grids."""
     if not grids.all:
         return
     megatron, modules = settings["megatron"], grids.modules
@@ -36,6 +36,6 @@ def add_grids(settings: dict[str, Any], args: Namespace, grids: Grids) -> None:
     for name in _OF_ONE_GRID:
         megatron.pop(name, None)
     ranks = modules[-1].ranks.stop
-    megatron |= {"replicas_together": 1, "modules": [asdict(each) for each in modules]}
+    megatron |= {"replicas_together": 1, "modules": [asdict(module) for module in modules]}
     settings["script"]["world_size"] = ranks
     settings["parallel"] |= {"tensor": 1, "pipeline": 1, "replicas": ranks}

@@ -1,4 +1,4 @@
-"""Reads a script for Megatron's loop, in a process of its own (`trainer.launch.megatron_job`)."""
+"""Reads a script for Megatron's loop, in a subprocess of `trainer.launch.megatron_job`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from everstep.trainer.megatron_loop.adapter.snapshot_limits import why_no_snapsh
 
 
 def read(question: bytes) -> Flags:
-    """The settings that the flags of a Script amount to."""
+    """Return the job settings that follow from the flags of a JSON-encoded Script."""
     script = msgspec.json.decode(question, type=Script)
     before, notes = set(sys.modules), list[str]()
     names.check()
@@ -43,9 +43,13 @@ def read(question: bytes) -> Flags:
     add_grids(settings, args, grids)
     # Asking a lazy module for an attribute may import it.
     modules = (
-        getattr(each, "__dict__", {}) for name, each in [*sys.modules.items()] if name not in before
+        getattr(module, "__dict__", {})
+        for name, module in [*sys.modules.items()]
+        if name not in before
     )
-    files = tuple(path for each in modules if isinstance(path := each.get("__file__"), str))
+    files = tuple(
+        path for namespace in modules if isinstance(path := namespace.get("__file__"), str)
+    )
     return Flags(settings, notes, files, tuple(map(str, sys.path)), installation.missing_here(args))
 
 
@@ -53,13 +57,13 @@ def _train(args: Namespace, notes: list[str]) -> dict[str, Any]:
     *ramp, (size, last_steps) = reading.batch_sizes(args)
     steps = last_steps + sum(steps for _, steps in ramp)
     if getattr(args, "train_full_dataset", False):
-        notes.append("--train-full-dataset: the number of steps is not known in advance")
+        notes.append("--train-full-dataset: The number of steps is not known in advance.")
         steps = MOST_STEPS
     if phases := getattr(args, "phase_transition_iterations", None):
         notes.append(
-            f"--phase-transition-iterations: the job ends as saved after iteration "
-            f"{', '.join(map(str, phases))}; start it again with the next blend, as a requeue "
-            "with the same one would read that from its first sample"
+            "--phase-transition-iterations: The job saves and exits after iteration "
+            f"{', '.join(map(str, phases))}. Start it again with the next data blend, because a "
+            "requeue would read the same blend again from its first sample."
         )
     train = {
         # With --skip-train there may be none.
@@ -76,7 +80,7 @@ def _train(args: Namespace, notes: list[str]) -> dict[str, Any]:
 
 def _checkpoint(args: Namespace, steps: int, notes: list[str]) -> dict[str, Any]:
     if not args.save:
-        notes.append("there is no --save: if snapshots are lost, or the job ends, so is the run")
+        notes.append("There is no --save, so the run is lost if the job ends or loses snapshots.")
         return {"every_seconds": None}
     # Without an interval, Megatron saves after the last step.
     return {
@@ -114,7 +118,8 @@ def _guests(args: Namespace) -> dict[str, Any]:
 
 
 def _state_bytes(args: Namespace) -> int:
-    """A low estimate of the size of weights and optimizer state, from the largest matrices."""
+    """Estimate a lower bound on the bytes of weights and optimizer state, from the large
+    matrices."""
     flags = vars(args)
     if args.skip_train or flags.get("freeze_all_layers") or flags.get("peft"):
         return 0
@@ -150,7 +155,7 @@ def _load(args: Namespace) -> dict[str, Any]:
     return {name: value for name, value in found.items() if value is not None}
 
 
-def _absolute(folder: str | None) -> str | None:
-    if not folder:
+def _absolute(directory: str | None) -> str | None:
+    if not directory:
         return None
-    return folder if "://" in str(folder) else str(Path(folder).absolute())
+    return directory if "://" in str(directory) else str(Path(directory).absolute())

@@ -1,4 +1,4 @@
-"""The setting megatron.guests.model, from Megatron's validated flags."""
+"""Derives the setting megatron.guests.model from Megatron's validated flags."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from everstep.trainer.megatron_loop.adapter.guest_limits import sizes_of
 
 
 def model_sizes(args: Namespace) -> dict[str, Any] | None:
-    """The sizes that differ from their defaults; None if the flags do not describe the layers."""
+    """Return the non-default model sizes, or None if the flags do not describe the layers."""
     flags = vars(args)
     if args.hybrid_layer_pattern or args.heterogeneous_layers_config_path:
         return None
     if flags.get("use_megatron_fsdp"):
-        # The estimate of memory takes every replica to hold all weights and gradients.
+        # The memory estimate assumes that every replica holds all weights and gradients.
         return None
     sizes, predictions = asdict(sizes_of(args)), flags.get("mtp_num_layers") or 0
     del sizes["tensor"], sizes["sequence"]
@@ -39,7 +39,7 @@ def model_sizes(args: Namespace) -> dict[str, Any] | None:
 
 
 def expert_layers(args: Namespace) -> int:
-    """How many of --num-layers are MoE layers."""
+    """Return how many of the --num-layers layers are MoE layers."""
     frequency = args.moe_layer_freq if args.num_experts else [0]
     return int(sum(frequency) if isinstance(frequency, list) else args.num_layers // frequency)
 
@@ -64,7 +64,7 @@ def _state(args: Namespace) -> dict[str, int]:
     state = 4 * is_half + (8 if args.optimizer == "adam" else 4)
     if args.use_precision_aware_optimizer:
         types = args.main_params_dtype, args.exp_avg_dtype, args.exp_avg_sq_dtype
-        state = sum(4 if "32" in str(each) else 2 for each in types)
+        state = sum(4 if "32" in str(dtype) else 2 for dtype in types)
     if args.optimizer_cpu_offload:
         state = round(state * (1 - args.optimizer_offload_fraction))
     is_distributed = args.use_distributed_optimizer

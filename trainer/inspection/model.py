@@ -1,5 +1,4 @@
-"""The other side of `trainer.model.in_subprocess`, and what it is asked most: to measure a
-model."""
+"""The subprocess side of `trainer.model.in_subprocess`, and functions that inspect a model."""
 
 from __future__ import annotations
 
@@ -23,14 +22,14 @@ from everstep.trainer.script import snapshot
 
 
 def main(function: str) -> None:
-    """Answer the question on standard input, in the last line of the output."""
+    """Call `function` with standard input, and print the reply as the last line of the output."""
     print(f"\n{reply(function, sys.stdin.buffer.read()).decode()}", flush=True)
-    # Python takes seconds for its own way out once torch is imported.
+    # A normal interpreter shutdown takes seconds once torch is imported.
     os._exit(0)
 
 
 def reply(function: str, question: bytes, _doing: str = "") -> bytes:
-    """A refusal and a result, one of which is null."""
+    """Call `function` in a child process. Return the JSON pair [error, result], one being null."""
     snapshot.install()
     import_megatron()
     try:
@@ -42,15 +41,15 @@ def reply(function: str, question: bytes, _doing: str = "") -> bytes:
 
 
 def measured(question: bytes) -> Answer:
-    """Measure the model of a Request."""
+    """Measure the model of a JSON-encoded Request."""
     return _measured(msgspec.json.decode(question, type=Request))
 
 
 def checked(question: bytes) -> Answer:
-    """Measure it, and check it."""
+    """Measure the model of a JSON-encoded Request, and check it with uneven shards."""
     request, found = msgspec.json.decode(question, type=Request), Answer()
     if request.script:
-        # Once for all copies.
+        # Import this once, instead of in every child process.
         resolve_name("everstep.trainer.step.script_preload")
     try:
         (found,) = in_copies(1, lambda _: _measured(request))

@@ -1,4 +1,4 @@
-"""What runs a script for the launcher, in a process of its own (`trainer.launch.script_job`)."""
+"""Runs a script for everstep's loop, in a subprocess of `trainer.launch.script_job`."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from everstep.trainer.script.samples import open_script_data
 
 
 def read(question: bytes) -> Read:
-    """The settings that a Script amounts to. Its data are not opened."""
+    """Return the job settings of a JSON-encoded Script, without opening its data."""
     script = msgspec.json.decode(question, type=Script)
     recipe, notes = recipe_of(script)
     settings = {"model": {}, "train": {}} | msgspec.to_builtins(recipe.config, enc_hook=str)
@@ -42,8 +42,8 @@ def read(question: bytes) -> Read:
         return Read(settings, notes)
     if name := settings["model"].get("hf"):
         raise ModelRefused(
-            f"{script.path} gives everstep.train both model= and model.hf ({name}); leave out "
-            "model= to train the Hugging Face model"
+            f"{script.path} gives everstep.train both model= and model.hf ({name}). Remove "
+            "model= to train the Hugging Face model."
         )
     settings["model"]["provider"] = SCRIPT_MODEL
     provided = recipe.model()
@@ -52,15 +52,15 @@ def read(question: bytes) -> Read:
     model = definition_of(Request({"vocab_size": size}, SCRIPT_MODEL, script=script))
     layers, by_samples = settings["model"].get("transformer_impl"), "schedule_by_samples"
     refused = refusals(settings_of(model), layers, bool(settings["train"].get(by_samples)))
-    notes += [f"a new run is refused: {each}" for each in refused]
+    notes += [f"A new run cannot start with {reason}" for reason in refused]
     with torch.device("meta"):
         built = build_chunk(model, EXACT, whole_slot(model))
-    # Megatron decays no vector.
+    # Megatron applies no weight decay to one-dimensional parameters.
     vectors = {
         ".".join(["*", *name.split(".")[-2:]])
-        for name, each in tensors_of(built).items()
-        if each.ndim == 1
-        and each.requires_grad
+        for name, tensor in tensors_of(built).items()
+        if tensor.ndim == 1
+        and tensor.requires_grad
         and not any(fnmatchcase(name, pattern) for pattern in USUALLY_UNDECAYED)
     }
     if vectors:
@@ -69,7 +69,7 @@ def read(question: bytes) -> Read:
 
 
 def trial(question: bytes) -> Tried:
-    """Open the data of a job's script, and compute its loss of one sample."""
+    """Open the data of a job's script, and compute the script's loss for one sample."""
     config = RunConfig.model_validate_json(question)
     assert config.script.called is not None
     before = set(sys.modules)
@@ -86,25 +86,29 @@ def trial(question: bytes) -> Tried:
         losses = {repr(float(passes.run(batches.__iter__, [1], length))) for _ in range(2)}
     loss_draws = bool(generator.method_calls) or _random_state() != random_state
     if failure := passes.take_failure() or passes.wrong_id():
-        raise failure.error or ModelRefused(f"{failure.what}; set that to what the tokenizer has")
+        raise failure.error or ModelRefused(
+            f"{failure.what.rstrip('.')}. Set model.vocab_size to the tokenizer's vocabulary size."
+        )
     if len(losses) > 1:
         raise ModelRefused(
-            "the loss function gives another result each time for the same batch, so the ranks of "
-            "a replica would differ; draw random numbers in the data set, where they are seeded"
+            "The loss function returns different results for the same batch, so the ranks of a "
+            "replica would diverge. Draw random numbers in the data set, where they are seeded."
         )
     (mask,) = passes.model.calls
     if mask is not None and (mask.bool() != torch.ones_like(mask).bool().triu(1)).any():
-        raise ModelRefused("the model is called with a mask that is not causal; give it None")
+        raise ModelRefused("The model is called with a mask that is not causal. Pass None instead.")
     # Asking a lazy module for an attribute may import it.
     new = (
-        getattr(each, "__dict__", {}) for name, each in [*sys.modules.items()] if name not in before
+        getattr(module, "__dict__", {})
+        for name, module in [*sys.modules.items()]
+        if name not in before
     )
     return Tried(
         samples.fingerprint,
         valid.fingerprint if valid else None,
         passes.reported,
         settings_of(model) if config.model.provider else {},
-        tuple(path for each in new if isinstance(path := each.get("__file__"), str)),
+        tuple(path for namespace in new if isinstance(path := namespace.get("__file__"), str)),
         tuple(map(str, sys.path)),
         loss_draws,
     )
@@ -116,7 +120,7 @@ def _random_state() -> list[Any]:
 
 
 class _Blank:
-    """Stands for the model, which may need GPUs: its results only have the right shapes."""
+    """A stand-in for the model, which may need GPUs. Only the shapes of its results are right."""
 
     def __init__(self, vocabulary: int) -> None:
         self.local_rows, self.training = torch.arange(vocabulary), True
@@ -124,7 +128,7 @@ class _Blank:
         self.config = SimpleNamespace(sequence_parallel=False)
 
     def begin_run(self) -> None:
-        """It has no layers to prepare."""
+        """Do nothing, since there are no layers to prepare."""
 
     def __call__(self, tokens: Tensor, *_: Any, labels: Tensor | None, **__: Any) -> Tensor:
         values = tokens.float().cos().requires_grad_()

@@ -1,6 +1,6 @@
-"""Checks an update of a job on everstep's own loop, in a process that a worker has started.
+"""Validates an update of a job on everstep's loop, in a subprocess of a worker.
 
-So the data are opened with the job's own working directory, environment and file systems.
+The data is therefore opened with the job's own working directory, environment and file systems.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ from everstep.trainer.script import snapshot
 
 
 def main() -> None:
-    """Answer the order on standard input, in the last line of the output."""
+    """Validate the update on standard input, and print the result as the last line of the
+    output."""
     snapshot.install()
     payload, order = msgspec.json.decode(sys.stdin.buffer.read(), type=tuple[str, CheckUpdate])
     checked = check_stages(Payload.model_validate_json(payload), order)
@@ -32,7 +33,7 @@ def main() -> None:
 
 
 def check_stages(payload: Payload, order: CheckUpdate) -> UpdateChecked:
-    """What a request amounts to, if its stages pass the checks of a job that starts."""
+    """Turn a request into an update, if its training stages pass the checks that a new job gets."""
     checked = restaged(payload.config, order)
     if checked.update is None or not checked.changes:
         return checked
@@ -47,7 +48,7 @@ def check_stages(payload: Payload, order: CheckUpdate) -> UpdateChecked:
 
 
 def _sources(config: RunConfig, known: dict[str, str]) -> dict[str, str]:
-    """Open the data of all stages; returns their fingerprints. Raises ValueError and OSError."""
+    """Open the data of all stages, and return its fingerprints. Raises ValueError or OSError."""
     if config.script.path:
         # No stage can change the data of a script.
         return {}
@@ -57,7 +58,7 @@ def _sources(config: RunConfig, known: dict[str, str]) -> dict[str, str]:
         # All workers open the data again for an update.
         if known.get(path, fingerprint) != fingerprint:
             raise ValueError(
-                f"{path} has changed since the job opened it, from {known[path]} to {fingerprint}; "
-                "restore it, and give the new data another path"
+                f"{path} has changed since the job opened it, from {known[path]} to {fingerprint}. "
+                "Restore it, and put the new data at another path."
             )
     return found

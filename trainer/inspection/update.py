@@ -1,6 +1,7 @@
-"""Checks a request for an update, in a process that a worker has forked for that alone.
+"""Validates an update of a job on Megatron's loop, in a process that a worker forks for this.
 
-So the new command is read with the job's own Python, environment, working directory and files.
+The new command is therefore read with the job's own Python, environment, working directory and
+files.
 """
 
 from __future__ import annotations
@@ -31,8 +32,8 @@ from everstep.trainer.script import code_changes, command_line, snapshot, user_f
 from everstep.trainer.script.snapshot import Snapshot
 
 MOST_CODE_BYTES: Final = 400_000
-"""A plan may have two updates, and etcd takes 1.5 MB."""
-RESTART: Final = "stop the job, which saves a checkpoint, and start it with the new command"
+"""The size limit of an update's code. A plan may hold two updates, and etcd accepts 1.5 MB."""
+RESTART: Final = "Stop the job, which saves a checkpoint, and start it with the new command."
 _OF_SCHEDULE: Final = re.compile(r"--(lr|min-lr|decoupled|adam|(\w+-)?weight-decay)")
 _SCHEDULE_OF_CHECKPOINT: Final = re.compile(r"--use-checkpoint-opt.param-scheduler")
 _OF_A_START: Final = re.compile(r"--(load|finetune|ckpt-step|pretrained-checkpoint)[ :]")
@@ -41,7 +42,10 @@ _SHAPES_NO_WEIGHT: Final = ("experts_per_token", "sequence_parallel", "gradient_
 
 
 def check_update(started_with: RunConfig, order: CheckUpdate) -> UpdateChecked:
-    """What a request amounts to. This replaces the snapshot of the user's code in this process."""
+    """Turn a request into an update, or report why it is invalid.
+
+    This replaces the snapshot of the user's code in this process.
+    """
     try:
         return _checked(started_with, order)
     except (ValueError, OSError) as error:
@@ -50,7 +54,7 @@ def check_update(started_with: RunConfig, order: CheckUpdate) -> UpdateChecked:
 
 def _checked(started_with: RunConfig, order: CheckUpdate) -> UpdateChecked:
     request, first_code = order.request, snapshot.current()
-    assert first_code is not None, "every script has a snapshot"
+    assert first_code is not None, "Every script has a snapshot."
     config = updated(started_with, order.current)
     code = code_changes.with_changes(first_code, order.current.files if order.current else b"")
     asked = _as_asked(config, request)
@@ -59,8 +63,8 @@ def _checked(started_with: RunConfig, order: CheckUpdate) -> UpdateChecked:
     files = code_changes.encoded_changes(first_code, new_code)
     if len(files) > MOST_CODE_BYTES:
         raise ValueError(
-            f"the files that changed since the job started take {len(files) // 1000} kB when "
-            f"compressed, and an update takes {MOST_CODE_BYTES // 1000} kB; {RESTART}"
+            f"The files that changed since the job started take {len(files) // 1000} kB when "
+            f"compressed, but an update is limited to {MOST_CODE_BYTES // 1000} kB. {RESTART}"
         )
     settings = json.dumps(changed_settings(started_with, new_config))
     update = Update(request.id, settings, command_shape(job_shape(new_config)), files)
@@ -77,14 +81,16 @@ def _checked(started_with: RunConfig, order: CheckUpdate) -> UpdateChecked:
 
 
 def _as_asked(config: RunConfig, request: UpdateRequested) -> RunConfig:
-    """The configuration with the request's arguments and settings, but not yet what follows from
-    these. Raises ValueError."""
+    """Apply a request's arguments and settings, without updating the settings derived from them.
+
+    Raises ValueError.
+    """
     for override in request.overrides:
         if (name := override.partition("=")[0].strip()) not in BY_USER:
             source = FROM_FLAGS.get(name)
-            remedy = f"it follows from {source}" if source else f"for any other, {RESTART}"
+            remedy = f"This setting follows from {source}." if source else RESTART
             raise ValueError(
-                f"--set {name}: a running job can only be given {', '.join(BY_USER)}; {remedy}"
+                f"--set {name}: A running job can only change {', '.join(BY_USER)}. {remedy}"
             )
     before = config.script.arguments
     arguments = request.arguments
@@ -93,29 +99,32 @@ def _as_asked(config: RunConfig, request: UpdateRequested) -> RunConfig:
     for change in filter(_OF_A_START.match, command_line.differences(before, arguments)):
         if not change.endswith("is removed"):
             raise ValueError(
-                f"{change} would have no effect, as the job continues from its present state; "
-                "start a new run, with another --save, to load a checkpoint"
+                f"The change '{change}' would have no effect, because the job continues from its "
+                "current state. To load a checkpoint, start a new run with another --save."
             )
     if any(map(_SCHEDULE_OF_CHECKPOINT.fullmatch, arguments)):
         for change in filter(_OF_SCHEDULE.match, command_line.differences(before, arguments)):
             raise ValueError(
-                f"{change} would have no effect with --use-checkpoint-opt-param-scheduler; give "
-                "--replace and all arguments but that one"
+                f"The change '{change}' would have no effect with "
+                "--use-checkpoint-opt-param-scheduler. Use --replace, and give all arguments "
+                "except that flag."
             )
     tree = with_settings(config, {"script.arguments": arguments}).model_dump(mode="json")
     asked = load_settings(tree, "the update", request.overrides)
     if request.keeps_code and asked.script.path != config.script.path:
-        raise ValueError("--set script.path is new code; leave out --keep-code")
+        raise ValueError("--set script.path selects new code. Remove --keep-code.")
     return asked
 
 
 def _read(asked: RunConfig, code: Snapshot, *, keeps_code: bool) -> tuple[RunConfig, Snapshot]:
-    """Run the script up to its call of `pretrain`, with the job's `code` or with the files on
-    the disk. Returns the configuration and the code of the new command. Raises ValueError."""
+    """Run the script up to its call of `pretrain`, and return the new configuration and code.
+
+    With `keeps_code`, the job's `code` runs instead of the files on disk. Raises ValueError.
+    """
     script = asked.script.called
     assert script is not None
     snapshot.release()
-    # These finders see the folders as they were when the job started.
+    # The cached finders see the directories as they were when the job started.
     sys.path_importer_cache.clear()
     if keeps_code:
         snapshot.hold(code)
@@ -133,18 +142,18 @@ def _read(asked: RunConfig, code: Snapshot, *, keeps_code: bool) -> tuple[RunCon
 
 
 def _check_state_fits(running: RunConfig, meant: RunConfig) -> None:
-    """Raises ValueError if the job that the new flags amount to cannot load the snapshot."""
-    # --load and its like say only how a new run starts.
+    """Raise ValueError if the job with the new flags cannot load the running job's snapshot."""
+    # --load and similar flags only determine how a new run starts.
     free = {*BY_FLAGS, "megatron.load"}
     if not (running.checkpoint.is_on or meant.checkpoint.is_on):
         free.add("checkpoint.location")
     for name in (name for name in FROM_FLAGS if name not in free):
         if (before := value_of(running, name)) != (after := value_of(meant, name)):
             raise ValueError(
-                f"{name} would change from {before} to {after}, by {FROM_FLAGS[name]}, which a "
-                f"running job cannot change; {RESTART}"
+                f"{name} would change from {before} to {after} because of {FROM_FLAGS[name]}, but "
+                f"it is fixed while the job runs. {RESTART}"
             )
-    old, new = (value_of(each, "megatron.guests")["model"] or {} for each in (running, meant))
+    old, new = (value_of(config, "megatron.guests")["model"] or {} for config in (running, meant))
     sizes = [
         f"{name}: {before} -> {after}"
         for name, (before, after) in differing(old, new)
@@ -152,13 +161,13 @@ def _check_state_fits(running: RunConfig, meant: RunConfig) -> None:
     ]
     if sizes:
         raise ValueError(
-            f"the new flags change the model or its optimizer ({', '.join(sizes)}), so the job's "
-            "state would not fit; leave these flags as they are"
+            f"The new flags change the model or its optimizer ({', '.join(sizes)}), so the job's "
+            "state would not fit. Leave these flags unchanged."
         )
 
 
 def _check_syntax(code: Snapshot, new_code: Snapshot) -> None:
-    """Raises ValueError for a syntax error, also in a file that is first imported days later."""
+    """Raise ValueError for a syntax error in any changed file, even one that is imported late."""
     for name in code_changes.changed_imports(code, new_code):
         if (path := new_code.imported.get(name)) is not None:
             try:

@@ -1,11 +1,11 @@
-"""An estimate of the activation memory of one GPU in everstep's loop. Pure.
+"""Estimates the activation memory of one GPU on everstep's loop. Pure.
 
-It follows Korthikanti et al. 2022, "Reducing activation recomputation in large transformer models",
-section 4, with the widths that were measured of the model. For each token a layer keeps the inputs
-of its two norms and two blocks, which only sequence parallelism divides, and the outputs of its
-column-parallel matrices and inputs of its row-parallel ones. Attention is fused and keeps no
-scores, so selective recomputation saves nothing here. Experts get equal shares of the tokens.
-Dropout masks, workspaces and fragmentation are left out.
+The estimate follows Korthikanti et al. 2022, "Reducing activation recomputation in large
+transformer models", section 4, with the widths in the model metadata. For each token, a layer keeps
+the inputs of its two norms and two blocks, which only sequence parallelism shards. It also keeps
+the outputs of its column-parallel matrices and the inputs of its row-parallel ones. Attention is
+fused and keeps no scores, so selective recomputation saves nothing here. Tokens are assumed to be
+spread evenly over the experts. Dropout masks, workspaces and fragmentation are not counted.
 """
 
 from __future__ import annotations
@@ -22,15 +22,18 @@ from everstep.trainer.config.run import RunConfig
 def activation_bytes(
     config: RunConfig, model: ModelMetadata, pipeline_stage: int, degree: int, samples: int
 ) -> int:
-    """The peak on the fullest GPU of a pipeline stage, in a replica at TP `degree` that computes so
-    many `samples` of a step. `model` is in the atoms that slots own."""
+    """Return the peak activation memory of the fullest GPU of a pipeline stage.
+
+    The replica has TP `degree`, and computes `samples` samples per step. `model` must use the atoms
+    that slots own (see `trainer.model.metadata.sharded`).
+    """
     parallel, train = config.parallel, config.train
     grid = parallel.pipeline, parallel.virtual_pipeline
     if not (sizes := micro_batch_sizes(samples, train.micro_batch_size, *grid)):
         return 0
     chunks = stage_chunks(model.layers, grid[0], pipeline_stage, grid[1])
-    layers = sum(each.layers for each in chunks)
-    hidden = next(each.shape[-1] for each in model.tensors if each.name == EMBEDDING)
+    layers = sum(chunk.layers for chunk in chunks)
+    hidden = next(tensor.shape[-1] for tensor in model.tensors if tensor.name == EMBEDDING)
     stream = hidden / (degree if parallel.sequence_parallel else 1)
 
     # An unfused gated MLP also keeps its activated gates, as wide as its second matrix's input.
@@ -55,8 +58,8 @@ def activation_bytes(
             width = spec.atom_elements / (hidden if spec.shape[0] == hidden else spec.shape[-1])
             kept += copies * own * width
             if spec.axis in (KV_GROUP, QUERY_HEAD) and parallel.context > 1:
-                # Attention keeps the keys and values of the whole sequence. Their width is that of
-                # its inputs less that of its output.
+                # Attention keeps the keys and values of the whole sequence. Their width is the
+                # width of the attention inputs minus the width of the output.
                 keys = -width if "linear_proj" in spec.name else width
                 kept += own * keys * (parallel.context - 1)
 
@@ -68,6 +71,6 @@ def activation_bytes(
         else at_once * kept
     )
     size = {"float64": 8, "float32": 4}.get(train.dtype, 2)
-    # The cross-entropy has two tensors in full precision, beside logits in half precision.
+    # The cross-entropy keeps two full-precision tensors, plus the logits in half precision.
     per_token = kept * size + logits * (2 * size if size > 2 else 10)
     return round(per_token * sizes[0] * train.seq_length / parallel.context)

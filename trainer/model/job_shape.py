@@ -1,4 +1,4 @@
-"""Configuration -> the inputs of a plan, or of a forecast of one."""
+"""Derives the planner's inputs (the job shape) from a job's configuration."""
 
 from __future__ import annotations
 
@@ -35,13 +35,13 @@ from everstep.trainer.model.metadata import sharded
 from everstep.trainer.model.revisions import has_fixed_microbatches
 
 USUAL_PEAK_FLOPS = 989e12
-"""That of an H100 in bfloat16, for the estimates of a job that has no model.peak_flops."""
+"""The peak FLOP/s of an H100 in bfloat16, used for estimates if model.peak_flops is not set."""
 USUAL_UTILIZATION = 0.4
-"""The share of its peak that a GPU is taken to sustain in training."""
+"""The fraction of its peak FLOP/s that a GPU is assumed to sustain in training."""
 
 
 def job_shape(config: RunConfig) -> JobShape:
-    """The job's model in atoms, its grid, its batch and its length."""
+    """Return the shape of a job: its model in atoms, parallel sizes, batch size and steps."""
     if config.on_megatron_loop:
         return replace(_megatron_shape(config), scaling=_replica_range(config))
     fitting(config)
@@ -52,7 +52,7 @@ def job_shape(config: RunConfig) -> JobShape:
     ]
     ramp_steps = sum(part.steps for part in train.batch_ramp)
     specs = [stage_specs(model, chunks, parallel.sequence_parallel) for chunks in stages]
-    frozen = [tuple(spec for spec in each if spec.is_frozen) for each in specs]
+    frozen = [tuple(spec for spec in of_stage if spec.is_frozen) for of_stage in specs]
     shape = JobShape(
         start_seconds=config.cluster.start_timeout_seconds,
         return_seconds=config.cluster.return_timeout_seconds,
@@ -98,7 +98,7 @@ def _replica_range(config: RunConfig) -> ReplicaRange:
 
 
 def _megatron_shape(config: RunConfig) -> JobShape:
-    """That of a job on Megatron's own loop, as if it started at step 0."""
+    """Return the shape of a job on Megatron's loop, as if it started at step 0."""
     cluster, parallel, train, megatron = (
         config.cluster,
         config.parallel,
@@ -148,8 +148,8 @@ def _megatron_shape(config: RunConfig) -> JobShape:
 
 
 def module_grids(config: RunConfig) -> tuple[ModuleGrid, ...]:
-    """The modules of a MIMO model that have GPUs of their own."""
-    return tuple(ModuleGrid(**each.model_dump()) for each in config.megatron.modules)
+    """Return the grids of the MIMO modules that run on their own GPUs."""
+    return tuple(ModuleGrid(**module.model_dump()) for module in config.megatron.modules)
 
 
 def _why_no_guests(config: RunConfig) -> str:
@@ -177,7 +177,7 @@ def _megatron_model(config: RunConfig) -> MegatronModel | None:
     sizes = Sizes(
         tensor=config.parallel.tensor,
         sequence=train.seq_length if given.pop("sequence_parallel") else 0,
-        **{each.name: given.pop(each.name) for each in fields(Sizes) if each.name in given},
+        **{field.name: given.pop(field.name) for field in fields(Sizes) if field.name in given},
     )
     return MegatronModel(
         sizes=sizes,
@@ -211,23 +211,25 @@ def _with_ep_groups(shape: JobShape, config: RunConfig) -> JobShape:
 
 
 def _mirrors(config: RunConfig) -> int:
-    """Those of each expert."""
+    """Return the number of mirrors (backup copies) of each expert."""
     parallel = config.parallel
     is_alone = parallel.shares_experts and parallel.ep_group == parallel.replicas
     return min(config.train.optimizer_mirrors, parallel.expert - 1) if is_alone else 0
 
 
 def cluster_devices(config: RunConfig) -> tuple[DeviceId, ...]:
-    """All devices, in order; those beyond the grid are spares."""
+    """Return all GPUs of the cluster in order. The ones that the layout does not need are
+    spares."""
     return devices_of(config.cluster.nodes, config.cluster.devices_per_node)
 
 
 def element_bytes(config: RunConfig) -> ElementBytes:
-    """Bytes of one element: float64 jobs keep all in float64, others in float32.
+    """Return the bytes of state per parameter. State is float32, or float64 in a float64 job.
 
-    A slot keeps the gradient, the master weight and Adam's two moments. The model computes with a
-    copy of the weight if it is in half precision, or if the optimizer is sharded. The experts of a
-    team are not sharded, and their mirrors have no copy. A frozen element has only the weights.
+    A slot keeps the gradient, the master weight and Adam's two moments. The model computes with an
+    extra copy of the weight if it uses half precision or the distributed optimizer. The experts of
+    an EP group do not use the distributed optimizer, and their mirrors have no extra copy. A frozen
+    parameter has only its weights.
     """
     word = 8 if config.train.dtype == "float64" else 4
     copy = 2 if config.train.dtype in ("bfloat16", "float16") else 0

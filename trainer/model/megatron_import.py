@@ -1,8 +1,9 @@
-"""The import of megatron-core, which takes seconds: in the fork server where that does no harm.
+"""Imports megatron-core, which takes seconds, in the fork server if that is safe.
 
-A process cannot use CUDA if it was forked from one that had started the driver. megatron-core
-imports Transformer Engine, flash-attn, Apex and others where they are installed, and some of them
-start it. Which ones changes with their versions, so it is tried.
+A process cannot use CUDA if it was forked from one that had initialized the driver. megatron-core
+imports Transformer Engine, flash-attn, Apex and others if they are installed, and some of them
+initialize it. Which ones do depends on their versions, so the import is first tried in a child
+process.
 """
 
 from __future__ import annotations
@@ -28,17 +29,17 @@ MODULES = (
 )
 DRIVER = "libcuda.so.1"
 NOT_INITIALIZED = 3
-"""What the driver answers to anything before it is started (CUDA_ERROR_NOT_INITIALIZED)."""
+"""CUDA_ERROR_NOT_INITIALIZED, which the driver returns for any call before it is initialized."""
 
 
 def import_megatron() -> None:
-    """Import what models need, unless that is done.
+    """Import the megatron-core modules that models need.
 
-    megatron-core hands its fused functions to `torch.compile` as it is imported, which loads a
-    compiler of a thousand modules. On a CPU nobody calls these functions, so a torch that was built
-    without CUDA or ROCm leaves them as they are.
+    On import, megatron-core passes its fused functions to `torch.compile`, which loads a thousand
+    modules. These functions are never called on a CPU, so they stay uncompiled if torch was built
+    without CUDA or ROCm.
     """
-    # Asked whether there is a GPU, torch would start the driver itself.
+    # Without this, torch would initialize the driver to check whether there is a GPU.
     os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
     has_gpu_code = torch.version.cuda is not None or torch.version.hip is not None
     with (
@@ -52,7 +53,7 @@ def import_megatron() -> None:
 
 
 def may_precede_fork(action: Callable[[], None]) -> bool:
-    """Whether `action` leaves the driver alone, as it does in a copy of this process."""
+    """Return whether `action` leaves the CUDA driver uninitialized, by trying it in a child."""
     try:
         driver = ctypes.CDLL(DRIVER)
     except OSError:
@@ -70,5 +71,5 @@ def may_precede_fork(action: Callable[[], None]) -> bool:
 
 
 def _uncompiled(function: Callable[..., Any] | None = None, **_: Any) -> Callable[..., Any]:
-    """What `torch.compile` returns where it is disabled, as a function or as a decorator."""
+    """Stand in for a disabled `torch.compile`, both as a function and as a decorator factory."""
     return function if function is not None else _uncompiled

@@ -1,7 +1,7 @@
-"""The description of a job's model, without torch: from a cache, or a process of its own.
+"""Provides the metadata of a job's model without importing torch, from a cache or a subprocess.
 
-An entry of the cache is named by a digest of the request, of megatron-core's version and of the
-code that measures. It holds as long as the files that a provider imported are unchanged.
+A cache entry is named by a digest of the request, megatron-core's version and the code that
+measures models. It stays valid as long as the files that the provider imported are unchanged.
 """
 
 from __future__ import annotations
@@ -27,11 +27,12 @@ from everstep.trainer.script import snapshot
 
 INSPECTION = "everstep.trainer.inspection.model"
 USUAL_BLOCKS = 4
-"""With more, each token of an adopted expert travels to more slots, for little more balance."""
+"""The default number of atoms per expert. More would send each token of an adopted expert to more
+slots, and improve the balance only a little."""
 
 
 class Checked(msgspec.Struct, frozen=True):
-    """The largest relative differences between `degree` and degree 1 in so many `steps`."""
+    """The largest relative errors between TP `degree` and TP 1 over `steps` training steps."""
 
     degree: int
     steps: int
@@ -40,7 +41,7 @@ class Checked(msgspec.Struct, frozen=True):
 
 
 class Answer(msgspec.Struct, frozen=True):
-    """What the process found. `files` are a provider's, with their digests."""
+    """The result of inspecting a model. `files` maps the provider's files to their digests."""
 
     description: ModelMetadata | None = None
     checked: Checked | None = None
@@ -49,68 +50,76 @@ class Answer(msgspec.Struct, frozen=True):
 
 
 def model_metadata(config: RunConfig, *, checked: bool = False) -> ModelMetadata:
-    """The model of a job; measuring it takes seconds, once. `checked`: it has passed
-    `trainer.inspection.check`. Raises ModelRefused."""
+    """Return the metadata of a job's model. The first call takes seconds to measure the model.
+
+    With `checked`, the model must also pass `trainer.inspection.check`. Raises ModelRefused.
+    """
     return metadata_of(request_of(config), checked).freezing(config.train.freeze)
 
 
 def sharded(config: RunConfig) -> ModelMetadata:
-    """The model in the atoms that slots own."""
+    """Return the metadata of a job's model, with KV groups and experts split as the job needs."""
     model, parallel = model_metadata(config), config.parallel
     is_cut = parallel.split_kv_groups or model.counts.kv_groups < parallel.tensor
     return (model.by_heads() if is_cut else model).by_blocks(expert_blocks(config))
 
 
 def expert_blocks(config: RunConfig) -> int:
-    """The atoms of an expert."""
+    """Return the number of atoms per expert."""
     parallel = config.parallel
     usual = gcd(USUAL_BLOCKS, model_metadata(config).most_blocks) if parallel.shares_experts else 1
     return parallel.expert_atoms or usual
 
 
 def metadata_of(request: Request, checked: bool = False) -> ModelMetadata:
-    """The same for any model."""
-    description = _described(_encoded(request), checked).description
+    """Return the cached metadata of any model, and measure the model on a cache miss."""
+    description = _cached_answer(_encoded(request), checked).description
     assert description is not None
     return description
 
 
 def provider_files(config: RunConfig, checked: bool) -> list[str]:
-    """The files that the provider of a job's model imported when the model was measured."""
-    return list(_described(_encoded(request_of(config)), checked).files)
+    """Return the files that the provider of a job's model imported when the model was measured."""
+    return list(_cached_answer(_encoded(request_of(config)), checked).files)
 
 
 def inspect_model(config: RunConfig, check: bool = True) -> Answer:
-    """Measure and check the model anew."""
-    _described.cache_clear()
+    """Measure the model, and check it if `check` is set, ignoring cached results."""
+    _cached_answer.cache_clear()
     return _measured(_encoded(request_of(config)), check)
 
 
 def model_digest(model: ModelMetadata) -> str:
-    """The same wherever a model has the same tensors and settings."""
+    """Return a digest of a model's tensors and settings, which is the same on every machine."""
     same = replace(model, sums_shared_keys=False, not_run=None)
     return xxh3_64_hexdigest(msgspec.json.encode(same))
 
 
 def file_digest(path: str | Path) -> str:
-    """That of a file's bytes, as the job's snapshot has them if there is one. Raises OSError."""
+    """Return the digest of a file, read from the job's code snapshot if there is one.
+
+    Raises OSError.
+    """
     return xxh3_64_hexdigest(snapshot.source(path))
 
 
 def _encoded(request: Request) -> bytes:
-    """Fast paths change no tensor, and are off where a model is measured."""
+    """Encode a request without the fused-kernel options, which change no tensor.
+
+    These options are off while a model is measured.
+    """
     options = {n: v for n, v in request.options.items() if n not in NOT_IN_FLOAT64}
     return msgspec.json.encode(msgspec.structs.replace(request, options=options), order="sorted")
 
 
 @cache
-def _described(request: bytes, check: bool) -> Answer:
+def _cached_answer(request: bytes, check: bool) -> Answer:
     for entry in _entries(request):
         with suppress(OSError, ValueError):
             known = msgspec.json.decode(entry.read_bytes(), type=Answer)
-            holds = all(file_digest(path) == digest for path, digest in known.files.items())
+            is_current = all(file_digest(path) == digest for path, digest in known.files.items())
             is_ours = entry.stat().st_uid == os.getuid()
-            if holds and is_ours and known.description and (known.checked or not check):
+            if is_current and is_ours and known.description and (known.checked or not check):
                 return known
     answer = _measured(request, check)
     if answer.description is None or answer.refusal:
@@ -137,14 +146,16 @@ def _measured(request: bytes, check: bool) -> Answer:
 
 
 def _entries(request: bytes) -> list[Path]:
-    """Where the answer may be kept: the first place that can be written."""
-    rooms = ("ntp/model", "trainer/inspection", "trainer/model", "trainer/script")
-    code = sorted(file for room in rooms for file in Path(__file__).parents[2].glob(f"{room}/*.py"))
+    """Return the candidate paths of a request's cache entry. The first writable one is used."""
+    packages = ("ntp/model", "trainer/inspection", "trainer/model", "trainer/script")
+    code = sorted(
+        file for package in packages for file in Path(__file__).parents[2].glob(f"{package}/*.py")
+    )
     facts = [*map(file_digest, code)]
     with suppress(ImportError):
         facts.append(version("megatron-core"))
     if b'"provider":null' not in request:
-        # The same name may be another module from elsewhere.
+        # The provider's name may resolve to a different module in another environment.
         facts += [str(Path.cwd()), os.environ.get("PYTHONPATH", ""), sys.prefix]
     name = f"{xxh3_64_hexdigest(request + repr(facts).encode())}.json"
     home = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")  # noqa: PTH111

@@ -1,6 +1,7 @@
-"""A request -> megatron-core's configuration and layer spec: from settings, or a user's function.
+"""Builds megatron-core's configuration and layer spec from settings or from a provider function.
 
-What would be passed over, or would make a result depend on the layout, is refused here.
+This module rejects options that would be ignored, or that would make the result depend on the
+parallel layout.
 """
 
 from __future__ import annotations
@@ -34,13 +35,13 @@ _OURS: Final = re.compile(
     r"|pre_softmax|topk_scaling_factor|score_function|enable_expert_bias|bias_update_rate))"
     r"|mtp_(num_layers|loss_scaling_factor|normalize_loss_by_main_tokens)"
 )
-"""The fields of experts and further predictions that everstep's own modules follow."""
+"""The MoE and MTP configuration fields that everstep's own modules implement."""
 _DERIVED_FROM: Final = re.compile(
     r"num_(attention_heads|moe_experts)|(ffn_)?hidden_size|.*init_method.*|no_rope_freq"
     r"|multi_latent_attention"
 )
-_FIXED = "it is bound to groups that may be lost"
-_UNKNOWN = "everstep does not compute that"
+_FIXED = "that option is tied to process groups that a failure may destroy"
+_UNKNOWN = "everstep's loop does not support that"
 _ALLOWED: Final[Mapping[str, tuple[tuple[Any, ...], str]]] = {
     "tp_comm_overlap": ((False,), _FIXED),
     "cuda_graph_impl": (("none",), _FIXED),
@@ -48,7 +49,7 @@ _ALLOWED: Final[Mapping[str, tuple[tuple[Any, ...], str]]] = {
     "fp32_residual_connection": ((False,), "all activations have train.dtype"),
     "defer_embedding_wgrad_compute": ((False,), _UNKNOWN),
     "delay_wgrad_compute": ((False,), _UNKNOWN),
-    "context_parallel_size": ((1,), "parallel.context shares sequences"),
+    "context_parallel_size": ((1,), "context parallelism is configured with parallel.context"),
     "qk_clip": ((False,), _UNKNOWN),
     "freeze_base_model_for_mtp": ((False,), "all weights are trained"),
     "use_mup": ((False,), _UNKNOWN),
@@ -63,7 +64,10 @@ _ALLOWED: Final[Mapping[str, tuple[tuple[Any, ...], str]]] = {
 
 
 def definition_of(request: Request) -> Definition:
-    """The model. Raises ModelRefused, and what megatron-core raises for a configuration."""
+    """Return the model that a request defines.
+
+    Raises ModelRefused, and any error that megatron-core raises for the configuration.
+    """
     prepare()
     options = dict(request.options)
     if "activation_func" in options:
@@ -76,18 +80,18 @@ def definition_of(request: Request) -> Definition:
     for name in sorted(options.keys() - known.keys() - defaults.keys()):
         meant = closest(name, [*known, *defaults])
         raise ModelRefused(
-            f"model.megatron.{name}: {type(model.config).__name__} has no such field; "
-            + (f"did you mean {meant}?" if meant else "see docs/models.md")
+            f"model.megatron.{name}: {type(model.config).__name__} has no such field. "
+            + (f"Did you mean {meant}?" if meant else "See docs/models.md.")
         )
     for name in sorted(filter(_DERIVED_FROM.fullmatch, options)):
         raise ModelRefused(
-            f"model.megatron.{name}: other fields follow from it as the configuration is made; set "
-            f"it in {request.provider}"
+            f"model.megatron.{name}: Other fields are derived from this one when the configuration "
+            f"is created, so it cannot be overridden. Set it in {request.provider}."
         )
     if (known.get("vocab_size") or 0) > options["vocab_size"]:
         raise ModelRefused(
-            f"model.vocab_size: {options['vocab_size']}, but {request.provider} has "
-            f"{known['vocab_size']}; set it to that"
+            f"model.vocab_size: It is {options['vocab_size']}, but {request.provider} has "
+            f"{known['vocab_size']}. Set it to {known['vocab_size']}."
         )
     defaults["hybrid_layer_pattern"] = known.get("hybrid_override_pattern")
     model = model.changed({n: v for n, v in defaults.items() if known.get(n) is None} | options)
@@ -97,7 +101,7 @@ def definition_of(request: Request) -> Definition:
 
 
 def settings_of(model: Definition) -> dict[str, str]:
-    """The fields that change the mathematics and do not have their defaults, as text."""
+    """Return the non-default configuration fields that affect the training result, as strings."""
     from megatron.core.transformer import MLATransformerConfig, TransformerConfig
 
     kind = MLATransformerConfig if model.config.multi_latent_attention else TransformerConfig
@@ -126,11 +130,13 @@ def _activation(name: str) -> Any:
 
 
 def _configured(options: dict[str, Any]) -> Any:
-    """A configuration of those `options` that are its fields, which are taken out of them."""
+    """Build a configuration from the `options` that are its fields, and remove these from
+    `options`.
+    """
     from megatron.core.transformer import MLATransformerConfig, TransformerConfig
 
     kind = MLATransformerConfig if options.get("multi_latent_attention") else TransformerConfig
-    # It would ask for the packages of some fast paths, which only workers need.
+    # The constructor would require the packages of some fused kernels, which only workers need.
     names = [f.name for f in fields(kind) if f.name in options and not is_for_speed(f.name)]
     usual = {"hidden_dropout": 0.0, "attention_dropout": 0.0, "moe_grouped_gemm": False}
     usual["is_hybrid_model"] = bool(options.get("hybrid_layer_pattern"))
@@ -140,7 +146,7 @@ def _configured(options: dict[str, Any]) -> Any:
 
 
 def _provided(request: Request) -> Definition:
-    """Call a provider, which may lie in the current directory."""
+    """Call a model provider, whose module may be in the current directory."""
     from megatron.core.transformer import TransformerConfig
 
     if (here := str(Path.cwd())) not in sys.path:
@@ -153,7 +159,7 @@ def _provided(request: Request) -> Definition:
         raise
     except (Exception, SystemExit) as error:
         lacks = isinstance(error, ImportError)
-        remedy = f"\ninstall it, or put it into {here} or on PYTHONPATH" if lacks else ""
+        remedy = f"\nInstall the module, or put it into {here} or on PYTHONPATH." if lacks else ""
         raise ModelRefused(
             f"model.provider: {name} raised:\n{users_traceback(error)}{remedy}"
         ) from None
@@ -161,8 +167,8 @@ def _provided(request: Request) -> Definition:
     config, spec, axes, *_ = parts + (None,) * 3
     if not isinstance(config, TransformerConfig) or not isinstance(axes or {}, dict) or parts[3:]:
         raise ModelRefused(
-            f"model.provider: {name} returned {', '.join(type(each).__name__ for each in parts)}; "
-            "return a TransformerConfig, and after it a layer spec and a dict of axes, if any"
+            f"model.provider: {name} returned {', '.join(type(part).__name__ for part in parts)}. "
+            "Return a TransformerConfig, optionally followed by a layer spec and a dict of axes."
         )
     if getattr(config, "provide", None):
         bridged = _bridge_spec(config)
@@ -173,26 +179,27 @@ def _provided(request: Request) -> Definition:
 
 
 def _check_draws(config: Any) -> None:
-    """Weights are drawn by their places (`trainer.step.initial_weights`), and by no function."""
+    """Raise ModelRefused for a custom init_method, which `trainer.step.initial_weights` ignores."""
     usual = config.init_method_std
     residual = usual / (config.num_layers * (1 if config.is_hybrid_model else 2)) ** 0.5
     for name, deviation in (("", usual), ("embedding_", usual), ("output_layer_", residual)):
         given = getattr(getattr(config, f"{name}init_method"), "keywords", {}).get("std", 0.0)
         if not math.isclose(given, deviation):
             raise ModelRefused(
-                f"{name}init_method would be passed over: these weights are normal with deviation "
-                f"{deviation:g}; set init_method_std alone, also with checkpoint.initial"
+                f"{name}init_method would be ignored, because everstep draws these weights from a "
+                f"normal distribution with standard deviation {deviation:g}. Set only "
+                "init_method_std, even with checkpoint.initial."
             )
 
 
 def _bridge_spec(provider: Any) -> Any:
-    """Complete a provider of Megatron Bridge, which is a configuration; returns its own spec."""
+    """Finalize a Megatron Bridge provider, and return its layer spec unless that is the default."""
     builds = provider.provide.__qualname__
     if not re.fullmatch(r"(GPT|Mamba|Hybrid)ModelProvider\.provide", builds):
         raise ModelRefused(
-            f"Megatron Bridge's {builds} builds the model in a way of its own, which everstep's "
-            "loop cannot follow; train it with a recipe of Bridge under everstep megatron "
-            "(docs/fine-tuning.md), or have model.provider return a configuration and a layer spec"
+            f"Megatron Bridge's {builds} builds the model in a custom way, which everstep's loop "
+            "does not support. Train it with a Bridge recipe under everstep megatron "
+            "(docs/fine-tuning.md), or have model.provider return a configuration and a layer spec."
         )
     provider.finalize()
     provider.max_sequence_length = provider.seq_length
@@ -203,36 +210,39 @@ def _bridge_spec(provider: Any) -> Any:
 def _problems(model: Definition) -> Iterator[str]:
     config = model.config
     allowed = dict(_ALLOWED)
-    for each in fields(config):
-        is_other = re.match("moe_|mtp_", each.name) and not _OURS.fullmatch(each.name)
-        if is_other and not is_for_speed(each.name) and each.default is not MISSING:
-            allowed[each.name] = (each.default,), _UNKNOWN
+    for field in fields(config):
+        is_other = re.match("moe_|mtp_", field.name) and not _OURS.fullmatch(field.name)
+        if is_other and not is_for_speed(field.name) and field.default is not MISSING:
+            allowed[field.name] = (field.default,), _UNKNOWN
     for name, (values, why) in allowed.items():
         value = getattr(config, name, values[0])
-        if any(each not in values for each in (value if isinstance(value, list) else [value])):
-            yield f"{name} is {value!r}, but {why}; set it to {' or '.join(map(repr, values))}"
+        if any(item not in values for item in (value if isinstance(value, list) else [value])):
+            yield f"{name} is {value!r}, but {why}. Set it to {' or '.join(map(repr, values))}."
     for name in ("hidden_dropout", "attention_dropout"):
         if not isinstance(rate := getattr(config, name), int | float) or not 0 <= rate < 1:
-            yield f"{name} is {rate!r}; set it to a number that is at least 0 and below 1"
+            yield f"{name} is {rate!r}. Set it to a number that is at least 0 and below 1."
     yield from _group_problems(config)
     yield from _own_option_problems(config)
     if config.mtp_num_layers and config.hybrid_layer_pattern:
-        yield f"mtp_num_layers with hybrid_layer_pattern: {_UNKNOWN}; leave one of them out"
+        yield "mtp_num_layers is not supported with hybrid_layer_pattern. Remove one of them."
     if config.moe_shared_expert_intermediate_size and config.add_bias_linear:
-        yield "shared experts have no biases; set add_bias_linear to false"
+        yield "Shared experts do not support biases. Set add_bias_linear to false."
     if config.fp8 and config.fp8_recipe == "delayed":
-        yield "fp8_recipe is delayed, whose scales a failure would lose; set it to tensorwise"
+        yield "fp8_recipe is delayed, whose scales a failure would lose. Set it to tensorwise."
     if config.mtp_num_layers and config.position_embedding_type == "learned_absolute":
-        yield "mtp_num_layers needs positions without a table; set position_embedding_type to rope"
+        yield (
+            "mtp_num_layers is not supported with learned position embeddings. Set "
+            "position_embedding_type to rope."
+        )
     for axis, names in model.own_axes.items():
         for name in names:
             value = model.value(name) if hasattr(config, name.partition(".")[0]) else None
             if type(value) is not int or value < 1:
-                yield f"axis {axis}: {name} is {value!r}; name fields that are whole numbers"
+                yield f"Axis {axis}: {name} is {value!r}. List only positive integer fields."
 
 
 def _own_option_problems(config: Any) -> Iterator[str]:
-    """Those of everstep's own options that are set where they cannot apply."""
+    """Yield an error for each of everstep's own model options that is set but cannot apply."""
     if config.qk_layernorm_across_heads:
         needed = {"qk_layernorm": True, "normalization": "RMSNorm"} | dict.fromkeys(
             (
@@ -244,27 +254,30 @@ def _own_option_problems(config: Any) -> Iterator[str]:
         )
         for name, value in needed.items():
             if (given := getattr(config, name)) != value:
-                yield f"qk_layernorm_across_heads needs {name} to be {value}, and it is {given}"
+                yield f"qk_layernorm_across_heads needs {name} to be {value}, but it is {given}."
     if (base := config.window_rotary_base) is None:
         return
     if base != SAME_BASE and not (type(base) in (int, float) and base >= 1):
-        yield f"window_rotary_base is {base!r}; set it to a number from 1 on, or to {SAME_BASE!r}"
+        yield f"window_rotary_base is {base!r}. Set it to at least 1, or to {SAME_BASE!r}."
     if config.multi_latent_attention or config.position_embedding_type not in ("rope", "yarn"):
-        yield "window_rotary_base needs rotary embeddings and no latent attention; remove it"
+        yield "window_rotary_base needs rotary embeddings and no latent attention. Remove it."
 
 
 def _group_problems(config: Any) -> Iterator[str]:
-    """Those of a router that chooses among groups of experts first."""
+    """Yield the errors in the settings of group-limited routing."""
     experts, groups = config.num_moe_experts, config.moe_router_num_groups
     allowed, top_k = config.moe_router_group_topk, config.moe_router_topk
     if not (experts and groups and allowed):
         return
     if experts % groups:
-        yield f"moe_router_num_groups is {groups}; set it to a divisor of the {experts} experts"
+        yield f"moe_router_num_groups is {groups}. Set it to a divisor of the {experts} experts."
     elif allowed > groups:
-        yield f"moe_router_group_topk is {allowed}, of {groups} groups; set it to that or less"
+        yield (
+            f"moe_router_group_topk is {allowed}, but there are only {groups} groups. Set it to "
+            f"{groups} or less."
+        )
     elif (within := allowed * experts // groups) < top_k:
         yield (
-            f"moe_router_group_topk is {allowed}, and so many groups have {within} experts, where a"
-            f" token takes {top_k}; set it to {-(-top_k * groups // experts)} or more"
+            f"moe_router_group_topk is {allowed}, which leaves {within} experts, but each token "
+            f"needs {top_k}. Set it to {-(-top_k * groups // experts)} or more."
         )

@@ -1,4 +1,4 @@
-"""All that a model is made of, by megatron-core's names: what is measured, and cached by it."""
+"""The inputs that define a model, in megatron-core's names. They also key the metadata cache."""
 
 from __future__ import annotations
 
@@ -12,19 +12,21 @@ from everstep.trainer.config.script import Script
 
 
 class Request(msgspec.Struct, frozen=True):
-    """`options` are fields of the configuration; with a `provider`, they replace what that sets.
-    `positions`: the length of a table of positions that has none of its own. A `script` is the
-    provider, if there is one. `hf_config` is the config.json of a model that Bridge provides."""
+    """A request to build or measure a model."""
 
     options: dict[str, Any]
+    """Configuration fields. With a `provider`, they override the provider's values."""
     provider: str | None = None
     positions: int = 4096
+    """The number of learned position embeddings, unless the configuration sets one."""
     script: Script | None = None
+    """The script that acts as the provider, if there is one."""
     hf_config: str | None = None
+    """The config.json of a model that Megatron Bridge provides."""
 
 
 def request_of(config: RunConfig) -> Request:
-    """The model of a job."""
+    """Return the request for a job's model."""
     model = config.model
     options = {"overlap_p2p_comm": True} | model.megatron | {"vocab_size": config.vocabulary}
     if model.provider is None:

@@ -1,10 +1,10 @@
-"""The settings that change the mathematics of a run.
+"""Resume invariants: the settings that determine the training result of a run.
 
-A run may go on from a checkpoint of another layout, on other machines, with other deadlines: its
-losses stay the same but for rounding. With another value of one of these settings it would be
-another run. A setting of the model or of the training counts unless it is named here as one that
-does not, so a new one is never forgotten. Those that a training stage can set have the values of
-the first stage here, and `trainer.config.changes` compares them step by step.
+A run may resume from a checkpoint with a different layout, on other machines and with other
+timeouts, and its losses stay the same up to rounding. Changing a resume invariant would make it a
+different run. Every model and training setting is an invariant unless this module exempts it, so a
+new setting is never forgotten. Settings that a training stage can change have the values of the
+first stage here, and `trainer.config.changes` compares them step by step.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ Value = str | int | float | bool | None
 
 _INDIFFERENT = frozenset(
     {
-        "model.make_vocab_size_divisible_by",  # what it leads to is in model.vocab_size
+        "model.make_vocab_size_divisible_by",  # its effect is in model.vocab_size
         "model.padded_vocab_size",
         "model.check",
         "model.hf",  # the settings that it gives count
         "model.hf_config",
         "model.megatron",  # each of its fields counts
         "model.peak_flops",
-        "model.provider",  # as does each that it sets
+        "model.provider",  # each field that it sets counts
         "model.recompute_granularity",
         "model.transformer_impl",
         "train.batch_tolerance",  # checkpoints say where the next step begins
@@ -48,11 +48,11 @@ _INDIFFERENT = frozenset(
         "train.optimizer_mirrors",
         "train.shard_optimizer",
         "train.split_batch_by",
-        "train.stages",  # stored beside these settings
+        "train.stages",  # stored next to these settings
         "train.tensorboard",
         "train.valid_every",
         "train.valid_samples",
-        "train.steps",  # what the learning rate makes of it is in train.decay_steps
+        "train.steps",  # its effect on the learning rate is in train.decay_steps
         "train.wandb",
         "train.weights_digest_every",
     }
@@ -62,21 +62,21 @@ MEGATRON = "model.megatron"
 LEAVE_OUT = "data.leave_out"
 VOCABULARY = "model.vocab_size"
 UNPADDED = "model.unpadded_vocab_size"
-"""Stored only by a run whose vocabulary has padding that gets no probability."""
+"""The key of the unpadded vocabulary size, stored only if the padding gets no probability."""
 _LATER = (
     *("batch_ramp", "parameter_groups", "schedule_by_samples", "schedule_follows_ramp"),
     *("document_masking", "freeze"),
 )
-"""Settings that a run does not have if it does not name them."""
+"""Settings that count as unset in a run that did not store them."""
 _DROPOUT = ("model.hidden_dropout", "model.attention_dropout")
 _LOSS_SCALE = ("initial_loss_scale", "min_loss_scale", "loss_scale_window", "hysteresis")
 
 
 def resume_invariants(config: RunConfig, corpus: str) -> dict[str, Value]:
-    """The settings that change the mathematics, by their dotted names, with defaults resolved.
+    """Return the settings that determine the training result, by dotted name, defaults resolved.
 
-    `corpus` is the fingerprint of the data (`trainer.data.corpus`), which may lie anywhere; it is
-    the value of ``data``. ``model.vocab_size`` is that of the padded vocabulary.
+    `corpus` is the fingerprint of the data (`trainer.data.corpus`), which does not depend on its
+    path. It is stored under ``data``. ``model.vocab_size`` is the padded vocabulary size.
     """
     model, train = config.model, config.train
     experts = model.num_moe_experts is not None
@@ -92,7 +92,7 @@ def resume_invariants(config: RunConfig, corpus: str) -> dict[str, Value]:
     if not model.is_plain:
         measured = model_metadata(config)
         fields = {
-            name: str(each) for name, each in model.megatron.items() if not is_for_speed(name)
+            name: str(value) for name, value in model.megatron.items() if not is_for_speed(name)
         }
         sections[MEGATRON] = fields | measured.settings
         sections["model"]["description"] = f"{measured.format}-{model_digest(measured)}"
@@ -105,7 +105,7 @@ def resume_invariants(config: RunConfig, corpus: str) -> dict[str, Value]:
         "min_learning_rate": train.last_learning_rate,
         "no_weight_decay": ", ".join(sorted(set(train.no_weight_decay))),
         "lr_wsd_decay_steps": train.wsd_steps if train.lr_decay_style == "WSD" else None,
-        # A rate that never falls needs no length of its schedule.
+        # A constant learning rate does not depend on the length of the schedule.
         "decay_steps": None if constant else train.schedule_steps,
     }
     settings: dict[str, Value] = {"data": corpus}
@@ -121,14 +121,19 @@ def resume_invariants(config: RunConfig, corpus: str) -> dict[str, Value]:
 
 
 def softmax_rows(settings: Mapping[str, Any]) -> int:
-    """How many rows of the vocabulary took part in the softmax of a run that stored `settings`.
-    These are the first ones; the others are padding that was never trained."""
+    """Return the number of vocabulary rows in the softmax of a run that stored `settings`.
+
+    Later rows are padding that was never trained.
+    """
     return int(settings.get(UNPADDED) or settings[VOCABULARY])
 
 
 def stored_settings(config: RunConfig, corpus: str, sources: Mapping[str, str]) -> dict[str, Any]:
-    """What the journal and checkpoints store: the `resume_invariants`, and the record of the stages
-    (`trainer.model.stage_record`), whose data have the fingerprints `sources`."""
+    """Return the settings that the journal and checkpoints store.
+
+    These are the `resume_invariants` and the record of the training stages
+    (`trainer.model.stage_record`). `sources` has the fingerprints of the stages' data.
+    """
     record = {"trained": staged_settings(config), "sources": dict(sources)}
     return {**resume_invariants(config, corpus), STAGES: record}
 
@@ -136,16 +141,17 @@ def stored_settings(config: RunConfig, corpus: str, sources: Mapping[str, str]) 
 def changes(
     before: Mapping[str, Value], now: Mapping[str, Value]
 ) -> dict[str, tuple[Value, Value]]:
-    """The settings that differ, with both values.
+    """Return the settings that differ, with their old and new values.
 
-    One that only one side has is new, or gone, in this version, and is no difference; but for
-    fields of megatron-core. The description only names what these and the tensors say.
+    A setting that only one side has was added or removed in this version, and does not count,
+    unless it is a megatron-core field. ``model.description`` is ignored, because it is only a
+    digest of these fields and the tensors.
     """
     unset: dict[str, Value] = {name: None for name in (*before, *now) if name.startswith(MEGATRON)}
     unset |= {f"train.{name}": None for name in _LATER if "train.seed" in before}
     unset |= {name: 0.0 for name in _DROPOUT if "train.seed" in before}
     if VOCABULARY in before and UNPADDED in {*before, *now}:
-        before, now = ({**each, UNPADDED: softmax_rows(each)} for each in (before, now))
+        before, now = ({**settings, UNPADDED: softmax_rows(settings)} for settings in (before, now))
     revision = revision_of(before)
     before, now = {**unset, **before, REVISION: revision}, {**unset, **now}
     if not (revision and now.get(REVISION)):
@@ -160,15 +166,15 @@ def changes(
 def changes_within(
     before: Mapping[str, Any], now: Mapping[str, Any], steps: int, lag: int = 0
 ) -> dict[str, tuple[Value, Value]]:
-    """Those `changes` that no stage can make, and with which the first `steps` would have differed.
+    """Return the `changes` that would have altered the first `steps`, and that no stage can make.
 
-    With `train.batch_tolerance`, these steps have used up `lag` batches of the data fewer.
+    With `train.batch_tolerance`, these steps have consumed `lag` fewer batches of the data.
     """
     found, unused = changes(before, now), {*STAGED, STAGES}
     if LEAVE_OUT in found:
-        old, new = ({*map(int, str(each).split(","))} for each in found[LEAVE_OUT])
+        old, new = ({*map(int, str(listed).split(","))} for listed in found[LEAVE_OUT])
         first = min(old ^ new)
-        if first - sum(each < first for each in old) >= steps - lag:
+        if first - sum(step < first for step in old) >= steps - lag:
             unused.add(LEAVE_OUT)
     if now.get("train.dtype") != "float16":
         unused.update(f"train.{name}" for name in _LOSS_SCALE)
@@ -178,6 +184,6 @@ def changes_within(
 
 
 def settings_digest(settings: Mapping[str, Value]) -> str:
-    """A digest of settings and their values, as 16 hexadecimal digits."""
+    """Return a digest of settings and their values, as 16 hexadecimal digits."""
     written = json.dumps(settings, sort_keys=True).encode()
     return hashlib.blake2b(written, digest_size=8).hexdigest()

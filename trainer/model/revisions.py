@@ -1,7 +1,7 @@
-"""What depends on `train.revision`: new runs compute what Megatron does, or are refused.
+"""The behavior that depends on `train.revision`. New runs match Megatron, or are rejected.
 
 Revision 1 differed from Megatron for some settings, and gave probability to the padding of the
-vocabulary. A run that began with it keeps it. docs/loops.md lists the differences.
+vocabulary. A run that started at revision 1 keeps it. docs/loops.md lists the differences.
 """
 
 from __future__ import annotations
@@ -19,8 +19,11 @@ _LENGTHS: Final = {"warmup_steps", "decay_steps", "lr_wsd_decay_steps"}
 
 
 def may_differ(config: RunConfig) -> bool:
-    """Whether the revisions may differ for this job. Only then must all of its nodes find out
-    which one the run has, so the answer does not need the model's description."""
+    """Return whether the revisions may give different results for this job.
+
+    Only in that case must every node look up the run's revision, so this function must not need the
+    model metadata.
+    """
     model, train = config.model, config.train
     return not config.on_megatron_loop and bool(
         train.dtype == "float16"
@@ -37,63 +40,66 @@ def _pads(config: RunConfig) -> bool:
 
 
 def revision_of(settings: Mapping[str, Any]) -> int | None:
-    """That of a run with these stored settings; None if it made no difference."""
+    """Return the revision of a run with these stored settings, or None if it made no difference."""
     return settings.get(REVISION, 1 if "train.seed" in settings else None)  # type: ignore[no-any-return]
 
 
 def revised(config: RunConfig, stored: Iterable[Mapping[str, Any]]) -> RunConfig:
-    """The job at the revision of the run that has `stored` these settings, if there is one."""
-    train, begun = config.train, [each for each in stored if "train.seed" in each]
+    """Return the configuration at the revision of the run that `stored` these settings, if any."""
+    train, begun = config.train, [settings for settings in stored if "train.seed" in settings]
     # A run that stored no revision has never masked any padding.
     unstored = 1 if begun and _pads(config) else train.revision
     if not may_differ(config) or next(filter(None, map(revision_of, begun)), unstored) > 1:
         return config
-    first = {name: ceil(each) for name in _LENGTHS if (each := getattr(train, name))}
+    first = {name: ceil(length) for name in _LENGTHS if (length := getattr(train, name))}
     first |= {"revision": 1, "schedule_follows_ramp": False}
     return config.model_copy(update={"train": train.model_copy(update=first)})
 
 
 def has_fixed_microbatches(config: RunConfig) -> bool:
-    """`train.fixed_microbatches`, with its default resolved."""
+    """Return `train.fixed_microbatches`, with its default resolved."""
     train = config.train
     if train.fixed_microbatches is not None or train.revision == 1 or config.model.is_plain:
         return bool(train.fixed_microbatches)
     fields = model_metadata(config).settings
-    # Only a script masks tokens, and so gives the multi-token loss a weight for each microbatch.
+    # Only a script masks tokens, which makes the weight of the MTP loss depend on the microbatch.
     weighs = "mtp_num_layers" in fields and "mtp_normalize_loss_by_main_tokens" not in fields
     return "aux_loss" in _balancing(fields) or bool(weighs and config.script.path)
 
 
 def refusals(fields: Mapping[str, str], layers: str | None, is_megatrons: bool) -> Iterator[str]:
-    """Why no new run starts with a model that has these `fields`, as in its description.
+    """Yield the reasons why a new run cannot start with a model whose metadata has these `fields`.
 
-    `layers` is model.transformer_impl. `is_megatrons`: the job is a launch line of Megatron's.
+    `layers` is model.transformer_impl. `is_megatrons` says whether the job was started from a
+    Megatron command line.
     """
     found, is_local = {}, layers != "transformer_engine"
     if "global_aux_loss" in _balancing(fields):
         found["moe_router_load_balancing_type global_aux_loss"] = (
-            "Megatron's loss depends on the number of replicas, so a failure would change it; use "
+            "Megatron's loss depends on the number of replicas, so a failure would change it. Use "
             "aux_loss or seq_aux_loss"
         )
     # Transformer Engine ignores the right edge of a causal window, too.
     if literal_eval(fields.get("window_size", "0, 0"))[1] and is_local:
         found[f"window_size {fields['window_size']}"] = (
-            "attention is causal here, and sees no later tokens; set the second number to 0"
+            "Attention is causal on everstep's loop, so it sees no later tokens. Set the second "
+            "number to 0"
         )
     has_both = fields.keys() >= {"qk_l2_norm", "no_rope_freq"}
     if has_both and is_megatrons and is_local and "num_moe_experts" not in fields:
         found["qk_l2_norm with no_rope_freq"] = (
-            "a dense model's local layers without RoPE would lack the norm; use Transformer Engine"
+            "In a dense model with local layers, the layers without RoPE would lack the norm. Use "
+            "Transformer Engine"
         )
     for what, why in found.items():
         yield (
-            f"{what}: {why}. Megatron's own loop (--loop megatron) supports it, and "
-            f"--set {REVISION}=1 trains as earlier versions of everstep did"
+            f"{what}: {why}. Megatron's loop (--loop megatron) supports this setting, and "
+            f"--set {REVISION}=1 trains as earlier versions of everstep did."
         )
 
 
 def _balancing(fields: Mapping[str, str]) -> set[str]:
-    """The load balancing losses that have a coefficient."""
+    """Return the load balancing losses that have a nonzero coefficient."""
     kinds = fields.get("moe_router_load_balancing_type", "aux_loss")
     factors = literal_eval(fields.get("moe_aux_loss_coeff", "0"))
     if kinds.isidentifier():

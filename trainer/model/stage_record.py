@@ -1,8 +1,8 @@
-"""The record of the training stages that a run has, which its job file may lack.
+"""The record of a run's training stages, which may include stages that its job file lacks.
 
-The journal's `start` and `restart` entries have it, `update_applied` entries add to it, and each
-checkpoint has the part that does not depend on the command. Runs and checkpoints from before there
-were stages have none, so it is derived from the settings that they stored.
+The journal's `start` and `restart` entries contain the record, and `update_applied` entries extend
+it. Each checkpoint stores the part that does not depend on the command. Runs and checkpoints that
+predate training stages have no record, so it is derived from their stored settings.
 """
 
 from __future__ import annotations
@@ -25,21 +25,22 @@ from everstep.trainer.config.stages import TrainingStage, stage_at
 
 
 class StageRecord(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Settings have the names in `trainer.config.changes.STAGED`, and their JSON values."""
+    """A run's training stages, as JSON values of the settings in
+    `trainer.config.changes.STAGED`."""
 
     trained: dict[str, Any]
     """The settings that the workers were started with."""
     sources: dict[str, str] = {}
-    """The fingerprint of the data at each of their paths."""
+    """The fingerprint of the data at each path in these settings."""
     asked: dict[str, Any] | None = None
-    """The settings of the command; None if they are not known."""
+    """The settings that the command asked for, or None if they are unknown."""
     since: int = 0
     """The step at which the last confirmed change begins."""
     update: dict[str, Any] | None = None
     """The `id`, `step` and `settings` of an update that is not part of `trained`."""
 
     def flattened(self) -> StageRecord:
-        """The same record with its update as a part of `trained`."""
+        """Return the record with its update merged into `trained`."""
         if self.update is None:
             return self
         settings = dict(self.update["settings"])
@@ -48,7 +49,8 @@ class StageRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         return StageRecord(self.trained | settings, sources, asked, self.update["step"])
 
     def moved(self, found: Mapping[str, str]) -> StageRecord:
-        """The same record with the paths at which its data are `found`, with their fingerprints."""
+        """Return the record with the new paths of moved data. `found` maps paths to
+        fingerprints."""
         free = [path for path in found if path not in self.sources]
         names = {}
         for path, fingerprint in self.sources.items():
@@ -58,13 +60,13 @@ class StageRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         return replace(
             self,
             trained=_renamed(self.trained, names),
-            sources={names.get(path, path): each for path, each in self.sources.items()},
+            sources={names.get(path, path): digest for path, digest in self.sources.items()},
             asked=_renamed(self.asked, names),
         )
 
 
 def of_checkpoint(settings: Mapping[str, Any]) -> StageRecord:
-    """The record in the settings of a manifest. Raises ValueError if it is damaged."""
+    """Return the stage record in a manifest's settings. Raises ValueError if it is damaged."""
     if STAGES in settings:
         return _read(settings[STAGES])
     known = {name: settings[name] for name in STAGED if name in settings}
@@ -75,14 +77,16 @@ def of_checkpoint(settings: Mapping[str, Any]) -> StageRecord:
 
 
 def stage_of(manifest: Manifest, config: RunConfig) -> TrainingStage:
-    """The stage that trained the step of a checkpoint. `config` has the settings that an old
-    checkpoint lacks."""
+    """Return the training stage that trained a checkpoint's step.
+
+    `config` supplies the settings that an old checkpoint lacks.
+    """
     trained = with_staged(config, of_checkpoint(manifest.settings).trained)
     return stage_at(trained.train, manifest.step)
 
 
 def of_run(earlier: EarlierRun) -> StageRecord:
-    """The record of a run as it ended. Raises ValueError if it is damaged."""
+    """Return the stage record of a run as it ended. Raises ValueError if it is damaged."""
     if earlier.stages is not None:
         record = _read(earlier.stages)
     else:
@@ -91,8 +95,10 @@ def of_run(earlier: EarlierRun) -> StageRecord:
 
 
 def may_have_other_stages(config: RunConfig, run_dir: Path) -> bool:
-    """Whether the job may have to start with other stages than its own. This reads only
-    config.yaml, so thousands of agents can ask it."""
+    """Return whether the job may have to start with other training stages than its job file has.
+
+    This reads only config.yaml, so thousands of agents can call it.
+    """
     if config.checkpoint.new_stage:
         return True
     with suppress(OSError):
@@ -107,17 +113,17 @@ def _read(stored: Any) -> StageRecord:
     try:
         return msgspec.convert(stored, StageRecord)
     except msgspec.ValidationError as error:
-        raise ValueError(f"the run's record of its training stages is damaged: {error}") from None
+        raise ValueError(f"The run's record of its training stages is damaged: {error}") from None
 
 
 def _staged_in(sections: Mapping[str, Any]) -> dict[str, Any]:
-    places = ((name, *name.split(".")) for name in STAGED)
-    return {name: sections[at][key] for name, at, key in places if key in sections.get(at, {})}
+    paths = ((name, *name.split(".")) for name in STAGED)
+    return {name: sections[at][key] for name, at, key in paths if key in sections.get(at, {})}
 
 
 def _renamed(value: Any, names: Mapping[str, str], key: str = "") -> Any:
     if isinstance(value, dict):
-        return {name: _renamed(each, names, name) for name, each in value.items()}
+        return {name: _renamed(item, names, name) for name, item in value.items()}
     if isinstance(value, list):
-        return [_renamed(each, names) for each in value]
+        return [_renamed(item, names) for item in value]
     return names.get(value, value) if key in ("path", "data.path") else value

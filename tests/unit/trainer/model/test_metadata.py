@@ -27,7 +27,7 @@ def provider():
 def asked(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setenv("TMPDIR", str(tmp_path))
-    monkeypatch.setattr(cache, "_described", cache._described.__wrapped__)
+    monkeypatch.setattr(cache, "_cached_answer", cache._cached_answer.__wrapped__)
     monkeypatch.setattr(in_subprocess, "_ask", Mock(wraps=in_subprocess._ask))
     return in_subprocess._ask
 
