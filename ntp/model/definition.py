@@ -1,12 +1,13 @@
-"""A model as megatron-core's configuration and layer spec, and the configuration of one slot.
+"""A model's megatron-core configuration and layer spec, and the configuration of one slot.
 
-megatron-core derives every local size by dividing a global one by the group's size. A rank that is
-given a configuration whose sizes are *its own local size times the degree* therefore builds exactly
-the shard it should hold, and ranks of one group may be given different ones. Transformer Engine's
-layers divide in the same way. So all that must be known of an axis is which fields of the
-configuration are proportional to its atoms.
+megatron-core derives every local size by dividing a global size by the size of the TP group. If a
+rank's configuration has *its own local sizes times the TP degree*, the rank therefore builds
+exactly the shard that it should hold, and the ranks of one group may have different configurations.
+Transformer Engine's layers divide in the same way. So an axis is fully described by the
+configuration fields that are proportional to its number of atoms.
 
-Configurations are copied, never made anew: that would derive other fields from the changed ones.
+Configurations are always copied, because constructing a new one would derive other fields from the
+changed ones.
 """
 
 from __future__ import annotations
@@ -45,8 +46,8 @@ GPT_OPTIONS: Final[Mapping[str, Any]] = {
     "share_embeddings_and_output_weights": False,
     "vocab_size": None,
 }
-"""Arguments of GPTModel, with their defaults. They are attributes of the configuration here, as in
-Megatron Bridge."""
+"""The arguments of GPTModel, with their defaults. As in Megatron Bridge, they are attributes of the
+configuration."""
 YARN_OPTIONS: Final[Mapping[str, Any]] = {
     "yarn_rotary_scaling_factor": 1.0,
     "yarn_original_max_position_embeddings": 4096,
@@ -72,7 +73,8 @@ OWN_OPTIONS: Final[Mapping[str, Any]] = {
     "scaled_down": None,
     "window_rotary_base": None,
 }
-"""Further attributes, which some version of megatron-core lacks; docs/models.md has them."""
+"""Additional configuration attributes that some or all versions of megatron-core lack. The
+docstring of the setting model.megatron describes everstep's own ones."""
 
 UNDIVIDED: Final[Mapping[str, Any]] = {
     "pipeline_model_parallel_size": 1,
@@ -109,16 +111,16 @@ SMALL_ATOMS: Final = 7
 
 @dataclass(frozen=True, slots=True)
 class Definition:
-    """A model: its `config` at degree 1, with all options as attributes, and its layer `spec`, or a
-    function from a configuration to one; None: megatron-core's for this configuration.
-
-    `own_axes` have the fields of axes beside the usual ones, or in their place. A field may be of a
-    part of the configuration: ``per_block_parameters.0.mlp.ffn_hidden_size``.
-    """
+    """A model, defined by its configuration and layer spec."""
 
     config: Any
+    """The configuration at TP degree 1, with all options as attributes."""
     spec: Any = None
+    """The layer spec, or a function from a configuration to one. None selects megatron-core's
+    default for the configuration."""
     own_axes: Mapping[Axis, tuple[str, ...]] = field(default_factory=dict)
+    """The fields of custom axes, which add to or replace the usual axes. A field may be nested, as
+    in ``per_block_parameters.0.mlp.ffn_hidden_size``."""
 
     @property
     def axes(self) -> dict[Axis, tuple[str, ...]]:
@@ -145,24 +147,25 @@ class Definition:
         return usual | dict(self.own_axes)
 
     def value(self, name: str) -> Any:
-        """That of a field."""
+        """Return the value of a configuration field, given its dotted name."""
         return reduce(_part, name.split("."), self.config)
 
     def atoms(self, axis: Axis) -> int:
-        """The most atoms that the fields of an axis allow."""
+        """Return the largest number of atoms that the fields of an axis allow."""
         fields, columns = self.axes[axis], int(self.config.columns_per_atom)
         most = gcd(*map(self.value, fields))
         if axis != VOCAB_ROW and not axis.endswith("_column"):
             return most
         if most % columns:
             raise ModelRefused(
-                f"{fields[0]} is {most}, which is no multiple of columns_per_atom ({columns}); "
-                f"make it {most + -most % columns}, or columns_per_atom {gcd(most, columns)}"
+                f"{fields[0]} is {most}, which is not a multiple of columns_per_atom ({columns}). "
+                f"Set it to {most + -most % columns}, or set columns_per_atom to "
+                f"{gcd(most, columns)}."
             )
         return most // columns
 
     def changed(self, values: Mapping[str, Any]) -> Definition:
-        """The model with other values of some fields."""
+        """Return a copy of the model with new values for some configuration fields."""
         config = copy(self.config)
         for name, value in values.items():
             *path, last = name.split(".")
@@ -170,7 +173,7 @@ class Definition:
         return replace(self, config=config)
 
     def resized(self, atoms: Mapping[Axis, int]) -> Definition:
-        """The model with so many atoms on some axes."""
+        """Return a copy of the model with the given number of atoms on some axes."""
         return self.changed(
             {
                 name: self.value(name) // self.atoms(axis) * count
@@ -180,7 +183,7 @@ class Definition:
         )
 
     def small(self) -> Definition:
-        """A copy with the same tensors by name, narrow enough to run on a CPU in a moment."""
+        """Return a scaled-down copy with the same tensor names, which runs quickly on a CPU."""
         config = self.config
         atoms = {axis: min(self.atoms(axis), SMALL_ATOMS) for axis in self.axes}
         if EXPERT in atoms:
@@ -192,30 +195,30 @@ class Definition:
 
 @dataclass(frozen=True, slots=True)
 class ModelNumerics:
-    """How a job computes a model. ``dtype`` is that of parameters and activations.
-
-    ``recompute``: None, "selective" (the attention's core) or "full" (whole layers) is computed
-    again in the backward pass rather than kept. ``implementation``: "local", megatron-core's own
-    layers, "transformer_engine", or None: see `_suits_engine`.
-    ``sums_shared_keys``: see `ntp.model.latent`. ``fills``: modules give their parameters initial
-    values. `shares_sequences`: see `ntp.model.context_parallel`.
-    `fixed_microbatches`: a loss may depend on the microbatch, as no failure changes that.
-    `token_ids`: rows of the vocabulary from this one on are padding, and get no probability.
-    """
+    """The job settings that determine how a model is computed."""
 
     dtype: torch.dtype
+    """The data type of parameters and activations."""
     sequence_parallel: bool = False
     recompute: str | None = None
+    """Activation checkpointing: None, "selective" (core attention) or "full" (whole layers)."""
     implementation: str | None = "local"
+    """The layers to use: "local" (megatron-core's), "transformer_engine", or None to let
+    `_suits_engine` choose."""
     sums_shared_keys: bool = False
+    """Whether to sum the gradient of the shared positional key (`ntp.model.latent`)."""
     fills: bool = False
+    """Whether modules initialize their parameters."""
     shares_sequences: bool = False
+    """Whether the job uses context parallelism (`ntp.model.context_parallel`)."""
     fixed_microbatches: bool = False
+    """Whether failures leave the microbatches unchanged, so that a loss may depend on them."""
     token_ids: int | None = None
+    """The number of real token ids. Later vocabulary rows are padding, and get no probability."""
 
 
 def slot_config(model: Definition, numerics: ModelNumerics, slot: Slot) -> Any:
-    """The configuration of a slot. It knows of no parallelism but that of its group."""
+    """Return the configuration of one slot, which has no parallelism except its TP group."""
     from megatron.core.tensor_parallel import layers
     from megatron.core.utils import is_te_min_version
 
@@ -241,18 +244,18 @@ def slot_config(model: Definition, numerics: ModelNumerics, slot: Slot) -> Any:
         "calculate_per_token_loss": True,
         "perform_initialization": numerics.fills,
         "fixed_microbatches": numerics.fixed_microbatches,
-        # Parameters get their place on the device when they are bound to their values. Transformer
-        # Engine's would be filled here, whole.
+        # Parameters move to the GPU when they are bound to their values. With CPU initialization,
+        # Transformer Engine would initialize its unsharded weights here.
         "use_cpu_initialization": is_local,
         "deallocate_pipeline_outputs": False,
         "overlap_p2p_comm_warmup_flush": False,
         "batch_p2p_comm": False,
-        # `ntp.model.layers` sees to these two.
+        # `ntp.model.layers` implements these two itself.
         "recompute_granularity": None,
         "mtp_num_layers": None,
     }
     if model.config.cross_entropy_loss_fusion is None:
-        # Megatron refuses older kernels as unstable, and its own are compiled anew for each degree.
+        # Megatron rejects older kernels as unstable, and recompiles its own for each TP degree.
         is_fused = not is_local and is_te_min_version("2.19.0")
         ours |= {"cross_entropy_loss_fusion": is_fused, "cross_entropy_fusion_impl": "te"}
     if not torch.cuda.is_available():
@@ -267,9 +270,10 @@ def slot_config(model: Definition, numerics: ModelNumerics, slot: Slot) -> Any:
 
 
 def _suits_engine(model: Definition, dtype: torch.dtype) -> bool:
-    """Whether Transformer Engine is there, and has fused attention for this model on any GPU.
+    """Return whether Transformer Engine is installed and has fused attention for the model.
 
-    Its fallback keeps all attention scores, which `ntp.model.attention` never does.
+    The fused kernels must exist on every kind of GPU, because Transformer Engine's fallback keeps
+    all attention scores, which `ntp.model.attention` never does.
     """
     from megatron.core.extensions.transformer_engine import HAVE_TE
 
@@ -291,7 +295,7 @@ def _part(parent: Any, key: str) -> Any:
 
 
 def _own_part(parent: Any, key: str) -> Any:
-    """A part of `parent`, which shares it with no other configuration from now on."""
+    """Replace a child of `parent` with a copy that no other configuration shares, and return it."""
     part = copy(_part(parent, key))
     if isinstance(parent, list):
         parent[int(key)] = part

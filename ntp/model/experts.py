@@ -74,7 +74,7 @@ class ExpertShard(nn.Module):
         shared = (config.moe_shared_expert_intermediate_size or 0) // slot.group.size()
         self.shared_experts = _SharedExperts(config, shared) if shared else None
         here = experts_of(ranges, blocks)
-        local = local_numbers([Range(each, each + 1) for each in here], config.num_moe_experts)
+        local = local_numbers([Range(n, n + 1) for n in here], config.num_moe_experts)
         # Runs of blocks in storage order: the expert's local number, and which of its blocks.
         self._runs = [(here.index(expert), run) for expert, run in runs_of(ranges, blocks)]
         self._count = len(here)

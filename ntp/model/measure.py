@@ -59,7 +59,7 @@ class Pretended(dist.ProcessGroup):
         """Return at once, since no operation is pending."""
 
     def read(self, tensor: Tensor) -> Tensor:
-        """Return the tensor, standing in for `StableGroup.read`."""
+        """Return the tensor unchanged, in place of `StableGroup.read`."""
         return tensor
 
 
