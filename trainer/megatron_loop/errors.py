@@ -1,6 +1,4 @@
-"""The exceptions that end a rank's script, and a test for errors that another rank's failure
-causes.
-"""
+"""The exceptions that end a rank's script, and the detection of lost peers."""
 
 from __future__ import annotations
 

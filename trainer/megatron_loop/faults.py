@@ -93,8 +93,7 @@ class RankFaults:
         return result
 
     def output_factor(self, step: int) -> float:
-        """Return the factor by which an injected fault multiplies the next forward pass's
-        output."""
+        """Return the factor by which a fault multiplies the next forward pass's output."""
         fault = self._lasts(step, *NUMERICAL_FAULTS) or self._take(step, *NUMERICAL_FAULTS)
         return 1.0 if fault is None else fault.argument("factor") or math.nan
 

@@ -34,8 +34,7 @@ class Mark(NamedTuple):
 
 
 class LoggedSteps:
-    """The record of logged steps in `folder`, which all nodes should share. Methods raise
-    OSError."""
+    """The record of logged steps in `folder`, shared by all nodes. Methods raise OSError."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -54,13 +53,11 @@ class LoggedSteps:
         return chosen
 
     def note(self, **header: str | int) -> None:
-        """Write a header line: the `event_file`, W&B's `offline_file`, or where logging
-        `begins`."""
+        """Write a header: the `event_file`, W&B's `offline_file`, or where logging `begins`."""
         self._append([header])
 
     def add(self, marks: Sequence[Mark]) -> None:
-        """Append the marks of finished iterations, and sync them so that they survive a node
-        loss."""
+        """Append the marks of finished iterations, and sync them to survive a node loss."""
         self._append(marks)
 
     def roll_back(self, iteration: int) -> list[Path]:

@@ -161,9 +161,7 @@ class Loggers:
         return call()
 
     def close(self) -> None:
-        """Flush the logs when the script ends. Values logged after the last step count for that
-        step.
-        """
+        """Flush the logs at exit. Values logged after the last step count for that step."""
         if self._iteration is not None:
             self._marks.append(Mark(self._iteration, self._event_bytes, self._rows))
             self._thread.shutdown()

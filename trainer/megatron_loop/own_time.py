@@ -29,8 +29,7 @@ class OwnTime:
         self._calls, self._stride = 0, 1
 
     def step_begins(self) -> None:
-        """Start sampling a step, on the assumption that it makes as many calls as the previous
-        one."""
+        """Start sampling a step, assuming that it makes as many calls as the previous one."""
         self._samples, self._stride, self._calls = [], max(1, self._calls // SAMPLES), 0
 
     def timed(self, work: Callable[[], Any]) -> Any:

@@ -95,8 +95,7 @@ class Reruns:
         RerunMachine(self, is_recovery, plan.pending_rerun.step if plan.pending_rerun else None)
 
     def step_checked(self, checked: Checked) -> None:
-        """Report the anomaly of a step, if any. If Megatron would exit, this method never
-        returns."""
+        """Report the anomaly of a step, if any. If Megatron would exit, this never returns."""
         assignment, (step, finding, _) = self._assignment, checked
         plan = assignment.plan
         pending_rerun = (

@@ -33,8 +33,7 @@ class Reader(Protocol):
         """Return the encoded index of a rank's snapshot shard."""
 
     def read(self, rank: int, ranges: Sequence[tuple[int, memoryview]]) -> None:
-        """Fill each view with the bytes of a rank's snapshot shard, starting at the view's
-        offset."""
+        """Fill each view with the bytes of a rank's snapshot shard, from the view's offset."""
 
 
 class _Piece(NamedTuple):

@@ -51,8 +51,7 @@ class Region(NamedTuple):
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True):
-    """The location of a region: `count` elements that begin at byte `offset` of a snapshot
-    shard."""
+    """A region's location: `count` elements from byte `offset` of a snapshot shard."""
 
     parameter: str
     kind: str

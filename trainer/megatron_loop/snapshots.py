@@ -54,8 +54,7 @@ class WeightsNotFinite(FloatingPointError):
 
 
 class LargeState(Protocol):
-    """The weights and optimizer state, as `adapter.optimizer_state.OptimizerState` provides
-    them."""
+    """The weights and optimizer state, provided by `adapter.optimizer_state.OptimizerState`."""
 
     def addresses(self) -> list[int]:
         """Return the tensors' addresses, which change whenever `regions` changes."""
@@ -82,8 +81,7 @@ class Memory(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class SmallState:
-    """The small state in a snapshot (see `snapshot_layout.Index`). `tensors` are the live
-    tensors."""
+    """The small state in a snapshot (see `snapshot_layout.Index`), with its live `tensors`."""
 
     position: str
     tensors: dict[str, Tensor]
@@ -162,8 +160,7 @@ class Snapshots:
                 self._arrived.result()
 
     def is_complete(self, step: int) -> bool:
-        """Return whether this rank's snapshot shard of `step` is on two nodes, or snapshots are
-        off.
+        """Return whether this rank's shard of `step` is on two nodes, or snapshots are off.
 
         Raises the error of a background thread that has failed.
         """

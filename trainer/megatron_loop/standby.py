@@ -83,8 +83,7 @@ class Standby:
 
 
 def resume(kept: int, worker: int) -> NoReturn:
-    """Continue in the new interpreter, with the descriptors of the saved state and of the
-    worker."""
+    """Continue in the new interpreter, given descriptors for the saved state and the worker."""
     os.set_inheritable(worker, False)
     with Connection(kept) as file:
         standby: Standby = file.recv()

@@ -17,8 +17,7 @@ _NUMBER = " as a number"
 
 
 class StateUnsupported(TypeError):
-    """Raised when a snapshot cannot hold part of the state. The message is a clause that names
-    it."""
+    """Raised when a snapshot cannot hold part of the state. The message is a clause."""
 
 
 def as_tensors(key: str, value: Any) -> dict[str, Tensor]:

@@ -46,9 +46,7 @@ class StepReports:
 
     @property
     def unreported(self) -> list[Future[StepDone]]:
-        """The pending reports. A snapshot stores them, so that the ranks that load it can send
-        them.
-        """
+        """The pending reports. A snapshot stores them for the ranks that load it to send."""
         return list(self._waiting.values())
 
     @cached_property
@@ -72,15 +70,13 @@ class StepReports:
         self._valid_loss, self._valid_seconds = next(iter(losses.values()), None), seconds
 
     def add_save(self, seconds: float) -> None:
-        """Record the time for which a checkpoint save blocked training and delayed the next
-        step."""
+        """Record the time for which a checkpoint save delayed the next step."""
         self._save_seconds += seconds
 
     def add(
         self, step: int, logged: Logged, started_at: float, own_seconds: Callable[[], float]
     ) -> StepDone:
-        """Queue a finished step, and return its report without the values that are still on the
-        GPU.
+        """Queue a finished step, and return its report without the values still on the GPU.
 
         `own_seconds` is called in a background thread.
         """
@@ -118,9 +114,7 @@ class StepReports:
         return done
 
     def news(self) -> Callable[[], bytes]:
-        """Return a function that encodes the metrics that the other ranks lack, for the next
-        ballot.
-        """
+        """Return a function that encodes the new metrics, for the next ballot."""
         fresh = [done for step, done in self._waiting.items() if step > self._announced]
         self._announced = max(self._waiting, default=self._announced)
         return lambda: msgspec.msgpack.encode({d.result().step: d.result().figures for d in fresh})

@@ -256,8 +256,7 @@ class Steps:
     # Snapshots and votes.
 
     def commit_now(self) -> None:
-        """Take a snapshot of the current state, and wait for its commit. All ranks must call
-        this."""
+        """Take a snapshot, and wait for its commit. All ranks must call this."""
         self.commit_pending()
         self._take_snapshot()
         self.commit_pending()

@@ -255,13 +255,11 @@ class Supervisor:
         return [self._agent, *(child.connection for child in self._children)]
 
     def _show(self, activity: Activity, generation: int) -> None:
-        """Set the activity in the worker's own heartbeats, which it sends while no rank sends
-        any."""
+        """Set the activity in the worker's own heartbeats, sent while no rank sends any."""
         self._log.begin(activity, 0, time.monotonic(), generation=generation, cold=True)
 
     def _check_gpu(self) -> tuple[int, str, str]:
-        """Test this worker's GPU in a child, and return its index, UUID and defect, if it has
-        one."""
+        """Test this worker's GPU in a child, and return its index, UUID and any defect."""
         spec, config = self._spec, self._config
 
         def main(connection: Connection) -> None:

@@ -16,8 +16,7 @@ import torch.distributed as dist
 
 
 class Result(NamedTuple):
-    """The result of a vote: all ranks' `words`, the last rank's `news`, and the top
-    `peak_memory`."""
+    """A vote's result: all ranks' `words`, the last rank's `news`, and the top `peak_memory`."""
 
     words: frozenset[str]
     news: bytes

@@ -87,8 +87,7 @@ class RankLog(ActivityLog):
             self.reads_since = None
 
     def heartbeat(self, now: float) -> Heartbeat:
-        """Return the next heartbeat. It identifies the rank, in case no further heartbeat
-        follows."""
+        """Return the next heartbeat. It identifies the rank, in case it is the last one."""
         since = self.reads_since
         beat = structs.replace(super().heartbeat(now), stack_snapshot=self._named)
         if since is None:
@@ -98,8 +97,7 @@ class RankLog(ActivityLog):
 
 
 class Watch:
-    """The monitoring of a rank: heartbeats, faults and profiles. Creating it starts the
-    heartbeats."""
+    """A rank's heartbeats, injected faults and profiles. Creating it starts the heartbeats."""
 
     def __init__(self, assignment: Assignment, link: AgentLink) -> None:
         os.environ.update(ENVIRONMENT)

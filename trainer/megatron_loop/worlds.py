@@ -59,8 +59,7 @@ def share_the_batch(assignment: Assignment) -> Callable[[], Replicas]:
 
 
 def join(assignment: Assignment) -> dist.TCPStore:
-    """Connect to the store of this rank's world, which its first rank hosts, and point torch at
-    it."""
+    """Host or join the store of this rank's world, and give torch its address."""
     name = f"guest {assignment.guest.replicas[0]}" if assignment.guest else "master"
     store = _store(assignment, name, is_first=assignment.plan.rank_in_world(assignment.place) == 0)
     address = {"MASTER_ADDR": store.host, "MASTER_PORT": str(store.port)}

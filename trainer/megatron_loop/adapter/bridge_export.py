@@ -59,8 +59,7 @@ def write_adapters(checkpoint: Path, kind: str, base: str, out: Path) -> None:
 
 
 def _without_apex(call: Call) -> Any:
-    """Turn off the Apex kernel that Bridge's model needs by default, though exports never run
-    it."""
+    """Turn off the Apex kernel that Bridge's model requires but an export never runs."""
     config = call()
     getattr(config, "transformer", config).gradient_accumulation_fusion = False
     return config

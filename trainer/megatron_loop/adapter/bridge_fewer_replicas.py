@@ -88,8 +88,7 @@ def _pin_bucket_size(call: Call) -> None:
 
 
 def _counted_group(call: Call) -> Any:
-    """Return a data-parallel group that reports the full job's size, if Bridge counts samples by
-    it.
+    """Make the group by which Bridge counts samples report the full job's size.
 
     Bridge counts samples by the group without context parallelism. It sums losses in the group with
     context parallelism, which is returned unchanged.
@@ -157,8 +156,7 @@ class DealtSampler:
         return (list(chain.from_iterable(islice(dealt, padded))) for _ in repeat(None))
 
     def _microbatches(self) -> Batches:
-        """Yield the first microbatch of each replica of the full job, then the second, and so
-        on."""
+        """Yield the first microbatch of each of the full job's replicas, then the second, etc."""
         full, size = self._replicas.full, self._sampler.micro_batch_size
         if self._kind == "cyclic" and self._sampler.data_sharding:
             shards = (self._batches(data_parallel_rank=replica) for replica in range(full))

@@ -1,5 +1,4 @@
-"""Reports the events of Megatron Bridge's training loop to a `Listener`, which can save and
-exit."""
+"""Reports the events of Megatron Bridge's loop to a `Listener`, which can save and exit."""
 
 from __future__ import annotations
 
@@ -90,8 +89,7 @@ class BridgeLoop(TrainingLoop):
         around(setup, "maybe_load_dataloader_state", lambda _: None)
 
     def load_checkpoint(self, iteration: int) -> None:
-        """Make Bridge load the full state of `iteration` from checkpoint.save, whatever the
-        config."""
+        """Make Bridge load the full state of `iteration` from checkpoint.save."""
         from megatron.bridge.training import setup
 
         def edit(config: Any) -> None:
@@ -134,8 +132,7 @@ class BridgeLoop(TrainingLoop):
         edit_config(edit)
 
     def save(self) -> None:
-        """Save a checkpoint of the current state, as save_interval does. All ranks must call
-        this."""
+        """Save a checkpoint, as save_interval does. All ranks must call this."""
         from megatron.bridge.training import train
 
         given = self._train_arguments
@@ -186,8 +183,7 @@ class BridgeLoop(TrainingLoop):
         return result
 
     def _log_step(self) -> None:
-        """Log the last step from whichever hook runs next, as Bridge counts FLOPs after the
-        step."""
+        """Log the last step. Later hooks call this, as Bridge counts FLOPs after `train_step`."""
         if self._uncounted is not None:
             (step, logged, before), self._uncounted = self._uncounted, None
             flops = self._bridge.counters().floating_point_operations_so_far - before

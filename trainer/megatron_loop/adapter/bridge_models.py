@@ -30,8 +30,7 @@ _FAST_PATHS: Final = (
 
 
 def without_mtp(config: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a config.json without multi-token prediction, whose weights everstep does not
-    convert."""
+    """Return a config.json without multi-token prediction, which everstep does not convert."""
     counts = ("num_nextn_predict_layers", "num_mtp_layers", "mtp_num_hidden_layers")
     return {**config, **dict.fromkeys(filter(config.get, counts), 0)}
 
@@ -105,8 +104,7 @@ class Mappings:
 
 
 def _one_rank() -> AbstractContextManager[Any]:
-    """Hide the process groups, over which the mappings would otherwise shard tensors in a
-    worker."""
+    """Hide the process groups, over which the mappings would shard tensors in a worker."""
     return patch("megatron.core.parallel_state.is_initialized", bool)
 
 

@@ -45,8 +45,7 @@ class FaultInjector(Protocol):
         """Run `work`, with the slowdown that is injected into this GPU."""
 
     def output_factor(self, step: int) -> float:
-        """Return the factor by which an injected fault multiplies the next forward pass's
-        output."""
+        """Return the factor by which a fault multiplies the next forward pass's output."""
 
     def flip_bit(self, step: int, weights: Callable[[], Tensor]) -> None:
         """Flip a bit of the master `weights`, if a bitflip fault is due."""

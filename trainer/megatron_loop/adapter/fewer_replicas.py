@@ -143,8 +143,7 @@ class _FullParallelState:
 
 
 def _has_run_config() -> bool:
-    """Return whether Megatron's loop reads its sizes from the run config, as it does from 0.21
-    on."""
+    """Return whether Megatron's loop reads its sizes from the run config, as from 0.21 on."""
     from megatron.training.config.container import PretrainConfigContainer
 
     return hasattr(PretrainConfigContainer, "get_batch_parallel_size")

@@ -29,8 +29,7 @@ class Guests:
     """The number of this rank's guest, or None if the rank is in a full replica."""
 
     def share(self, microbatches: int) -> range:
-        """Return the microbatches of a step that this rank's guest runs, or else the full
-        replicas."""
+        """Return the step's microbatches for this rank's guest, or else for the full replicas."""
         taken = [size * (count * microbatches // self.planned) for size, count in self.shares]
         first = microbatches - sum(taken[self.own or 0 :])
         return range(first) if self.own is None else range(first, first + taken[self.own])

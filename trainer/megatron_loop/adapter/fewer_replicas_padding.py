@@ -59,8 +59,7 @@ class _Step:
 
     @property
     def logged_ratio(self) -> float:
-        """The correction factor for values that are logged as means, excluding the guests'
-        values."""
+        """The correction factor for logged means, which exclude the guests' values."""
         share = max(1, len(self.replicas.share(self.full_count)))
         return self.replicas.remaining * self.full_count / share
 
@@ -71,8 +70,7 @@ class _Step:
 
 
 class Padding:
-    """The wrappers that add dummy microbatches to Megatron's steps. They do nothing outside a
-    step."""
+    """The wrappers that add dummy microbatches to a step. They do nothing outside steps."""
 
     def __init__(self, replicas: Callable[[], Replicas]) -> None:
         self._replicas = replicas

@@ -67,9 +67,7 @@ class Shards:
         self._shards = [s for n, chunk in enumerate(model) for s in _shards(n, chunk, key_copies)]
 
     def taken(self, *, trained: bool = True, of_gradient: bool = False) -> list[Held]:
-        """Return all blocks that this rank holds of the `trained` parameters, or of the frozen
-        ones.
-        """
+        """Return this rank's blocks of the `trained` parameters, or of the frozen ones."""
         shards = (shard for shard in self._shards if shard.parameter.requires_grad == trained)
         return [held for shard in shards for held in shard.held(shard.elements, of_gradient)]
 

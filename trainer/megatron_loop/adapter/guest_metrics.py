@@ -47,8 +47,7 @@ class Buffers:
         self.held = _vector("loss scale and buffers", sum(self._sizes))
 
     def given(self) -> list[Held]:
-        """Return the blocks that a full replica's rank sends. Only a stage's first rank sends
-        any."""
+        """Return the blocks that a full replica's rank sends. Only one rank per stage sends."""
         return [self.held] if self._is_giver else []
 
     def collect(self, loss_scale: Tensor) -> None:
@@ -85,8 +84,7 @@ class Sums:
         self._tokens, self._reported = tokens[0], reported.view(-1, 2)
 
     def given(self) -> list[Held]:
-        """Return the blocks that a guest's rank sends. TP ranks differ only in tokens per
-        expert."""
+        """Return the blocks that a guest sends. Its TP ranks differ only in tokens per expert."""
         tensor, data, _ = _ranks()
         blocks = [(self._experts, tensor or data), *[(self._losses, data)] * (tensor == 0)]
         return [Held(it.block._replace(is_further=bool(rank)), it.values) for it, rank in blocks]
@@ -114,8 +112,7 @@ class Sums:
             part.copy_(router.local_tokens_per_expert)
 
     def add_counts(self, tokens: Tensor | None) -> None:
-        """Add the guests' counts to a full replica's, before Megatron sums them over the
-        replicas."""
+        """Add the guests' counts to a full replica's, before Megatron all-reduces them."""
         if tokens is not None:
             tokens += self._tokens.to(tokens.dtype)
         if (lengths := _lengths_of_documents()) is not None:
@@ -135,9 +132,7 @@ class Sums:
                 sums[0] = values.mean() * microbatches / _ranks()[2]
 
     def add_losses(self, reports: Reports, own: int, microbatches: int) -> None:
-        """Add the guests' losses to `reports`. Full replicas ran `own` of the step's
-        `microbatches`.
-        """
+        """Add the guests' losses to `reports`. Full replicas ran `own` of all `microbatches`."""
         for name, sums in self._by_name(reports) if self.taken() else ():
             if (first := reports[0][name]).numel() == 2:
                 reports[0][name] = first + sums.to(first.dtype)

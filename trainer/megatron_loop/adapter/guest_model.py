@@ -86,8 +86,7 @@ def _flags_of(sizes: Sizes) -> dict[str, int | None]:
 
 
 class PaddedModel:
-    """The padding of a guest's model, for `replicas` of TP `degree`. Create it before the script
-    runs.
+    """The padding for a guest with `replicas` of TP `degree`. Create it before the script runs.
 
     `vocabulary` returns the vocabulary size of the full replicas, including Megatron's own padding.
     """
@@ -120,8 +119,7 @@ class PaddedModel:
         return self._own.sequence - self._full.sequence
 
     def _resize(self, call: Call) -> Any:
-        """Switch to the guest's sizes, after Megatron has derived its defaults from the full
-        sizes."""
+        """Switch to the guest's sizes, after Megatron has derived defaults from the full ones."""
         validated, args = call(), call.arguments["args"]
         # A job file may have been written for other flags, or for another version of Megatron.
         degrees, why_not_others = degrees_of(args)
@@ -185,8 +183,7 @@ class PaddedModel:
         return call()
 
     def _masked(self, model: Any, logits: Tensor) -> Tensor:
-        """Mask the logits beyond the vocabulary. `logits` are this rank's shard, or all
-        gathered."""
+        """Mask the logits beyond the vocabulary. `logits` may be sharded or gathered."""
         columns = logits.shape[-1]
         first = 0 if columns == model.vocab_size else model.pg_collection.tp.rank() * columns
         if first + columns <= self._vocabulary:

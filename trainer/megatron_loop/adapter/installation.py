@@ -55,8 +55,7 @@ def _missing_for_local_layers(args: Namespace) -> Iterator[str]:
 
 
 def _has_gpu_before_blackwell() -> bool:
-    """Return whether GPU 0 predates Blackwell. This asks NVML, as CUDA shows this process no
-    GPU."""
+    """Return whether GPU 0 predates Blackwell. This uses NVML, as CUDA sees no GPU here."""
     with suppress(ImportError):
         import pynvml
 

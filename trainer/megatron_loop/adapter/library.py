@@ -20,8 +20,7 @@ PRIVATE = (
 
 
 class Library:
-    """Access to Megatron-LM's training loop. `bridge_library.Bridge` adapts it to Megatron
-    Bridge."""
+    """Access to Megatron-LM's training loop. `bridge_library.Bridge` adapts it to Bridge."""
 
     LOOP: ClassVar[str] = "megatron.training.training"
     ELSEWHERE: ClassVar[dict[str, str]] = {

@@ -64,8 +64,7 @@ class Logged(NamedTuple):
 
 
 class Listener(Protocol):
-    """The receiver of the events of Megatron's loop, which occur in this order. Steps count from
-    0."""
+    """The receiver of the loop's events, which occur in this order. Steps count from 0."""
 
     def model_built(self, state: TrainingState) -> None:
         """Run after the model and optimizer are built, and any checkpoint is loaded."""
@@ -89,8 +88,7 @@ class Listener(Protocol):
         """Receive the losses of an evaluation."""
 
     def saving(self, step: int) -> AbstractContextManager[None]:
-        """Return a context that is entered for a checkpoint save, or to start an asynchronous
-        one."""
+        """Return the context for a checkpoint save, or for the start of an asynchronous one."""
 
     def step_ends(self, step: int, is_last: bool) -> bool:
         """Run at the very end of a step, and return whether Megatron should exit."""
@@ -108,8 +106,7 @@ def _hide_empty_save_from_modelopt(args: Namespace) -> None:
 
 
 def _saves_only_progress(args: Namespace) -> bool:
-    """Return whether checkpoints have an iteration but no weights, as for frozen models from 0.20
-    on.
+    """Return whether checkpoints omit the weights, as those of frozen models do from 0.20 on.
 
     A job that dumps logits is an example.
     """
@@ -314,8 +311,7 @@ class MegatronLoop(TrainingLoop):
         return patch.object(checkpointing, "_get_non_persistent_iteration", lambda *_, **__: -1)
 
     def save(self) -> None:
-        """Save a checkpoint of the current state, as --save-interval does. All ranks must call
-        it."""
+        """Save a checkpoint, as --save-interval does. All ranks must call it."""
         save, state = self._training.save_checkpoint_and_time, self._state
         known = self._train_arguments | {
             "iteration": state.iteration,

@@ -40,8 +40,7 @@ def batches_of(deliveries: Deliveries) -> list[int]:
 def encoder_step(
     script: Callable[..., Any], sizes: Bridge, rounds: Iterator[Deliveries], communicator: Any
 ) -> Callable[..., Any]:
-    """Wrap the script's forward step for an encoder replica that makes the deliveries in
-    `rounds`."""
+    """Wrap the script's forward step for an encoder replica with the deliveries in `rounds`."""
     bridges = {bridge.src_module_name: bridge for bridge in communicator.bridge_comms}
     parts = max(1, sizes.full_languages // sizes.full_encoders)
 

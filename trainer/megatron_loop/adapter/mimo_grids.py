@@ -26,8 +26,7 @@ PRIVATE = (
 
 
 def replica_axis(names: Sequence[str]) -> int | None:
-    """Return the index of a grid's data-parallel dimension, such as dp or expt_dp, if it has
-    one."""
+    """Return the index of a grid's only data-parallel dimension (dp, expt_dp), or None."""
     found = [axis for axis, name in enumerate(names) if name.endswith("dp")]
     return found[0] if len(found) == 1 else None
 

@@ -26,8 +26,7 @@ AsReplica = Mapping[int, Callable[[], AbstractContextManager[None]]]
 
 
 class DealtLoader:
-    """An iterator over this rank's batches, from the `loaders` of some of the full job's
-    `replicas`.
+    """The iterator of a rank's batches, from `loaders` of some of the full job's `replicas`.
 
     `next_step` returns the number of rounds in the next step, and the numbers of this rank's
     batches in that step. Batch `n` is the batch of replica `n % replicas` in round `n // replicas`.

@@ -50,16 +50,14 @@ class Grids:
 
     @property
     def modules(self) -> list[ModuleGrid]:
-        """The modules that have their own GPUs, by rank. Encoders that share a grid count as
-        one."""
+        """The modules with their own GPUs, by rank. Encoders that share a grid count as one."""
         named = self._communicator.module_to_grid_map if self._communicator else self._unnamed()
         by_rank = {grid.rank_offset: _module(name, grid) for name, grid in named.items()}
         return [by_rank[first] for first in sorted(by_rank)]
 
     @property
     def ranks_together(self) -> int:
-        """The number by which the world size must be divisible for the grids of colocated
-        modules."""
+        """The number that must divide the world size, for the grids of colocated modules."""
         return lcm(*(_ranks_together(grid) for grid in self.all))
 
     def why_not_fewer(self, args: Namespace) -> str:
@@ -95,8 +93,7 @@ class Grids:
                 yield f"{ends} skips the exchange of shapes"
 
     def _unnamed(self) -> dict[str, Any]:
-        """Name adjacent grids, for a script whose inspection ended before it built a
-        communicator."""
+        """Name adjacent grids, if the script's inspection ended before it built a communicator."""
         grids = sorted(self.all, key=lambda grid: grid.rank_offset)
         ends = [0, *(grid.rank_offset + grid.size for grid in grids)]
         if len(grids) < 2 or [grid.rank_offset for grid in grids] != ends[:-1]:
@@ -133,8 +130,6 @@ def _module(name: str, grid: Any) -> ModuleGrid:
 
 
 def _ranks_together(grid: Any) -> int:
-    """Return the fewest ranks of a stage that form whole replicas in all views, such as the
-    experts'.
-    """
+    """Return the fewest ranks of a stage that form complete replicas in all of a grid's views."""
     views = grid._views.values()
     return lcm(*(prod(view.shape[: replica_axis(view.dim_names)]) for view in views))

@@ -1,5 +1,4 @@
-"""Finds the state of a MIMO model whose modules have grids, and so are wrapped in DDP one by
-one."""
+"""Finds the state of a MIMO model whose modules have grids and are wrapped one by one."""
 
 from __future__ import annotations
 
@@ -40,8 +39,7 @@ def state_of(mimo: Any, optimizer: Any) -> tuple[str, OptimizerState]:
 
 
 def loaders_of(model: list[Any]) -> ReplicaLoaders | None:
-    """Return the tracker of this rank's data loaders if its module has its own GPUs, or else
-    None."""
+    """Return the tracker of this rank's data loaders, if its module has its own GPUs."""
     if not has_grids(model) or model[0].role.mode.value == "colocated":
         return None
     name, module = next(iter(_modules(model[0]).items()))

@@ -24,8 +24,7 @@ BRIDGE, BRIDGE_TESTED = "megatron.bridge.", "0.8"
 
 
 def check() -> None:
-    """Raise ModelRefused if the installed Megatron is too old or lacks names that the adapter
-    uses."""
+    """Raise ModelRefused if Megatron is too old or lacks names that the adapter uses."""
     from megatron.core import package_info
 
     version = f"megatron-core {package_info.__version__} in {Path(package_info.__file__).parent}"

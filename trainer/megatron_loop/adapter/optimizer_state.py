@@ -155,8 +155,7 @@ class OptimizerState:
         self._trained = [shard for shard in self._shards if shard.optimizer is not None]
 
     def addresses(self) -> list[int]:
-        """Return the addresses of all tensors. The `regions` stay valid until an address
-        changes."""
+        """Return the tensors' addresses. The `regions` stay valid until one changes."""
         return [_local(t).data_ptr() for shard in self._shards for t in shard.tensors().values()]
 
     def regions(self) -> list[Region]:
@@ -296,8 +295,7 @@ def _clipped_parameters(chunks: Sequence[Any]) -> set[Tensor]:
 
 
 def _rebuild_weights(chunks: Sequence[Any], optimizer: Any) -> None:
-    """Recompute the model's weights from the master weights, as an optimizer step does at its
-    end."""
+    """Recompute the model's weights from the master weights, as an optimizer step does."""
     rebuild = getattr(optimizer, "quantize_and_sync_model_params_from_main_params", None)
     if rebuild is not None and _is_sharded(chunks):
         rebuild()

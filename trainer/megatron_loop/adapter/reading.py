@@ -198,8 +198,7 @@ def _simulate_gpu() -> None:
         utils._te_version = utils.PkgVersion("99")
 
     def join_fake_group(call: Call) -> Any:
-        """Use the fake backend, for scripts that create process groups before calling
-        `pretrain`."""
+        """Use the fake backend, for scripts that create process groups before `pretrain`."""
         from torch.testing._internal.distributed.fake_pg import FakeStore
 
         call.arguments.clear()

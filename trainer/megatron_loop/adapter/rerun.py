@@ -143,8 +143,7 @@ class RerunMachine:
 
 
 def spike_history() -> tuple[dict[str, int], dict[str, float]]:
-    """Return the history that Megatron's checks for large values, such as loss spikes, have
-    built."""
+    """Return the history of Megatron's checks for large values, such as loss spikes."""
     from megatron.core.rerun_state_machine import get_rerun_state_machine
 
     machine = get_rerun_state_machine()

@@ -205,8 +205,7 @@ class TrainingState:
 
     @property
     def _inner_groups(self) -> list[list[dict[str, Any]]]:
-        """The parameter groups that stay on the GPU with --optimizer-cpu-offload, and count
-        steps."""
+        """The groups that stay on the GPU with --optimizer-cpu-offload, and count the steps."""
         inner = (getattr(leaf.optimizer, "gpu_optimizer", None) for leaf in self._leaves)
         return [optimizer.param_groups if optimizer else [] for optimizer in inner]
 

@@ -1,4 +1,4 @@
-"""Which microbatches each of fewer replicas takes, and which jobs cannot run on fewer."""
+"""The microbatches that each of fewer replicas runs, and the jobs that cannot run on fewer."""
 
 from argparse import Namespace
 from itertools import count, product

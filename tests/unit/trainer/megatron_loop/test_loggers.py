@@ -19,7 +19,7 @@ from everstep.trainer.megatron_loop.loggers import Loggers
 
 
 class Service:
-    """What W&B's service has. A run that is resumed begins after its last step."""
+    """A mock of the W&B service. A run that is resumed begins after its last step."""
 
     def __init__(self) -> None:
         self.runs: dict[str, dict[int, dict[str, Any]]] = {}

@@ -1,4 +1,4 @@
-"""What a rank of Megatron's loop reports of itself, and what its rejected results mean."""
+"""The heartbeats of a rank of Megatron's loop, and the verdicts on its rejected results."""
 
 from types import SimpleNamespace
 from unittest.mock import Mock
