@@ -62,11 +62,11 @@ def test_parity_padding_counts_a_fault_once() -> None:
 @pytest.mark.parametrize(
     ("faulty", "message"),
     [
-        ({0: [4]}, r"0 names slots \[4\]; with tp_base 4 they are 0..3"),
-        ({0: [-1]}, r"0 names slots \[-1\]"),
-        ({0: [0, 1, 2, 3]}, "4 spares of tp_base 4"),
+        ({0: [4]}, r"0 lists TP ranks \[4\], but with tp_base 4 the ranks are 0..3"),
+        ({0: [-1]}, r"0 lists TP ranks \[-1\]"),
+        ({0: [0, 1, 2, 3]}, "tp_spares is 4, .* tp_base 4"),
         ({-1: [0]}, "key -1 must be"),
-        ({(0, 1): [0]}, r"key \(0, 1\) must be a dp rank or \(dp, cp, pp\)"),
+        ({(0, 1): [0]}, r"key \(0, 1\) must be a DP rank or \(dp, cp, pp\)"),
         ({(0, 0, -2): [0]}, r"key \(0, 0, -2\) must be"),
         ({(): [0]}, r"key \(\) must be"),
     ],
@@ -108,7 +108,7 @@ def test_active_ranks(
 
 
 def test_active_ranks_need_the_configs_degree() -> None:
-    with pytest.raises(ValueError, match="tp_base 4 is not the config's 8"):
+    with pytest.raises(ValueError, match="tp_base is 4, but the config has 8"):
         get_active_ranks_for_dp(0, 4, BY_PREFIX)
 
 
@@ -118,17 +118,20 @@ def test_active_ranks_need_the_configs_degree() -> None:
 @pytest.mark.parametrize(
     ("fields", "message"),
     [
-        ({"tp_base": 0}, "0 spares of tp_base 0"),
-        ({"tp_base": 4, "tp_spares": 4}, "4 spares of tp_base 4 .* use 0 to 3"),
-        ({"tp_spares": -1}, "-1 spares of tp_base 8"),
-        ({"num_reduced_tp_dp_ranks": -1}, "num_reduced_tp_dp_ranks is -1; use 0"),
+        ({"tp_base": 0}, "tp_spares is 0, .* tp_base 0"),
+        ({"tp_base": 4, "tp_spares": 4}, "tp_spares is 4, .* tp_base 4. Use 0 to 3"),
+        ({"tp_spares": -1}, "tp_spares is -1, .* tp_base 8"),
+        ({"num_reduced_tp_dp_ranks": -1}, "num_reduced_tp_dp_ranks is -1, .* Use 0"),
         (
             {"tp_spares": 2, "non_active_ranks_per_dp": {0: [2, 5], 1: [1]}},
-            r"\[1\] names 1 slots \(1,\) where tp_spares is 2.*layout_from_faults",
+            r"\[1\] lists 1 TP ranks \(1,\), but tp_spares is 2.*layout_from_faults",
         ),
-        ({"tp_spares": 2, "non_active_ranks_per_dp": {0: [2, 2]}}, "names 1 slots"),
-        ({"tp_spares": 0, "non_active_ranks_per_dp": {0: [2]}}, "names 1 slots .* tp_spares is 0"),
-        ({"tp_spares": 1, "non_active_ranks_per_dp": {0: [8]}}, r"slots \[8\]; with tp_base 8"),
+        ({"tp_spares": 2, "non_active_ranks_per_dp": {0: [2, 2]}}, "lists 1 TP ranks"),
+        (
+            {"tp_spares": 0, "non_active_ranks_per_dp": {0: [2]}},
+            "lists 1 TP ranks .* tp_spares is 0",
+        ),
+        ({"tp_spares": 1, "non_active_ranks_per_dp": {0: [8]}}, r"ranks \[8\], but with tp_base 8"),
         ({"tp_spares": 1, "non_active_ranks_per_dp": {(0, 0): [1]}}, r"key \(0, 0\) must be"),
     ],
 )
@@ -196,11 +199,11 @@ def test_a_layout_from_a_config_is_what_losing_the_slot_makes() -> None:
 @pytest.mark.parametrize(
     ("config", "message"),
     [
-        (NonuniformTPConfig(4, 1, 4), r"replicas \[3\] are to lose slots, but there are 3"),
-        (NonuniformTPConfig(4, 1, 1, {5: [0], (3, 0, 0): [1]}), r"replicas \[3, 5\]"),
+        (NonuniformTPConfig(4, 1, 4), r"Replicas \[3\] have inactive .* are only 3"),
+        (NonuniformTPConfig(4, 1, 1, {5: [0], (3, 0, 0): [1]}), r"Replicas \[3, 5\]"),
         (
             NonuniformTPConfig(4, 2, 1, {(1, 0, 0): [0, 3], (1, 1, 0): [1, 2]}),
-            "each of the 4 slots of replica 1 is out in one of its stages; exchange devices",
+            "Each of the 4 TP ranks of replica 1 is inactive in one of its stages. Swap GPUs",
         ),
         (NonuniformTPConfig(17), "16 kv_group atoms cannot fill 17 slots"),
     ],
@@ -227,9 +230,9 @@ def test_faults_cost_only_the_faulty_devices() -> None:
 def test_a_replica_without_a_healthy_slot_takes_no_part() -> None:
     faults: SlotsByRank = {0: [1, 0], (2, 0, 0): [0], (2, 0, 1): [1]}
     assert active_slots(layout_from_faults(faults, COUNTS, 2, replicas=3)) == {1: (0, 1)}
-    with pytest.raises(ValueError, match="none of 1 replicas has a healthy slot"):
+    with pytest.raises(ValueError, match="None of the 1 replicas has a healthy GPU"):
         layout_from_faults({0: [0, 1]}, COUNTS, 2, replicas=1)
-    with pytest.raises(ValueError, match=r"replicas \[3\] are to lose slots, but there are 3"):
+    with pytest.raises(ValueError, match=r"Replicas \[3\] have inactive .* are only 3"):
         layout_from_faults({3: [0]}, COUNTS, 2, replicas=3)
 
 
@@ -257,7 +260,7 @@ def test_every_whole_slot_stays_active(case: tuple[dict[RankKey, list[int]], int
         if healthy := tuple(slot for slot in range(base) if (dp, slot) not in faulty):
             expected[dp] = healthy
     if not expected:
-        with pytest.raises(ValueError, match="healthy slot"):
+        with pytest.raises(ValueError, match="healthy GPU"):
             layout_from_faults(faults, COUNTS, base, replicas)
         return
     assert active_slots(layout_from_faults(faults, COUNTS, base, replicas)) == expected
@@ -334,10 +337,13 @@ def test_a_layout_has_a_config_exactly_if_one_degree_and_the_lowest_replicas_are
 @pytest.mark.parametrize(
     ("faults", "message"),
     [
-        ({0: [0], 1: [0, 1]}, r"degrees \[2, 3\] of 4; .* until all of them have 2"),
-        ({2: [1]}, r"replicas \[2\] are reduced; .* make these 0..0"),
-        ({0: [1], 2: [1]}, r"replicas \[0, 2\] are reduced; .* make these 0..1"),
-        ({1: [0, 1, 2, 3]}, r"has replicas \[0, 2\]; .* number them 0..1"),
+        (
+            {0: [0], 1: [0, 1]},
+            r"degrees \[2, 3\] of 4, .* until all reduced replicas have degree 2",
+        ),
+        ({2: [1]}, r"Replicas \[2\] are reduced, .* these are 0..0"),
+        ({0: [1], 2: [1]}, r"Replicas \[0, 2\] are reduced, .* these are 0..1"),
+        ({1: [0, 1, 2, 3]}, r"has replicas \[0, 2\], .* Number them 0..1"),
     ],
 )
 def test_what_megatron_cannot_express(faults: dict[int, list[int]], message: str) -> None:

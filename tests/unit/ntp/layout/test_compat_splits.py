@@ -125,13 +125,13 @@ def test_splits_end_in_the_shares_of_the_reduced_layout(sizes: tuple[int, int, i
 @pytest.mark.parametrize(
     ("sizes", "message"),
     [
-        ((7, 1, 8, 1), "7 shards cannot fill 8 slots; lower tp_base to 7"),
-        ((24, 7, 8, 2), "local_extent 7 is no positive multiple of the 3 shards"),
-        ((24, 0, 8, 2), "local_extent 0 is no positive multiple"),
-        ((257, 64, 4, 1), "local_extent 64 is no positive multiple of the 65 shards"),
-        ((24, 3, 8, 8), "8 spares of tp_base 8"),
-        ((24, 3, 8, -1), "-1 spares of tp_base 8"),
-        ((24, 3, 0, 0), "0 spares of tp_base 0"),
+        ((7, 1, 8, 1), "7 shards cannot fill 8 TP ranks. Lower tp_base to 7"),
+        ((24, 7, 8, 2), "local_extent 7 is not a positive multiple of the 3 shards"),
+        ((24, 0, 8, 2), "local_extent 0 is not a positive multiple"),
+        ((257, 64, 4, 1), "local_extent 64 is not a positive multiple of the 65 shards"),
+        ((24, 3, 8, 8), "tp_spares is 8, .* tp_base 8"),
+        ((24, 3, 8, -1), "tp_spares is -1, .* tp_base 8"),
+        ((24, 3, 0, 0), "tp_spares is 0, .* tp_base 0"),
     ],
 )
 def test_splits_refuse_sizes_that_cut_atoms(sizes: tuple[int, int, int, int], message: str) -> None:

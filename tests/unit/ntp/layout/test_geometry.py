@@ -228,7 +228,7 @@ def test_unchanged_slots_keep_their_ranges(history: list[ParallelLayout]) -> Non
 )
 def test_planted_faults_in_ownership_are_rejected(owned: tuple[tuple[Range, ...], ...]) -> None:
     home = (Range(0, 2), Range(2, 4), Range(4, 6))
-    with pytest.raises(ValueError, match=r"must own|must come|give one a slot"):
+    with pytest.raises(ValueError, match=r"must cover|must come|needs exactly one"):
         AxisShards(KV_GROUP, home, owned)
 
 
@@ -258,5 +258,5 @@ def test_planted_faults_in_layouts_are_rejected() -> None:
         replace(replica.shards, tp_base=4)
     with pytest.raises(ValueError, match="ascending"):
         replace(layout, replicas=layout.replicas[::-1])
-    with pytest.raises(ValueError, match="same home"):
+    with pytest.raises(ValueError, match="same base shards"):
         replace(layout, replicas=(replica, replace(other, replica=1)))

@@ -125,11 +125,11 @@ def test_a_dropped_replica_has_no_group() -> None:
 
 @pytest.mark.parametrize("ranks", [(), (0, 0), (-1, 0)])
 def test_planted_faults_are_rejected(ranks: tuple[int, ...]) -> None:
-    with pytest.raises(ValueError, match="from 0, and distinct"):
+    with pytest.raises(ValueError, match="distinct, non-negative"):
         GroupSpec(GroupAxis.WORLD, (), ranks)
 
 
 def test_a_rank_that_is_not_there() -> None:
     full = full_layout(AtomCounts(4, 4, 4), 2, 1)
-    with pytest.raises(ValueError, match=r"rank 3 is not one of 0\.\.2"):
+    with pytest.raises(ValueError, match=r"Rank 3 is not one of 0\.\.2"):
         groups_of(3, full, 1, donors=1)

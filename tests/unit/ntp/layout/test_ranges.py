@@ -91,7 +91,7 @@ def test_deal(ranges: tuple[Range, ...], cuts: list[int]) -> None:
         assert atoms(*share) == left[:amount]
         assert merged(share) == share
         left = left[amount:]
-    with pytest.raises(AssertionError, match="less than there was"):
+    with pytest.raises(AssertionError, match="do not use up the ranges"):
         list(deal([*ranges, Range(90, 91)], amounts))
 
 

@@ -32,8 +32,8 @@ def validation_errors(tmp_path, monkeypatch):
 )
 def test_a_mixer_of_the_users_cannot_keep_documents_apart(validation_errors, model, name):
     found = validation_errors(model, document_masking=True)
-    assert "train.document_masking: documents can be kept apart only" in found
-    assert f"the model has {name}; set it to false" in found
+    assert "train.document_masking: Masking between documents works only" in found
+    assert f"the model has {name}. Set it to false" in found
 
 
 def test_a_core_of_the_users_has_no_attention_dropout(validation_errors):
@@ -43,4 +43,4 @@ def test_a_core_of_the_users_has_no_attention_dropout(validation_errors):
 
 def test_a_stage_cannot_change_the_base_of_learned_positions(validation_errors):
     found = validation_errors(OTHERS["gpt_2"], stages=[{"from_step": 2, "rotary_base": 500}])
-    assert "stage 1: it sets rotary_base, but the model has no rotary embedding" in found
+    assert "stage 1: The stage sets rotary_base, but the model has no rotary embedding" in found
