@@ -63,7 +63,7 @@ def test_without_a_number_of_gpus_it_is_the_smallest_job(tmp_path):
     flags = "--pipeline-model-parallel-size 2 --context-parallel-size 2 --use-tp-pp-dp-mapping"
     job, output = dry_run(tmp_path, "--loop megatron", STEPS, flags)
     assert job["parallel"]["replicas"] == job["megatron"]["adjacent_replicas"] == 2
-    assert job["checkpoint"]["every_seconds"] is None and "there is no --save" in output
+    assert job["checkpoint"]["every_seconds"] is None and "There is no --save" in output
 
 
 def test_a_dry_run_says_what_a_lost_gpu_costs_and_what_forbids_a_guest(tmp_path):

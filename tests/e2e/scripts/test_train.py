@@ -56,7 +56,7 @@ def test_a_loss_of_logits_sees_the_whole_sequence_of_a_ep_group_with_unlike_degr
         ("% 50", "+ 50", "sample 0 has token 50 at position 0, but model.vocab_size is 50"),
         ("first + 16", "first + 9", "shape [1, 8], but train.seq_length is 15"),
         ("losses.sum(),", "losses.sum() #", "the loss function returned Tensor"),
-        ("losses.sum(),", "losses.sum() * torch.rand(()),", "another result each time"),
+        ("losses.sum(),", "losses.sum() * torch.rand(()),", "returns different results"),
         ("labels=labels", "None, torch.zeros(15, 15), labels=labels", "a mask that is not causal"),
         ("labels % 2", "model(labels)", "calls the model twice"),
         ("labels % 2", "labels.oddness", 'mine.py", line 22, in loss'),

@@ -102,4 +102,4 @@ def test_a_script_cannot_name_two_models(tmp_path):
     script = SCRIPT.format(tokens="", job={"model": {"hf": "some/model"}})
     (tmp_path / "mine.py").write_text(script.replace("train(", "train(model=dict, "))
     run = run_script(tmp_path, tmp_path / "mine.py")
-    assert run.exit_code == 2 and "leave out model= to train the Hugging Face" in run.output
+    assert run.exit_code == 2 and "Remove model= to train the Hugging Face" in run.output

@@ -57,7 +57,7 @@ def test_the_next_phase_begins_with_the_first_sample_of_its_blend(tmp_path):
     fault = again(2, "checkpoint", args={"during": "writing"})
     first, before = run("--data-path 0", faults=[fault]), run_plain("--data-path 0")
     check_same_bits(first, before, outcome="saved")
-    assert "start it again with the next blend" in first.run.output
+    assert "Start it again with the next data blend" in first.run.output
 
     job, after = (
         run("--data-path 500", faults=[again(5, "backward", 1)]),

@@ -118,8 +118,8 @@ def test_a_job_that_loses_a_worker_is_one_process_and_frozen_weights_cost_nothin
 @pytest.mark.parametrize(
     ("freeze", "words"),
     [
-        (("embedding.*", "lm_head*"), "'lm_head\\*' is the name of no parameter.*model check"),
-        (("*",), "names every parameter, so nothing would be trained; leave some out"),
+        (("embedding.*", "lm_head*"), "'lm_head\\*' matches no parameter.*model check"),
+        (("*",), "matches every parameter, so nothing would be trained. Leave some"),
     ],
 )
 def test_patterns_that_name_nothing_or_everything_are_refused(freeze, words):

@@ -135,16 +135,16 @@ MIXER = "decoder.layers.1.self_attention"
 @pytest.mark.parametrize(
     ("provider", "code", "words"),
     [
-        ("packed", 1, f"rows of {MIXER}.enter.weight belong to other atoms.*partition_sizes"),
-        ("sums_nothing", 1, f"the output of {MIXER} is off"),
-        ("half_summed", 1, f"the gradient of {MIXER}.norm.weight is off"),
+        ("packed", 1, f"rows of {MIXER}.enter.weight belong to a different shard.*partition_sizes"),
+        ("sums_nothing", 1, f"The output of {MIXER} is off"),
+        ("half_summed", 1, f"The gradient of {MIXER}.norm.weight is off"),
         ("running_mean", 1, f"{MIXER}.seen is changed by its module"),
         ("needs_a_gpu", 1, "no kernel for this device.*model.check to false"),
-        ("ignores_group", 2, r"gain is \(10,\) at degree 1, but \(20,\).*ignores its group"),
-        ("no_axis", 2, r"gain is \(10,\) at degree 1, but \(5,\).*with mixer_heads \(10\)"),
+        ("ignores_group", 2, r"gain is \(10,\) at TP degree 1, but \(20,\).*ignores the TP group"),
+        ("no_axis", 2, r"gain is \(10,\) at TP degree 1, but \(5,\).*with mixer_heads \(10\)"),
         ("half_an_axis", 2, r"enter.weight is \(45, 40\).*with mixer_gates \(5\)"),
-        ("misspelt_axis", 2, "axis gate: mixer_head is None"),
-        ("a_module", 2, "returned Linear; return a TransformerConfig"),
+        ("misspelt_axis", 2, "Axis gate: mixer_head is None"),
+        ("a_module", 2, "returned Linear. Return a TransformerConfig"),
         ("raises", 2, r'raised:\n  File "\S*providers.py".*KeyError'),
         ("random_buffer", 2, f"{MIXER}.order is random and is not saved"),
         ("dies", 2, "ended with SIGKILL"),
@@ -159,24 +159,24 @@ def test_a_mistake_is_named(tmp_path, provider, code, words):
 @pytest.mark.parametrize(
     ("family", "setting", "words"),
     [
-        ("own_module", "model.provider=absent.module:f", "No module named 'absent'\ninstall it"),
-        ("own_module", "parallel.tensor=6", "6 slots, but the model has 5 gates (mixer_gates"),
+        ("own_module", "model.provider=absent.module:f", "No module named 'absent'\nInstall the"),
+        ("own_module", "parallel.tensor=6", "is 6, but the model has 5 gates (mixer_gates"),
         ("own_module", "model.num_layers=3", "would be ignored, as model.provider"),
-        ("hybrid", "model.megatron.add_qkv_bais=true", "did you mean add_qkv_bias?"),
+        ("hybrid", "model.megatron.add_qkv_bais=true", "Did you mean add_qkv_bias?"),
         ("hybrid", "model.megatron.bf16=true", "use train.dtype"),
-        ("hybrid", "model.megatron.moe_input_jitter_eps=0.1", "set it to None"),
+        ("hybrid", "model.megatron.moe_input_jitter_eps=0.1", "Set it to None"),
         ("hybrid", "model.megatron.columns_per_atom=4", "ffn_hidden_size is 26, which is no"),
-        ("own_module", "model.megatron.num_attention_heads=10", "other fields follow from it"),
+        ("own_module", "model.megatron.num_attention_heads=10", "Other fields are derived from"),
         (
             "llama_3_1",
             "model.megatron={fp8: hybrid, fp8_recipe: tensorwise}",
-            "need transformer_engine",
+            "need Transformer Engine",
         ),
         ("hybrid", "model.megatron.qk_layernorm_across_heads=true", "qk_layernorm to be True"),
-        ("gpt_oss", "model.megatron.window_rotary_base=other", "from 1 on, or to 'same'"),
-        ("hybrid", "model.num_layers=5", "4 layers, and num_layers is 5"),
+        ("gpt_oss", "model.megatron.window_rotary_base=other", "at least 1, or to 'same'"),
+        ("hybrid", "model.num_layers=5", "4 layers, but num_layers is 5"),
         ("own_module", "model.megatron.hidden_dropout=1", "at least 0 and below 1"),
-        ("hybrid", "train.no_weight_decay=[x]", "'x' is the name of no parameter"),
+        ("hybrid", "train.no_weight_decay=[x]", "'x' matches no parameter"),
     ],
 )
 def test_a_setting_is_refused(tmp_path, family, setting, words):
@@ -196,7 +196,7 @@ def unsummed_rank(_rank):
 
 
 def test_a_partial_gradient_that_is_not_summed_is_named(cluster):
-    assert f"the gradient of {MIXER}.norm.weight is off" in cluster.run(unsummed_rank, 1)[0]
+    assert f"The gradient of {MIXER}.norm.weight is off" in cluster.run(unsummed_rank, 1)[0]
 
 
 def own_values_rank(_rank):

@@ -237,10 +237,10 @@ GROUPS |= {"megatron": {"moe_router_num_groups": 4, "moe_router_group_topk": 1}}
         (
             EXPERTS,
             {"tensor": 2, "replicas": 8, "expert": 16, "expert_atoms": 1},
-            "8 experts of 1 atoms are 8; set it to that or less, or parallel.expert_atoms to 2",
+            "each fill only 8. Set it to 8 or less, or set parallel.expert_atoms to 2",
         ),
-        (GROUPS, {}, "so many groups have 2 experts, where a token takes 3; set it to 2 or more"),
-        (FAMILIES["own_module"], {"replicas": 2, "context": 2}, "attention alone looks along it"),
+        (GROUPS, {}, "which leaves 2 experts, but each token needs 3. Set it to 2 or more"),
+        (FAMILIES["own_module"], {"replicas": 2, "context": 2}, "only module that mixes positions"),
     ],
 )
 def test_what_cannot_be_is_refused_before_anything_starts(tmp_path, model, parallel, words):

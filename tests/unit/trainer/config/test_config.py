@@ -440,6 +440,6 @@ def test_the_cluster_fits_or_the_remedies_make_it_fit(
 
 
 def test_patterns_of_parameters_have_a_match() -> None:
-    with pytest.raises(ValueError, match=r"decay: '\*embeding\*' is the name of no parameter"):
+    with pytest.raises(ValueError, match=r"decay: '\*embeding\*' matches no parameter"):
         fitting(load(DEMO, ["train.no_weight_decay=['*norm*', '*embeding*']"]))
     fitting(load(DEMO, ["train.no_weight_decay=['*norm*', '*embedding*']"]))

@@ -51,7 +51,7 @@ def test_a_stage_longer_than_a_table_of_positions_is_refused():
     stages = [{"from_step": 5, "seq_length": 512}, {"from_step": 9, "seq_length": 513}]
     code, text = plan(stages=stages, settings=[table])
     assert code == 2 and "stage 1" not in text
-    assert "stage 2: seq_length is 513, but the model has 512 positions; set it to that" in text
+    assert "stage 2: seq_length is 513, but the model has 512 positions. Set it to 512" in text
 
 
 def test_a_stage_longer_than_a_hugging_face_model_needs_a_rotary_base():
