@@ -1,7 +1,7 @@
 """A fault-tolerant, elastic runtime for large-model pretraining on Megatron-core.
 
-Public are the command `everstep`, which ``python -m everstep`` runs too, `train`, and the module
-`everstep.ntp.layout.compat`. Everything else may change from one version to the next.
+The public interface is the command `everstep` (also ``python -m everstep``), the function `train`,
+and the module `everstep.ntp.layout.compat`. Everything else may change between versions.
 """
 
 from everstep.trainer.script.recipe import train

@@ -1,9 +1,9 @@
-"""Which data set each sample of a blend comes from.
+"""Assigns each sample of a blend to one of its data sets.
 
-Samples are dealt so that no data set ever strays by a sample from its weight: Tijdeman's algorithm
-(1980, The chairman assignment problem, Discrete Mathematics 32), which Megatron's own blending only
-comes close to. Weights are fractions of a whole number of parts, after which the order repeats
-itself. So any sample can be asked for without those before it.
+No data set ever deviates from its weight by a whole sample. This uses Tijdeman's algorithm (1980,
+The chairman assignment problem, Discrete Mathematics 32), which Megatron's own blending only
+approximates. The weights are converted to integers, and the order repeats with their sum as its
+period. Any sample can therefore be looked up without the samples before it.
 """
 
 from __future__ import annotations
@@ -16,75 +16,76 @@ from typing import Final
 import numpy as np
 
 MOST_PARTS: Final = 1 << 16
-"""Weights that need more are rounded to these, within a hundred-thousandth."""
+"""The longest period of a blend. Finer weights are rounded, by less than 1/100,000 of their sum."""
 
 
 class Blend:
-    """Deals samples to data sets with these positive weights.
+    """The assignment of samples to data sets with the given positive weights.
 
-    Raises ValueError for a weight that is less than half a part of all.
+    Raises ValueError for a weight that is rounded to zero samples per period.
     """
 
     def __init__(self, weights: Sequence[float]) -> None:
         self.parts = whole_parts(weights)
-        """How many of the samples of a turn each data set has."""
+        """The number of samples that each data set has in one period."""
         self._order = _dealt(self.parts)
-        # For each place, how many before it belong to the same data set.
+        # For each position, the number of earlier positions that belong to the same data set.
         self._before = np.zeros(len(self._order), np.int64)
         for number in range(len(self.parts)):
             places = self._order == number
             self._before[places] = np.arange(np.count_nonzero(places))
 
     def at(self, sample: int) -> tuple[int, int]:
-        """The data set of a sample, and its number among the samples of that."""
+        """Return the data set of a sample, and the sample's number within that data set."""
         turn, place = divmod(sample, len(self._order))
         number = int(self._order[place])
         return number, turn * self.parts[number] + int(self._before[place])
 
     def counts(self, samples: int) -> list[int]:
-        """How many of the first `samples` each data set has."""
+        """Return how many of the first `samples` samples come from each data set."""
         turns, rest = divmod(samples, len(self._order))
         begun = np.bincount(self._order[:rest], minlength=len(self.parts))
         return [turns * part + int(more) for part, more in zip(self.parts, begun, strict=True)]
 
 
 def whole_parts(weights: Sequence[float]) -> list[int]:
-    """Weights as parts of their sum, in the smallest numbers, as they are written in decimals."""
+    """Convert weights, as written in decimals, to the smallest integers in the same proportion."""
     exact = [Fraction(repr(weight)) for weight in weights]
-    denominator = math.lcm(*(each.denominator for each in exact))
-    whole = [int(each * denominator) for each in exact]
-    whole = [each // math.gcd(*whole) for each in whole]
+    denominator = math.lcm(*(fraction.denominator for fraction in exact))
+    whole = [int(fraction * denominator) for fraction in exact]
+    whole = [part // math.gcd(*whole) for part in whole]
     total = sum(whole)
     if total <= MOST_PARTS:
         return whole
     # The largest remainders are rounded up.
-    shares = [divmod(each * MOST_PARTS, total) for each in whole]
-    parts = [share for share, _ in shares]
-    by_rest = sorted(range(len(parts)), key=lambda number: -shares[number][1])
+    divided = [divmod(part * MOST_PARTS, total) for part in whole]
+    parts = [quotient for quotient, _ in divided]
+    by_rest = sorted(range(len(parts)), key=lambda number: -divided[number][1])
     for number in by_rest[: MOST_PARTS - sum(parts)]:
         parts[number] += 1
     if 0 in parts:
         weight = weights[parts.index(0)]
         raise ValueError(
-            f"weight {weight:g} is less than 1/{MOST_PARTS} of all weights ({sum(weights):g}): "
-            "join the data set with another one, or leave it out"
+            f"The blend weight {weight:g} is less than 1/{MOST_PARTS} of the sum of all weights "
+            f"({sum(weights):g}). Merge that data set with another one, or remove it."
         )
     return parts
 
 
 def _dealt(parts: Sequence[int]) -> np.ndarray[tuple[int], np.dtype[np.int32]]:
-    """The data set of each sample until the order repeats itself."""
+    """Return the data set of each sample in one period of the blend."""
     total, sets = sum(parts), len(parts)
     order = np.zeros(total, np.int32)
     if sets == 1:
         return order
-    # All is multiplied by `total`, and by `scale` where a half is needed, so that it stays whole.
+    # Values are multiplied by `total`, and by `scale` where a half is needed, to stay integers.
     scale = 2 * sets - 2
     weights = np.array(parts, np.int64)
     lacking = np.zeros(sets, np.int64)
     for place in range(total):
         lacking += weights
-        # Of those that lack enough, the one that would be the first to lack too much.
+        # Among the data sets with enough deficit, choose the one that would first fall too far
+        # back.
         left = (total * (scale - 1) / scale - lacking) / weights
         chosen = int(np.argmin(np.where(lacking * scale >= total, left, np.inf)))
         order[place] = chosen

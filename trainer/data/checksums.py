@@ -1,8 +1,9 @@
-"""Whether the bytes of PREFIX.bin are what they were, without reading all of them.
+"""Detects changes and corruption in PREFIX.bin without reading the whole file.
 
-PREFIX.sums has a checksum for each block, and every block that is read is held against it. With or
-without that file, some blocks are read when the tokens are opened, all of a small set: the probes.
-Hosts compare their digest, and they are read again when the time of the file changes.
+PREFIX.sums has a checksum for each block, and every block that is read is compared with its
+checksum. With or without that file, some blocks (the probes) are read when the data set is opened.
+In a small data set every block is a probe. Hosts compare the digest of the probes, and the probes
+are read again when the file's modification time changes.
 """
 
 from __future__ import annotations
@@ -20,21 +21,24 @@ from everstep.trainer.data.errors import DataError
 BLOCK_BYTES: Final = 1 << 14
 SUM_BYTES: Final = 8
 SMALL_BLOCKS: Final = 4096
-"""A file with no more blocks is probed whole."""
+"""In a file with at most this many blocks, every block is a probe."""
 PROBES: Final = 256
-"""Blocks of a larger one, at even distances from the first to the last."""
+"""The number of probes in a larger file, evenly spaced from the first block to the last."""
 
 
 def write_sums(tokens: Path, target: Path) -> None:
-    """Write the checksums of a file."""
+    """Write the checksum of each block of the file `tokens` to `target`."""
     with tokens.open("rb") as file, target.open("wb") as sums:
         while block := file.read(BLOCK_BYTES):
             sums.write(xxh3_64_digest(block))
 
 
 class CheckedFile:
-    """The file at `path`, open as `descriptor`, which is closed with this. `digest` is that of the
-    probes. Raises DataError if they do not have their checksums."""
+    """An open file whose blocks are verified as they are read.
+
+    The object takes over `descriptor` and closes it. `digest` is the digest of the probes. Raises
+    DataError if a probe does not match its checksum.
+    """
 
     def __init__(self, path: Path, descriptor: int) -> None:
         weakref.finalize(self, os.close, descriptor)
@@ -55,7 +59,7 @@ class CheckedFile:
         self.digest = xxh3_64_hexdigest(b"".join(self._probes.values()))
 
     def read(self, place: int, size: int) -> bytes:
-        """`size` bytes from byte `place` on. Raises DataError if they are not what they were."""
+        """Read `size` bytes at offset `place`. Raises DataError if they changed or are corrupt."""
         first, offset = divmod(place, BLOCK_BYTES)
         data = b"".join(map(self._block, range(first, -(-(place + size) // BLOCK_BYTES))))
         if (changed_at := os.fstat(self._descriptor).st_mtime_ns) != self._changed_at:
@@ -64,8 +68,9 @@ class CheckedFile:
             self._changed_at = changed_at
             if not self.has_sums and self.size > SMALL_BLOCKS * BLOCK_BYTES:
                 logging.getLogger(__name__).warning(
-                    "%s has a new time, and only parts of it can be compared; with `everstep data "
-                    "checksum` before a job, all that it reads is",
+                    "The modification time of %s changed, and only parts of the file can be "
+                    "verified. To verify every byte that a job reads, run `everstep data checksum` "
+                    "before the job.",
                     self._path,
                 )
         return data[offset : offset + size]
@@ -76,14 +81,13 @@ class CheckedFile:
         found = xxh3_64_digest(data)
         if len(data) != stop - start or self._probes.get(number, found) != found:
             raise DataError(
-                f"{self._path} was changed while the job reads it: bytes {start} to {stop - 1} "
-                "differ; keep the files of data.path and data.blend as they are until the job is "
-                "over"
+                f"{self._path} changed while the job was reading it: bytes {start} to {stop - 1} "
+                "differ. Do not modify the files of data.path and data.blend until the job ends."
             )
         if self.has_sums and os.pread(self._sums, SUM_BYTES, number * SUM_BYTES) != found:
             raise DataError(
-                f"{self._path} is damaged: bytes {start} to {stop - 1} do not have their checksum "
-                f"in {self._path.with_suffix('.sums')}; copy both again, or remove the latter if "
-                "the data set was changed on purpose"
+                f"{self._path} is damaged: bytes {start} to {stop - 1} do not match their checksum "
+                f"in {self._path.with_suffix('.sums')}. Copy both files again, or remove the "
+                "checksum file if you changed the data set on purpose."
             )
         return data

@@ -1,15 +1,15 @@
-"""The conversations of a chat data set as an endless series of packed samples.
+"""Packs the conversations of a chat data set into an endless sequence of samples.
 
-A sample holds whole conversations, and each conversation is in one sample of an epoch. Which
-lengths share a sample follows from the lengths alone (`trainer.data.packing`), so all epochs have
-the same number of samples, and any sample can be read without those before it. The key and the
-epoch decide the order of the samples, and which conversation of a length goes into which of them.
+A sample contains whole conversations, and each conversation appears in one sample per epoch. The
+packing depends only on the lengths (`trainer.data.packing`), so all epochs have the same number of
+samples, and any sample can be read without the samples before it. The shuffle key and the epoch
+determine the order of the samples, and which conversation of a given length goes into which sample.
 
-Where a stage changes the sequence length within an epoch, the conversations that no sample has had
-yet are packed anew.
+If a training stage changes the sequence length within an epoch, the unused conversations are packed
+again.
 
-The marks are a second data set in Megatron's format, PREFIX.marks, with a 1 for each token that has
-a loss and a 0 for each other.
+The loss mask is a second data set in Megatron's format, PREFIX.marks. It has a 1 for each token
+that contributes to the loss, and a 0 for every other token.
 """
 
 from __future__ import annotations
@@ -34,29 +34,33 @@ MARKS: Final = ".marks"
 
 
 def open_marks(file: TokenFile) -> TokenFile | None:
-    """The marks of a chat data set; None for plain documents. Raises DataError."""
+    """Open the loss mask of a chat data set. Returns None for plain documents, or raises
+    DataError."""
     prefix, record = f"{file.prefix}{MARKS}", read_record(file.prefix)
     absent = [name for name in (f"{prefix}.bin", f"{prefix}.idx") if not located(name).exists()]
     if len(absent) == 2 and (record is None or record.marked_tokens is None):
         return None
     if absent:
         raise DataError(
-            f"{file.prefix} is a chat data set, but {absent[0]} does not exist; copy {prefix}.* "
-            "along with its other files"
+            f"{file.prefix} is a chat data set, but {absent[0]} does not exist. Copy {prefix}.* "
+            "along with the data set's other files."
         )
     marks = open_tokens(prefix)
     if not np.array_equal(marks.lengths, file.lengths):
         raise DataError(
-            f"{prefix}.idx and {file.prefix}.idx describe different conversations; copy all files "
-            "of the data set again"
+            f"{prefix}.idx and {file.prefix}.idx describe different conversations. Copy all files "
+            "of the data set again."
         )
     return marks
 
 
 @dataclass(frozen=True, slots=True)
 class _Epoch:
-    """The samples of an epoch, in the order that `key` gives them. Their items are the `ranks` of
-    conversations by length; None stands for all ranks."""
+    """The packed samples of one epoch, shuffled by `key`.
+
+    `ranks` maps the items of the packing to positions in the list of conversations sorted by
+    length. It is None if the packing has all conversations.
+    """
 
     number: int
     key: int
@@ -65,9 +69,9 @@ class _Epoch:
 
 
 class Conversations:
-    """Samples of the conversations `part` of a `file`, with `seq_length` tokens and one more.
+    """The packed samples, of `seq_length` + 1 tokens, of the conversations `part` of a `file`.
 
-    `key` decides all orders. Raises DataError if a conversation is longer than a sample.
+    `key` seeds all shuffling. Raises DataError if a conversation is longer than a sample.
     """
 
     def __init__(
@@ -83,57 +87,58 @@ class Conversations:
         self._first = self._whole(0)
 
     def sample(self, number: int) -> Packed:
-        """A sample. Raises DataError if a file was changed."""
+        """Return the sample with this number. Raises DataError if a file has changed."""
         epoch, place = self._place(number)
         items = epoch.packing.items_of(permuted(place, epoch.packing.samples, epoch.key))
         ranks = items if epoch.ranks is None else epoch.ranks[items].tolist()
         chosen = [(self._at(rank, epoch.number), 0, int(self._lengths[rank])) for rank in ranks]
-        packed = Packed.of([self._file.read(*each) for each in chosen])
-        marks = np.concatenate([self._marks.read(*each) for each in chosen])
-        padding = np.arange(self._room - len(marks))
+        packed = Packed.of([self._file.read(*span) for span in chosen])
+        marks = np.concatenate([self._marks.read(*span) for span in chosen])
+        padding = np.arange(self._capacity - len(marks))
         return Packed(
             # The padding repeats the sample's tokens, as equal ones would go to the same experts.
-            np.resize(packed.tokens, self._room),
+            np.resize(packed.tokens, self._capacity),
             np.concatenate((packed.positions, padding)),
             np.concatenate((packed.learned & (marks != 0), np.zeros(len(padding), np.bool_))),
         )
 
     def continued(self, used: int, seq_length: int) -> Conversations:
-        """Samples of another length, of the conversations that the first `used` ones have left."""
+        """Return a source that packs the conversations left after `used` samples to a new
+        length."""
         epoch, taken = self._place(used)
         is_taken = epoch.packing.items_in(among_first(taken, epoch.packing.samples, epoch.key))
         ranks = np.flatnonzero(~is_taken) if epoch.ranks is None else epoch.ranks[~is_taken]
         later = copy(self)
         later._pack(seq_length)
-        rest = Packing(self._lengths[ranks], later._room)
+        rest = Packing(self._lengths[ranks], later._capacity)
         later._first = _Epoch(epoch.number, key_of(epoch.key, taken, seq_length), rest, ranks)
         return later
 
     def _pack(self, seq_length: int) -> None:
-        self._room = seq_length + 1
-        if (longest := int(self._lengths[-1])) > self._room:
+        self._capacity = seq_length + 1
+        if (longest := int(self._lengths[-1])) > self._capacity:
             raise DataError(
-                f"{np.count_nonzero(self._lengths > self._room):,} of {len(self._lengths):,} "
-                f"conversations of {self.name} are longer than a sequence of seq_length "
-                f"{seq_length}; the longest has {longest:,} tokens (everstep data inspect "
-                f"{self.name} --document {self._by_length[-1]}). Set seq_length to at least "
-                f"{longest - 1}, or build the data set with --seq-length {seq_length} and "
-                "--too-long drop or cut"
+                f"{np.count_nonzero(self._lengths > self._capacity):,} of {len(self._lengths):,} "
+                f"conversations of {self.name} do not fit in seq_length {seq_length}. The longest "
+                f"has {longest:,} tokens (everstep data inspect {self.name} --document "
+                f"{self._by_length[-1]}). Set seq_length to at least {longest - 1}, or build the "
+                f"data set with --seq-length {seq_length} and --too-long drop or cut."
             )
-        self._packing = Packing(self._lengths, self._room)
+        self._packing = Packing(self._lengths, self._capacity)
 
     def _whole(self, epoch: int) -> _Epoch:
         return _Epoch(epoch, key_of(self._key, epoch), self._packing)
 
     def _place(self, number: int) -> tuple[_Epoch, int]:
-        """The epoch of a sample, and how many samples of that epoch come before it here."""
+        """Return the epoch of a sample, and its position among this source's samples of that
+        epoch."""
         if number < self._first.packing.samples:
             return self._first, number
         later, place = divmod(number - self._first.packing.samples, self._packing.samples)
         return self._whole(self._first.number + 1 + later), place
 
     def _at(self, rank: int, epoch: int) -> int:
-        """The conversation of a rank. Those of equal length have another order in each epoch."""
+        """Return the conversation at position `rank` by length. Ties are shuffled in each epoch."""
         length = self._lengths[rank]
         start = int(self._lengths.searchsorted(length, "left"))
         stop = int(self._lengths.searchsorted(length, "right"))

@@ -1,12 +1,13 @@
-"""The corpus: one contiguous array of bytes, the same on every rank.
+"""Loads text as a corpus: one contiguous array of bytes that is identical on every rank.
 
-Theory of operation. Tokens are bytes, so there is no tokenizer, no cache and no index: a corpus is
-an array, and a sample is a window of it. Each worker reads the corpus once, at its start, and
-`trainer.data.sampling` selects the windows of a step. All that decides the content (which files,
-in which order, how much of them) is fixed, so that all workers of a run hold the same bytes.
+Tokens are bytes, so there is no tokenizer, cache or index, and a sample is a window of the array.
+Each worker reads the corpus once when it starts, and `trainer.data.sampling` selects the windows of
+a step. The choice of files, their order and the size limit are deterministic, so all workers of a
+run have the same bytes.
 
-The built-in corpus is the source code of Python's own standard library: a few megabytes of real
-text that are on every machine. It differs between versions of Python; a run's workers share one.
+The built-in corpus is the source code of Python's standard library, a few megabytes of real text
+that every machine has. It differs between Python versions, so all workers of a run need the same
+version.
 """
 
 from __future__ import annotations
@@ -55,19 +56,20 @@ class ByteCorpus:
     data: npt.NDArray[np.uint8]
 
     def __len__(self) -> int:
-        """Size in bytes."""
+        """Return the size of the corpus in bytes."""
         return int(self.data.size)
 
     @property
     def fingerprint(self) -> str:
-        """Size and digest of the corpus; every worker of a job must have the same."""
+        """The size and digest of the corpus, which must be equal on all workers of a job."""
         return f"{len(self)} bytes, {hashlib.blake2b(self.data.data, digest_size=8).hexdigest()}"
 
     def window(self, offset: int, length: int) -> npt.NDArray[np.uint8]:
-        """View of `length` bytes from byte `offset` on. Raises ValueError outside of the corpus."""
+        """Return a view of `length` bytes at `offset`. Raises ValueError if it is out of bounds."""
         if offset < 0 or length < 0 or offset + length > len(self):
             raise ValueError(
-                f"window {offset}..{offset + length} is outside the corpus of {len(self)} bytes"
+                f"The window {offset}..{offset + length} is outside the corpus of {len(self)} "
+                "bytes."
             )
         return self.data[offset : offset + length]
 
@@ -80,35 +82,35 @@ def load_corpus(
     seed: int = 0,
     verbatim: bool = False,
 ) -> ByteCorpus:
-    """Load the bytes to train on; `kind`, `path` and `verbatim` are those of the section data.
+    """Load the corpus that the settings data.kind, data.path and data.verbatim describe.
 
-    `seq_length`: tokens of a sample; the corpus holds at least one more byte than this. `seed`
-    decides the bytes of kind mock, and nothing else. Raises ValueError if files are missing,
-    unreadable, no text, empty or too short for one sample.
+    The corpus has at least `seq_length` + 1 bytes. `seed` is used only to generate mock data.
+    Raises ValueError if the files are missing, unreadable, not text, empty or too short for one
+    sample.
     """
     match kind:
         case "builtin_text":
             content = _builtin()
-            source = "the built-in text"
+            source = "The built-in text"
         case "text":
             if not path:
-                raise ValueError("data.path is required when data.kind is text")
+                raise ValueError("data.path is required when data.kind is text.")
             content = _joined(_user_files(path), Path.read_bytes if verbatim else _text)
             source = f"data.path {path!r}"
         case "mock":
             content = _mock(seed, max(MOCK_BYTES, seq_length + 1))
-            source = "the mock data"
+            source = "The mock data"
     if len(content) < seq_length + 1:
         raise ValueError(
-            f"{source} has {len(content)} bytes, but one sample needs seq_length + 1 ="
-            f" {seq_length + 1}; use more data, or lower train.seq_length"
+            f"{source} has {len(content)} bytes, but one sample needs seq_length + 1 = "
+            f"{seq_length + 1}. Use more data, or lower train.seq_length."
         )
-    # An array over bytes is read-only: nobody can change the corpus under another's feet.
+    # An array that is backed by `bytes` is read-only, so no caller can modify the corpus.
     return ByteCorpus(np.frombuffer(content, dtype=np.uint8))
 
 
 def is_plain(path: str) -> bool:
-    """Whether the bytes of all files that a path names are their text."""
+    """Return whether all files that `path` names are uncompressed UTF-8 text."""
     try:
         return all(source_of(file).is_plain for file in _user_files(path))
     except (DataError, OSError):
@@ -121,12 +123,12 @@ def _text(file: Path) -> bytes:
         return file.read_bytes()
     if source.kind != "text":
         remedy = {
-            "tokens": f"set data.kind to megatron, and name it as {file.with_suffix('')}",
-            "archive": "unpack it or save it as text",
-        }.get(source.kind, f"make a data set of it with `everstep data build {file} --out PREFIX`")
+            "tokens": f"Set data.kind to megatron and data.path to {file.with_suffix('')}",
+            "archive": "Extract it or save it as text",
+        }.get(source.kind, f"Tokenize it with `everstep data build {file} --out PREFIX`")
         raise DataError(
-            f"{file} is {KINDS[source.kind]}, and no text; {remedy}, or set data.verbatim to true "
-            "to train on its very bytes"
+            f"{file} is {KINDS[source.kind]}, not plain text. {remedy}, or set data.verbatim to "
+            "true to train on its raw bytes."
         )
     with source.text(newline="") as text:
         return text.read().encode(errors="surrogateescape")
@@ -138,14 +140,14 @@ def _builtin() -> bytes:
     content = _joined(files)[:BUILTIN_BYTES]
     if not content:
         raise ValueError(
-            f"Python's standard library at {library} has no source files; set data.kind to text"
-            " and data.path to your own files"
+            f"Python's standard library at {library} has no source files. Set data.kind to text "
+            "and data.path to your own files."
         )
     return content
 
 
 def _sources(package: Path) -> list[Path]:
-    """Python files of a package, sorted by their path within it."""
+    """Return the Python files of a package, sorted by their paths within it."""
     return sorted(
         (
             file
@@ -157,7 +159,7 @@ def _sources(package: Path) -> list[Path]:
 
 
 def _user_files(path: str) -> list[Path]:
-    """The files that a path names, in sorted order; a directory names all below it."""
+    """Return the sorted files that a path or glob names. Directories are searched recursively."""
     place = Path(path).expanduser()
     found: Iterable[Path]
     if place.is_dir():
@@ -169,8 +171,8 @@ def _user_files(path: str) -> list[Path]:
     files = sorted(file for file in found if file.is_file())
     if not files:
         raise ValueError(
-            f"data.path {path!r} names no file (seen from {Path.cwd()}); set it to an existing"
-            " file, a directory with files, or a glob that matches some"
+            f"data.path {path!r} matches no file (the working directory is {Path.cwd()}). Set it "
+            "to an existing file, a directory with files, or a glob that matches files."
         )
     return files
 
@@ -181,7 +183,7 @@ def _joined(files: Iterable[Path], read: Callable[[Path], bytes] = Path.read_byt
         try:
             parts.append(read(file))
         except OSError as error:
-            raise ValueError(f"data file {file} cannot be read: {error}") from None
+            raise ValueError(f"The data file {file} cannot be read: {error}") from None
     return b"".join(parts)
 
 

@@ -1,18 +1,18 @@
-"""The documents of one data set as an endless series of samples.
+"""Cuts the documents of one data set into an endless sequence of samples.
 
-In each epoch all documents follow each other in another order, and their tokens are cut into
-samples: sample j has those from ``j * seq_length`` on, and one more, which is the last label. So a
-sample may have parts of several documents, as Megatron's GPTDataset has them. The samples of an
-epoch are taken in yet another order. Each appears once; what is left at the end of an epoch, less
-than a sample, is in none.
+In each epoch the documents are shuffled and concatenated, and their tokens are cut into samples.
+Sample j starts at token ``j * seq_length`` and has one extra token, which is its last label. A
+sample may therefore span several documents, as in Megatron's GPTDataset. The samples of an epoch
+are shuffled too, and each appears once. The tokens at the end of an epoch that do not fill a sample
+are skipped.
 
-Where a stage changes the sequence length within an epoch, the tokens that no sample has had yet are
-joined in their order and cut anew. So none is repeated or skipped, and documents stay whole except
-where an earlier sample took a part of them.
+If a training stage changes the sequence length within an epoch, the unused tokens are concatenated
+in their order and cut again. No token is repeated or skipped, and documents stay whole unless an
+earlier sample took a part of them.
 
-Both orders are functions of a key and the epoch. Of each epoch in use there is a table: its order
-of documents, and at which token each begins. It takes 16 bytes a document, in memory or, if there
-is a folder for that, in a file there, which all processes of a node share.
+Both shuffles are functions of a key and the epoch. Each epoch in use has a table with the order of
+its documents and the token at which each begins. The table takes 16 bytes per document. It is kept
+in memory, or in a file in the cache directory that all processes of a node share.
 """
 
 from __future__ import annotations
@@ -35,18 +35,21 @@ from everstep.trainer.data.sample import Packed, Sample
 from everstep.trainer.data.token_file import TokenFile, Tokens
 
 EPOCHS: Final = 2
-"""Of which there are tables: a batch may have samples of two."""
+"""The number of epochs whose tables are cached. A batch may have samples of two epochs."""
 
 Table = npt.NDArray[np.int64]
-"""``[2, documents + 1]``: the documents in their order, and the token at which each begins. The
-last column has the number of tokens. The table of a `Rest` has pieces of documents instead, and a
-third row with the offset of each piece in its document."""
+"""The index of an epoch, ``[2, documents + 1]``: the shuffled documents, and the token at which
+each begins. The last column has the total number of tokens. The table of a `Rest` lists segments of
+documents instead, and a third row has the offset of each segment in its document."""
 
 
 @dataclass(frozen=True, slots=True)
 class Rest:
-    """The `tokens` of an `epoch` that samples of other lengths have left. `key` decides their
-    order, and `table` computes where they are."""
+    """The tokens of an epoch that were still unused when the sequence length changed.
+
+    `tokens` is their number, `key` seeds the order of their samples, and `table` computes their
+    index.
+    """
 
     epoch: int
     tokens: int
@@ -55,11 +58,11 @@ class Rest:
 
 
 class Documents:
-    """Samples of the documents `part` of a `file`, with `seq_length` tokens and one more.
+    """The samples, of `seq_length` + 1 tokens, of the documents `part` of a `file`.
 
-    `key` decides all orders. Tables are in `cache`, a folder; None: in memory. If it `masks`, the
-    samples say where their documents begin. The samples begin with a `rest`, if there is one.
-    Raises DataError if there are too few tokens for a sample.
+    `key` seeds all shuffling. Epoch tables are stored in the directory `cache`, or in memory if it
+    is None. With `masks`, samples record their document boundaries. The first samples come from
+    `rest`, if it is given. Raises DataError if there are too few tokens for one sample.
     """
 
     def __init__(
@@ -79,24 +82,24 @@ class Documents:
         self.tokens = int(file.lengths[part.start : part.stop].sum(dtype=np.int64))
         self.fingerprint = f"{file.fingerprint} {part.start} {part.stop}"
         self.samples = (self.tokens - 1) // seq_length
-        """Samples of a whole epoch."""
+        """The number of samples in a full epoch."""
         if self.samples < 1:
             raise DataError(
-                f"documents {part.start} to {part.stop - 1} of {file.prefix} have {self.tokens} "
-                f"tokens, but one sample needs seq_length + 1 = {seq_length + 1}; use more data, "
-                "change data.split, or lower train.seq_length"
+                f"Documents {part.start} to {part.stop - 1} of {file.prefix} have {self.tokens} "
+                f"tokens, but one sample needs seq_length + 1 = {seq_length + 1}. Use more data, "
+                "change data.split, or lower train.seq_length."
             )
         self._table = lru_cache(EPOCHS)(self._new_table)
 
     def sample(self, number: int) -> Sample:
-        """A sample. Raises DataError if the file was changed."""
+        """Return the sample with this number. Raises DataError if the file has changed."""
         epoch, place = self._place(number)
         tokens, key = self._size_and_key(epoch)
         place = permuted(place, (tokens - 1) // self._length, key)
         return self.cut(self._table(epoch), place * self._length)
 
     def continued(self, used: int, seq_length: int) -> Documents:
-        """Samples of another length, of the tokens that the first `used` ones have left."""
+        """Return a source that cuts the tokens left after `used` samples to a new length."""
         epoch, taken = self._place(used)
         (tokens, key), length = self._size_and_key(epoch), self._length
 
@@ -109,11 +112,11 @@ class Documents:
         return Documents(self._file, self._part, seq_length, *same, rest)
 
     def cut(self, table: Table, token: int) -> Sample:
-        """The sample that begins at this token of an epoch."""
+        """Read the sample that begins at position `token` of the epoch that `table` indexes."""
         documents, starts, *offsets = table
         found: list[Tokens] = []
         missing = self._length + 1
-        # The last one that begins there: those before it are empty.
+        # Take the last document that begins at this token, because the ones before it are empty.
         place = int(np.searchsorted(starts, token, side="right")) - 1
         while missing:
             count = min(missing, int(starts[place + 1]) - token)
@@ -126,13 +129,14 @@ class Documents:
         return found[0] if len(found) == 1 else np.concatenate(found)
 
     def table_of(self, order: npt.NDArray[np.int64]) -> Table:
-        """The table of an epoch with the documents in this order."""
+        """Build the table of an epoch that has the documents in the given order."""
         starts = np.zeros(len(order) + 1, np.int64)
         np.cumsum(self._file.lengths[order], out=starts[1:])
         return np.stack((np.append(order, -1), starts))
 
     def _place(self, number: int) -> tuple[int, int]:
-        """The epoch of a sample, and how many samples of that epoch come before it here."""
+        """Return the epoch of a sample, and its position among this source's samples of that
+        epoch."""
         if (rest := self._rest) is None:
             return divmod(number, self.samples)
         if number < (left := (rest.tokens - 1) // self._length):
@@ -141,7 +145,7 @@ class Documents:
         return rest.epoch + 1 + later, place
 
     def _size_and_key(self, epoch: int) -> tuple[int, int]:
-        """The tokens that are cut into samples in an epoch, and the key of their order."""
+        """Return the number of tokens in an epoch, and the key that shuffles its samples."""
         if self._rest is not None and epoch == self._rest.epoch:
             return self._rest.tokens, self._rest.key
         return self.tokens, key_of(self._key, epoch)
@@ -153,13 +157,13 @@ class Documents:
             return computed()
         key = key_of(rest.key if rest else self._key, self._part.start, self._part.stop)
         path = self._cache / f"{key:016x}-{self._file.fingerprint}-epoch{epoch}.npy"
-        # The folder only saves memory: whatever is wrong with it, training goes on without.
+        # The cache directory only saves memory, so training continues without it after any error.
         with suppress(OSError, ValueError):
             return _opened(path)
         table = computed()
         with suppress(OSError, ValueError):
             self._cache.mkdir(parents=True, exist_ok=True)
-            # Others may write the same; each renames its own.
+            # Other processes may write the same table, so each renames its own temporary file.
             with NamedTemporaryFile(dir=self._cache, suffix=".part", delete=False) as file:
                 try:
                     np.save(file, table)
@@ -177,9 +181,9 @@ class Documents:
 
 
 def _without(table: Table, is_taken: npt.NDArray[np.bool_], length: int) -> Table:
-    """The table of the tokens that are left if some of its samples of this `length` are taken."""
+    """Return the table of the tokens that remain when the samples in `is_taken` are removed."""
     documents, starts, *offsets = table
-    # The tokens behind the last sample are left too.
+    # The tokens after the last sample remain too.
     is_taken = np.append(is_taken, False)
     changes = 1 + np.flatnonzero(is_taken[1:] != is_taken[:-1])
     bounds = np.union1d(starts, changes * length)

@@ -1,10 +1,9 @@
-"""What is raised about files of data."""
+"""Exceptions about data files."""
 
 
 class DataError(ValueError):
-    """Files of data cannot be used, or changed while a job read them; the message names the file
-    and what is wrong with it."""
+    """A data file cannot be used, or changed while a job read it. The message names the file."""
 
 
 class Unreadable(DataError):
-    """From some place on, a file is not of its format."""
+    """A data file is malformed from some position on."""

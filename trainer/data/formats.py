@@ -1,4 +1,4 @@
-"""What a file of data is, by its first bytes and its name; and how its content is opened."""
+"""Detects the format of a data file from its first bytes and its name, and opens its content."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from typing import BinaryIO, Final, TextIO
 from everstep.trainer.data.errors import DataError, Unreadable
 
 HEAD_BYTES: Final = 1 << 16
-PACKERS: Final = {
+DECOMPRESSORS: Final = {
     rb"\x1f\x8b\x08": "gzip",
     rb"BZh\d1AY&SY": "bz2",
     rb"\xfd7zXZ\0": "lzma",
@@ -24,8 +24,8 @@ PACKERS: Final = {
         "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd"
     ),
 }
-"""How packed files begin, and the module that opens them."""
-MARKS: Final = {
+"""The magic bytes of each compression format, and the module that decompresses it."""
+BYTE_ORDER_MARKS: Final = {
     codecs.BOM_UTF8: "utf-8-sig",
     codecs.BOM_UTF32_LE: "utf-32",
     codecs.BOM_UTF32_BE: "utf-32",
@@ -34,14 +34,14 @@ MARKS: Final = {
 }
 KINDS: Final = {
     "text": "text",
-    "jsonl": "JSON lines",
+    "jsonl": "a JSON Lines file",
     "json": "a JSON array or object",
     "csv": "a CSV table",
     "tsv": "a TSV table",
     "plain-tsv": "a TSV table without quoting",
     "parquet": "a Parquet table",
-    "tokens": "a part of a tokenised data set",
-    "archive": "an archive or a file of an office program",
+    "tokens": "part of a tokenized data set",
+    "archive": "an archive or an office document",
 }
 BEGINNINGS: Final = {
     r"PAR1\x15": "parquet",
@@ -60,63 +60,72 @@ SUFFIXES: Final = {
 
 @dataclass(frozen=True, slots=True)
 class InputFile:
-    """A file: its `kind` is one of KINDS, and `packer` the module that unpacks it, if any does."""
+    """An input file with its detected format. `kind` is a key of KINDS."""
 
     path: Path
-    packer: str | None
+    decompressor: str | None
+    """The name of the module that decompresses the file, or None if it is not compressed."""
     encoding: str = "utf-8"
     kind: str = "text"
     has_bare_returns: bool = False
 
     @property
     def is_plain(self) -> bool:
-        """Whether its bytes are its text."""
-        return (self.kind, self.packer, self.encoding) == ("text", None, "utf-8")
+        """Whether the file is uncompressed UTF-8 text."""
+        return (self.kind, self.decompressor, self.encoding) == ("text", None, "utf-8")
 
     @property
     def can_be_cut(self) -> bool:
-        """Whether its documents can be read from any byte on."""
+        """Whether reading can start at any byte, so that several processes can share the file."""
         has_lines = self.kind == "jsonl" and not self.has_bare_returns
-        return has_lines and not self.packer and self.encoding.startswith("utf-8")
+        return has_lines and not self.decompressor and self.encoding.startswith("utf-8")
 
     @contextmanager
     def unpacked(self) -> Iterator[BinaryIO]:
-        """Its bytes. Whatever fails while they are read is a DataError that names the file."""
+        """Open the decompressed bytes. Any read error becomes a DataError that names the file."""
         try:
-            with importlib.import_module(self.packer or "io").open(self.path, "rb") as file:
+            with importlib.import_module(self.decompressor or "io").open(self.path, "rb") as file:
                 yield file
         except DataError:
             raise
         except ImportError as error:
-            what = f"packed with {self.packer}" if self.kind == "text" else KINDS[self.kind]
+            is_text = self.kind == "text"
+            what = f"compressed with {self.decompressor}" if is_text else KINDS[self.kind]
             package = "pyarrow" if self.kind == "parquet" else "'everstep[data]'"
-            raise DataError(f"{self.path} is {what}: {error}; pip install {package}") from None
+            raise DataError(
+                f"{self.path} is {what}, which needs a missing package ({error}). Run `pip install "
+                f"{package}`."
+            ) from None
         except Exception as error:
-            # Each library has errors of its own. Those of the disk may pass, and are never skipped.
+            # Each library has its own exceptions. Disk errors may be transient, and are never
+            # skipped.
             raise (DataError if getattr(error, "errno", None) else Unreadable)(
                 f"{self.path} cannot be read as {KINDS[self.kind]}: "
-                f"{' '.join(str(error).split())}; mend it, or copy it again"
+                f"{' '.join(str(error).split()).rstrip('.')}. Fix the file, or copy it again."
             ) from None
 
     @contextmanager
     def text(self, newline: str | None = None) -> Iterator[TextIO]:
-        """Its characters, without a byte-order mark; bytes that are none become surrogates."""
+        """Open the file as text, without a byte-order mark. Invalid bytes become surrogates."""
         with self.unpacked() as file:
             yield io.TextIOWrapper(file, self.encoding, "surrogateescape", newline)
 
 
 def source_of(path: Path, kind: str | None = None) -> InputFile:
-    """Find out what a file is, but for a `kind` that is given. Raises DataError and OSError."""
+    """Detect a file's compression, encoding and, unless given, `kind`. Raises DataError or
+    OSError."""
     if path.suffix == ".bin" and path.with_suffix(".idx").exists():
         return InputFile(path, None, kind=kind or "tokens")
     with path.open("rb") as raw:
         head = raw.read(16)
     source = InputFile(
-        path, next((PACKERS[each] for each in PACKERS if re.match(each, head)), None)
+        path, next((DECOMPRESSORS[magic] for magic in DECOMPRESSORS if re.match(magic, head)), None)
     )
     with source.unpacked() as file:
         head = file.read(HEAD_BYTES)
-    encoding = next((MARKS[mark] for mark in MARKS if head.startswith(mark)), "utf-8")
+    encoding = next(
+        (BYTE_ORDER_MARKS[mark] for mark in BYTE_ORDER_MARKS if head.startswith(mark)), "utf-8"
+    )
     suffix = Path(re.sub(r"\.(gz|bz2|xz|zstd?)$", "", path.name.lower())).suffix
     kind = kind or _kind(head.decode(encoding, "replace"), suffix)
     return replace(source, encoding=encoding, kind=kind, has_bare_returns=b"}\r{" in head)
@@ -127,7 +136,7 @@ def _kind(head: str, suffix: str) -> str:
         if re.match(beginning, head):
             return kind
     named = SUFFIXES.get(suffix)
-    # An array or an indented object, unless it is a broken line before others.
+    # A JSON array or an indented object, unless it is just a malformed first line of JSON Lines.
     if named == "jsonl" and re.match(r"\s*+(?!.*\]\s*\n\{)(\[|\{\s*\n\s*\")", head):
         return "json"
     if named is None and re.match(r'\s*\[\s*\{\s*"[^"]*":', head):

@@ -1,4 +1,4 @@
-"""What identifies the data of each stage of a run, wherever their files are."""
+"""Fingerprints that identify the data of each training stage, wherever its files are stored."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from everstep.trainer.data.token_file import open_tokens
 
 
 def fingerprints(config: RunConfig, paths: Iterable[str]) -> dict[str, str]:
-    """The fingerprint of each data set or text, by its path. Raises ValueError for missing ones."""
+    """Return the fingerprint of each data set or text by its path. Raises ValueError if missing."""
     data = config.data
     if data.kind == "megatron":
         return {path: _of_data_set(path) for path in paths}

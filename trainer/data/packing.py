@@ -1,7 +1,8 @@
-"""Packs items of given lengths into as few samples as first-fit decreasing does. Pure.
+"""Sequence packing that needs as few samples as first-fit decreasing. This module does no I/O.
 
-The work depends on the number of different lengths, and not on the number of items: a sample is
-filled with the longest items that fit, and that pattern is repeated while its lengths last.
+The running time depends on the number of distinct lengths, not on the number of items. A sample is
+filled with the longest items that fit, and that pattern is repeated until one of its lengths runs
+out.
 """
 
 from __future__ import annotations
@@ -13,22 +14,25 @@ import numpy.typing as npt
 
 
 class Packing:
-    """Packs items with these ascending `lengths` into samples of `room` tokens. Each must fit."""
+    """A packing of items with ascending `lengths` into samples of `capacity` tokens.
 
-    def __init__(self, lengths: npt.NDArray[np.int32], room: int) -> None:
-        assert lengths[0] > 0 and lengths[-1] <= room
+    Every item must fit into one sample.
+    """
+
+    def __init__(self, lengths: npt.NDArray[np.int32], capacity: int) -> None:
+        assert lengths[0] > 0 and lengths[-1] <= capacity
         firsts = np.flatnonzero(np.diff(lengths, prepend=0))
         sizes: list[int] = lengths[firsts].tolist()
         following = dict(zip(sizes, firsts.tolist(), strict=True))
         left = dict(zip(sizes, np.diff(firsts, append=len(lengths)).tolist(), strict=True))
         self._items = len(lengths)
         self._patterns: list[list[tuple[int, int]]] = []
-        """For each length of a pattern, its first item and how many of them a sample has."""
+        """For each length in a pattern: the index of its first item, and its count per sample."""
         self._starts = [0]
-        """The first sample of each pattern, and the number of all samples."""
+        """The first sample of each pattern, followed by the total number of samples."""
         while sizes:
             counts: dict[int, int] = {}
-            free, end = room, len(sizes)
+            free, end = capacity, len(sizes)
             while (end := bisect_right(sizes, free, hi=end) - 1) >= 0:
                 size = sizes[end]
                 counts[size] = min(left[size], free // size)
@@ -44,7 +48,7 @@ class Packing:
         self.samples = self._starts[-1]
 
     def items_of(self, sample: int) -> list[int]:
-        """The items of a sample, as indices of the lengths."""
+        """Return the items of a sample, as indices into `lengths`."""
         pattern = bisect_right(self._starts, sample) - 1
         repeat = sample - self._starts[pattern]
         return [
@@ -54,7 +58,7 @@ class Packing:
         ]
 
     def items_in(self, chosen: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:
-        """For each item, whether its sample is among the `chosen` ones."""
+        """Return for each item whether it is in one of the `chosen` samples."""
         found = np.zeros(self._items, np.bool_)
         for pattern, runs in enumerate(self._patterns):
             own = chosen[self._starts[pattern] : self._starts[pattern + 1]]

@@ -1,6 +1,6 @@
-"""Pseudorandom orders of which any place can be asked for, without the places before it.
+"""Pseudorandom permutations with random access to any position.
 
-Everything is a function of a key, so that there is no position to save and no list to hold.
+Each permutation is a function of a key, so there is no iterator state to save and no list to store.
 """
 
 from __future__ import annotations
@@ -12,14 +12,17 @@ import numpy.typing as npt
 
 WORD: Final = (1 << 64) - 1
 ROUNDS: Final = 4
-"""Of the Feistel network; three make it pseudorandom (Luby and Rackoff 1988)."""
+"""The rounds of the Feistel network. Three make it pseudorandom (Luby and Rackoff 1988)."""
 AT_ONCE: Final = 1 << 16
-"""So many places are permuted together; their arrays fit into a processor's cache."""
+"""The number of positions that are permuted together, so that their arrays fit a CPU's cache."""
 
 
 def mixed(number: int) -> int:
-    """64 bits that all depend on all bits of `number`: the finaliser of SplitMix64 (Steele, Lea and
-    Flood 2014, Fast splittable pseudorandom number generators)."""
+    """Hash `number` to 64 bits that each depend on all of its bits.
+
+    This is the finalizer of SplitMix64 (Steele, Lea and Flood 2014, Fast splittable pseudorandom
+    number generators).
+    """
     number = (number + 0x9E3779B97F4A7C15) & WORD
     number = (number ^ number >> 30) * 0xBF58476D1CE4E5B9 & WORD
     number = (number ^ number >> 27) * 0x94D049BB133111EB & WORD
@@ -27,7 +30,7 @@ def mixed(number: int) -> int:
 
 
 def key_of(*numbers: int) -> int:
-    """A key that depends on each of these numbers and on their order."""
+    """Return a 64-bit key that depends on all given numbers and on their order."""
     key = 0
     for number in numbers:
         key = mixed(key ^ mixed(number))
@@ -35,11 +38,11 @@ def key_of(*numbers: int) -> int:
 
 
 def permuted(place: int, size: int, key: int) -> int:
-    """What is at `place` in an order of the numbers below `size`.
+    """Return the element at position `place` of a permutation of ``range(size)``.
 
-    A Feistel network permutes the numbers of an even number of bits, at most four times as many;
-    what leaves the range goes through it again, until it comes back (Black and Rogaway 2002,
-    Ciphers with arbitrary finite domains, method 2).
+    A Feistel network permutes all numbers with an even number of bits, which are at most four times
+    `size`. A result outside the range goes through the network again until it is inside (Black and
+    Rogaway 2002, Ciphers with arbitrary finite domains, method 2).
     """
     assert 0 <= place < size, f"{place} is not below {size}"
     half = max(2, (size - 1).bit_length() + 1) // 2
@@ -54,7 +57,9 @@ def permuted(place: int, size: int, key: int) -> int:
 
 
 def among_first(count: int, size: int, key: int) -> npt.NDArray[np.bool_]:
-    """For each number below `size`, whether `permuted` has it among the first `count` places."""
+    """Return for each number below `size` whether `permuted` puts it in the first `count`
+    positions.
+    """
     half = max(2, (size - 1).bit_length() + 1) // 2
     mask, found = (1 << half) - 1, np.zeros(size, np.bool_)
     for start in range(0, count, AT_ONCE):
@@ -70,7 +75,7 @@ def among_first(count: int, size: int, key: int) -> npt.NDArray[np.bool_]:
 
 
 def order_of(size: int, key: int) -> npt.NDArray[np.int64]:
-    """An order of the numbers below `size`, whole: faster than place by place."""
+    """Return a whole permutation of ``range(size)``, faster than `permuted` could compute one."""
     # Raw words, which numpy promises never to change.
     words = np.random.Philox(key=key).random_raw(size)
     return np.argsort(words, kind="stable")

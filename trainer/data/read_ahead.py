@@ -1,7 +1,8 @@
-"""Reads the samples of the next steps while the present one computes.
+"""Prefetches the samples of the next steps while the current step computes.
 
-A worker opens and reads all of its data sets in one thread, as torch's DataLoader does. So a data
-set may seek in a file that it shares with another one, or use the global random generators.
+A worker opens and reads all of its data sets in one thread, as torch's DataLoader does. A data set
+may therefore seek in a file that it shares with another data set, or use the global random
+generators.
 """
 
 from __future__ import annotations
@@ -26,9 +27,10 @@ Request = tuple[int, tuple[int, ...]]
 
 
 class DataThread:
-    """The thread in which a worker's data sets live. The training thread calls these methods.
+    """The thread that opens and reads a worker's data sets.
 
-    That thread waits for at most `timeout_seconds`, and does so within `waiting()`.
+    The training thread calls the methods of this class. It waits for a result for at most
+    `timeout_seconds`, inside the context manager `waiting()`.
     """
 
     def __init__(
@@ -44,13 +46,16 @@ class DataThread:
         self._waited_seconds = 0.0
 
     def submit(self, function: Callable[..., Result], *arguments: Any) -> Future[Result]:
-        """Have `function` called after all that was submitted before."""
+        """Queue a call of `function` in the data thread, after all earlier calls."""
         self._newest = self._executor.submit(function, *arguments)
         return self._newest
 
     def open(self, function: Callable[[], Result]) -> Result:
-        """Call what opens the data sets in this thread, as SQLite needs. If it installs a signal
-        handler, which Python allows only in the main thread, it is called there instead."""
+        """Call `function`, which opens the data sets, in the data thread, as SQLite requires.
+
+        If the function installs a signal handler, which Python allows only in the main thread, it
+        is called again there.
+        """
         try:
             return self.submit(function).result()
         except ValueError as error:
@@ -63,8 +68,8 @@ class DataThread:
         shows where the thread is stuck."""
         if not self._await(future):
             late = TimeoutError(
-                f"the data set did not answer within {duration(self._timeout_seconds)}; if it "
-                "needs longer, raise health.data_timeout_seconds"
+                f"The data set did not respond within {duration(self._timeout_seconds)}. If it "
+                "needs longer, raise health.data_timeout_seconds."
             )
             raise late.with_traceback(self._stack())
         return future.result()
@@ -75,7 +80,7 @@ class DataThread:
         self._await(self.submit(int) if self._newest.cancelled() else self._newest)
 
     def take_seconds(self) -> float:
-        """How long the training thread has waited since this was called last."""
+        """Return how long the training thread has waited for data since the previous call."""
         seconds, self._waited_seconds = self._waited_seconds, 0.0
         return seconds
 
@@ -99,10 +104,10 @@ class DataThread:
 
 
 class ReadAhead:
-    """Reads from `samples`, in the data `thread`, what the training thread will ask for next.
+    """A reader that prefetches from `samples` in the data `thread`.
 
-    A read that raises OSError is retried for `retry_seconds`, since shared storage has short
-    outages, and these hit all replicas at once.
+    A read that raises OSError is retried for `retry_seconds`, because shared storage has short
+    outages that affect all replicas at once.
     """
 
     def __init__(self, samples: Samples, thread: DataThread, retry_seconds: float = 0.0) -> None:
@@ -112,7 +117,7 @@ class ReadAhead:
         self._asked: set[Request] = set()
 
     def read(self, step: int, indices: Sequence[int]) -> Mapping[int, Sample]:
-        """As `Samples.read`. Raises what `DataThread.result` does."""
+        """Return samples as `Samples.read` does. Raises the same errors as `DataThread.result`."""
         request = step, tuple(indices)
         self._asked.add(request)
         future = self._started(request)
@@ -125,8 +130,11 @@ class ReadAhead:
         return self._thread.result(self._reads[request])
 
     def expect(self, requests: Iterable[Request]) -> None:
-        """Begin to read these, and drop all others but those that `read` returned since the last
-        call: a step that is taken again must not wait for a slow read a second time."""
+        """Start prefetching `requests`, and drop all other reads.
+
+        Reads that `read` returned since the previous call are kept, so that a repeated step does
+        not wait for a slow read again.
+        """
         wanted = dict.fromkeys((*self._asked, *requests))
         self._asked = set()
         self._drop(self._reads.keys() - wanted)
@@ -134,9 +142,10 @@ class ReadAhead:
             self._started(request)
 
     def forget(self, *, finished_too: bool) -> None:
-        """Drop what is still being read, or everything, so that it is read anew when needed."""
+        """Drop the pending reads, or all reads, so that their samples are read again when
+        needed."""
         self._asked = set()
-        self._drop([key for key, each in self._reads.items() if finished_too or not each.done()])
+        self._drop([key for key, read in self._reads.items() if finished_too or not read.done()])
 
     def _retried(self, request: Request) -> Mapping[int, Sample]:
         delay, deadline = FIRST_RETRY_SECONDS, time.monotonic() + self._retry_seconds
@@ -146,7 +155,9 @@ class ReadAhead:
             except OSError as error:
                 if (left := deadline - time.monotonic()) <= 0:
                     raise
-                print(f"reading data step {request[0]} is retried after {error!r}", file=sys.stderr)
+                print(
+                    f"Retrying the read of data step {request[0]} after {error!r}.", file=sys.stderr
+                )
             time.sleep(min(delay, left))
             delay *= 2
 

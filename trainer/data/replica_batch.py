@@ -1,4 +1,4 @@
-"""The samples of one step's global batch that one replica consumes, as microbatches."""
+"""Splits one replica's part of a global batch into microbatches."""
 
 from __future__ import annotations
 
@@ -23,34 +23,37 @@ from everstep.trainer.data.samples import Samples
 from everstep.trainer.data.sampling import sample_digest
 
 DROPOUT = 0xD809
-"""Keeps the keys of dropout apart from those that order the data."""
+"""A salt that separates the random keys of dropout from the keys that shuffle the data."""
 
 
-def indices_of(share: LocalBatch) -> tuple[int, ...]:
-    """The samples of a share: first those whose gradients are kept."""
-    parts = (*share.kept, *share.fresh)
+def indices_of(local_batch: LocalBatch) -> tuple[int, ...]:
+    """Return the sample indices of a local batch, starting with those whose gradients are kept."""
+    parts = (*local_batch.kept, *local_batch.fresh)
     return tuple(chain.from_iterable(range(part.start, part.stop) for part in parts))
 
 
 class ReplicaBatch:
-    """The `share` that a replica has of a step; each of its slots and stages builds the same.
+    """One replica's local batch of a step. All TP ranks and pipeline stages build the same one.
+
+    Iterating yields the microbatches: token ids and labels, int64 ``[samples, seq_length]``, which
+    are moved to `device` in one copy. They are sized for `stages` pipeline stages of `chunks`
+    virtual chunks each, and there may be none. A microbatch has a packing if one of its samples is
+    `Packed`. Dummy microbatches follow, until there are as many as the largest local batch in
+    `ep_group` needs.
 
     Samples whose gradients the replica keeps from an interrupted attempt are in no microbatch, but
-    are counted and digested like the rest, which is cut for `stages` stages of `chunks`
-    chunks each; there may be none. Iterating gives the microbatches: token ids and labels, int64,
-    ``[samples, seq_length]``, on `device`, where all go in one copy. `bad_samples` says
-    by what the losses of these samples of a step are multiplied, if one of them is injected.
-    Fillers follow, up to as many microbatches as the largest of the `ep_group`'s shares makes.
+    they are included in the token count and the digests. `bad_samples` returns the factors by which
+    injected faults multiply the losses of samples.
 
-    Attributes: ``sizes`` are the numbers of samples of its microbatches, ``tokens`` counts the
-    labels that are learned. A microbatch has a packing if one of its samples is `Packed`.
+    ``sizes`` has the number of samples in each microbatch, and ``tokens`` is the number of labels
+    that have a loss.
     """
 
     def __init__(
         self,
         train: TrainConfig,
         samples: Samples,
-        share: LocalBatch,
+        local_batch: LocalBatch,
         step: int,
         stages: int,
         chunks: int,
@@ -58,17 +61,17 @@ class ReplicaBatch:
         bad_samples: Callable[[int, Collection[int]], Mapping[int, float]],
         ep_group: Collection[LocalBatch] = (),
     ) -> None:
-        indices = indices_of(share)
-        fresh = indices[sum(map(len, share.kept)) :]
+        indices = indices_of(local_batch)
+        fresh = indices[sum(map(len, local_batch.kept)) :]
         self._windows = samples.read(step, indices)
         # With several chunks, microbatches would get smaller until they fill the stages.
         chunks = 1 if train.fixed_microbatches else chunks
         self.sizes = micro_batch_sizes(len(fresh), train.micro_batch_size, stages, chunks)
         self.tokens = sum(
-            int(np.count_nonzero(each.learned[1:]))
-            if isinstance(each, Packed)
+            int(np.count_nonzero(window.learned[1:]))
+            if isinstance(window, Packed)
             else train.seq_length
-            for each in map(self._windows.__getitem__, indices)
+            for window in map(self._windows.__getitem__, indices)
         )
         self._length = train.seq_length
         parts = list(starmap(slice, pairwise(accumulate(self.sizes, initial=0))))
@@ -77,25 +80,27 @@ class ReplicaBatch:
         key = key_of(train.seed, DROPOUT, step)
         keys = [mixed(key + index) for index in fresh]
         self._micro_batches = [
-            replace(each, factor=prod(factors.get(i, 1.0) for i in fresh[part]), keys=keys[part])
-            for each, part in zip(cut, parts, strict=True)
+            replace(
+                micro_batch, factor=prod(factors.get(i, 1.0) for i in fresh[part]), keys=keys[part]
+            )
+            for micro_batch, part in zip(cut, parts, strict=True)
         ]
         passes = (
-            len(micro_batch_sizes(count(each.fresh), train.micro_batch_size, stages, chunks))
-            for each in ep_group
+            len(micro_batch_sizes(count(peer_batch.fresh), train.micro_batch_size, stages, chunks))
+            for peer_batch in ep_group
         )
         if (lacking := max(passes, default=0) - len(self.sizes)) > 0:
-            # A real sample, as equal tokens would all go to the same experts.
+            # Use a real sample, because identical tokens would all go to the same experts.
             sample = next(iter((self._windows or samples.read(step, (0,))).values()))
-            (filler,) = self._cut([sample], [slice(1)], device)
-            self._micro_batches += [replace(filler, factor=0.0)] * lacking
+            (dummy,) = self._cut([sample], [slice(1)], device)
+            self._micro_batches += [replace(dummy, factor=0.0)] * lacking
             self.sizes += [1] * lacking
 
     def _cut(
         self, samples: list[Any], parts: list[slice], device: torch.device
     ) -> list[MicroBatch]:
-        is_packed = [isinstance(each, Packed) for each in samples]
-        # A copy from memory that is not pinned would hold the host up until the device is idle.
+        is_packed = [isinstance(sample, Packed) for sample in samples]
+        # A copy from unpinned memory would block the host until the GPU is idle.
         shape = (4 if any(is_packed) else 2, len(samples), self._length)
         host = torch.empty(shape, dtype=torch.int64, pin_memory=device.type == "cuda")
         rows = host.numpy()
@@ -111,8 +116,8 @@ class ReplicaBatch:
         def packing(part: slice) -> Packing | None:
             if not any(is_packed[part]):
                 return None
-            starts = [np.flatnonzero(each == 0).tolist() for each in rows[2, part]]
-            return Packing(starts, *(each[part] for each in more))
+            starts = [np.flatnonzero(positions == 0).tolist() for positions in rows[2, part]]
+            return Packing(starts, *(tensor[part] for tensor in more))
 
         return [MicroBatch(inputs[part], labels[part], packing=packing(part)) for part in parts]
 

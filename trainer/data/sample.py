@@ -1,4 +1,4 @@
-"""One sample of a job file's data, and what a data set of such samples offers."""
+"""The types of one sample and of one data set, for the data of a job file."""
 
 from __future__ import annotations
 
@@ -13,8 +13,10 @@ from everstep.trainer.data.token_file import Tokens
 
 @dataclass(frozen=True, slots=True)
 class Packed:
-    """A sequence of documents that must not attend to each other. Each array has seq_length + 1
-    entries, as the last token is only a label."""
+    """A packed sample: a sequence of documents that must not attend to each other.
+
+    Each array has seq_length + 1 entries, because the last token is only a label.
+    """
 
     tokens: Tokens
     positions: npt.NDArray[np.int64]
@@ -24,12 +26,14 @@ class Packed:
 
     @classmethod
     def of(cls, documents: list[Tokens]) -> Packed:
-        """These documents one after the other, with a loss on all but their first tokens."""
-        positions = np.concatenate([np.arange(len(each), dtype=np.int64) for each in documents])
+        """Concatenate documents, with a loss on every token except the first of each document."""
+        positions = np.concatenate(
+            [np.arange(len(document), dtype=np.int64) for document in documents]
+        )
         return cls(np.concatenate(documents), positions, positions > 0)
 
     def tobytes(self) -> bytes:
-        """All that the sample consists of, for its digest."""
+        """Return the bytes of all three arrays, for the sample's digest."""
         return self.tokens.tobytes() + self.positions.tobytes() + self.learned.tobytes()
 
 
@@ -42,14 +46,17 @@ class SampleSource(Protocol):
 
     name: str
     digest: str
-    """That of all bytes of the file, or of as many as are cheap to check."""
+    """A digest of the whole file, or of as much of it as is cheap to read."""
     fingerprint: str
-    """What identifies the documents, wherever they lie and however they are cut."""
+    """A string that identifies the documents, regardless of their path and the sequence length."""
     tokens: int
-    """The tokens of an epoch."""
+    """The number of tokens in one epoch."""
 
     def sample(self, number: int) -> Sample:
-        """A sample, counted from 0. Raises DataError if the file was changed."""
+        """Return the sample with this number, from 0. Raises DataError if the file has changed."""
 
     def continued(self, used: int, seq_length: int) -> SampleSource:
-        """Samples of another length, counted from 0, of what the first `used` ones have left."""
+        """Return a source with a new sample length, for the data left after `used` samples.
+
+        The new source numbers its samples from 0.
+        """

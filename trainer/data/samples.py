@@ -1,12 +1,12 @@
-"""Where the samples of a job come from: an array of bytes, or tokenised data sets.
+"""Opens the training and validation data of a job: a byte corpus, or tokenized data sets.
 
-The samples of a step are a function of (seed, step), whatever they come from. So there is no
-position to save, a redone step gets the same samples, and any rank can read any of them. That holds
-across stages too: where each data set stands in a stage follows from the stages before it.
+The samples of a step are a function of (seed, step) for every kind of data. There is no data loader
+state to save, a repeated step gets the same samples, and any rank can read any sample. This also
+holds across training stages, because the position of each data set follows from the earlier stages.
 
-Tokens that a sample has beyond the vocabulary are refused when it is read. What `everstep data
-build` writes beside a data set (`SetRecord`) shows that before a job starts, and so does a look
-into the files of others.
+A sample with a token outside the vocabulary is rejected when it is read. To find such tokens before
+a job starts, everstep reads the metadata that `everstep data build` writes (`SetRecord`), or scans
+a part of a data set that has no metadata.
 """
 
 from __future__ import annotations
@@ -38,28 +38,28 @@ if TYPE_CHECKING:
     from everstep.trainer.config.run import DataConfig, RunConfig, TrainConfig
 
 LOOKED_AT_BYTES: Final = 64 << 20
-"""Of a file that nothing is written about, how much is searched for tokens that are too large."""
+"""The number of bytes scanned for out-of-range tokens in a data set without metadata."""
 
 VALIDATION: Final = 1
-"""Distinguishes the orders of validation data from those of training data."""
+"""A salt that separates the shuffle keys of validation data from those of training data."""
 
 
 class Samples(Protocol):
-    """What a job trains on, or is validated with."""
+    """The training or validation data of a job, addressed by step."""
 
     @property
     def fingerprint(self) -> str:
-        """Size and digest; every worker of a job must have the same."""
+        """The size and digest of the data, which must be equal on all workers of a job."""
 
     def read(self, step: int, indices: Sequence[int]) -> Mapping[int, Sample]:
-        """These samples of the batch of a step, with seq_length + 1 tokens each.
+        """Read the samples at `indices` of a step's global batch, with seq_length + 1 tokens each.
 
-        Raises DataError if a file was changed, or has tokens beyond the vocabulary.
+        Raises DataError if a file has changed, or has tokens outside the vocabulary.
         """
 
 
 class ByteSamples:
-    """Windows of a corpus of bytes, drawn anew for each step of `batch` samples."""
+    """Random windows of a byte corpus, drawn independently for each step of `batch` samples."""
 
     def __init__(self, corpus: ByteCorpus, seed: int, batch: int, seq_length: int) -> None:
         self._corpus = corpus
@@ -74,8 +74,11 @@ class ByteSamples:
 
 
 class TokenSamples:
-    """Samples of data sets that are blended by weight; each step takes the next ones, from the
-    `first` one of that step on. Earlier stages have `used` so many samples of each data set."""
+    """The samples of a weighted blend of tokenized data sets.
+
+    Each step takes consecutive samples of the blend, starting at ``first(step)``. `used` has the
+    number of samples that earlier training stages took from each data set.
+    """
 
     def __init__(
         self,
@@ -89,10 +92,10 @@ class TokenSamples:
         self._first, self._vocabulary = first, vocabulary
         self._used = used or [0] * len(sets)
         found = hashlib.blake2b(repr(self._blend.parts).encode(), digest_size=8)
-        for each in sets:
-            found.update(each.fingerprint.encode())
-        self.copies = {f"{each.name}.bin": each.digest for each in sets}
-        tokens = sum(each.tokens for each in sets)
+        for source in sets:
+            found.update(source.fingerprint.encode())
+        self.copies = {f"{source.name}.bin": source.digest for source in sets}
+        tokens = sum(source.tokens for source in sets)
         self.fingerprint = f"{tokens} tokens, {found.hexdigest()}"
 
     def read(self, step: int, indices: Sequence[int]) -> dict[int, Sample]:
@@ -101,7 +104,7 @@ class TokenSamples:
         return {index: self._sample(first + index) for index in indices}
 
     def used_before(self, step: int) -> list[int]:
-        """How many samples of each data set the steps before `step` have taken."""
+        """Return how many samples the steps before `step` have taken from each data set."""
         own = self._blend.counts(self._first(step))
         return [before + more for before, more in zip(self._used, own, strict=True)]
 
@@ -111,14 +114,16 @@ class TokenSamples:
         tokens = sample.tokens if isinstance(sample, Packed) else sample
         if tokens.min() < 0 or tokens.max() >= self._vocabulary:
             position = int(((tokens < 0) | (tokens >= self._vocabulary)).argmax())
-            problem = _too_large(self._sets[place].name, int(tokens[position]), self._vocabulary)
-            raise DataError(f"{problem} (sample {own}, position {position})")
+            name, where = self._sets[place].name, f" (sample {own}, position {position})"
+            raise DataError(_too_large(name, int(tokens[position]), self._vocabulary, where))
         return sample
 
 
 class StagedSamples:
-    """The samples of several stages, `by_first_step`. The fingerprint is that of the first stage,
-    so that it stays the same when stages are added."""
+    """The samples of several training stages, keyed by each stage's first step.
+
+    The fingerprint covers only the first stage, so it does not change when stages are added.
+    """
 
     def __init__(self, by_first_step: Mapping[int, Samples]) -> None:
         self.by_first_step = by_first_step
@@ -126,12 +131,12 @@ class StagedSamples:
 
     def read(self, step: int, indices: Sequence[int]) -> Mapping[int, Sample]:
         """See `Samples.read`."""
-        first = max(each for each in self.by_first_step if each <= step)
+        first = max(start for start in self.by_first_step if start <= step)
         return self.by_first_step[first].read(step, indices)
 
 
 def open_samples(config: RunConfig) -> Samples:
-    """The training data. Raises DataError, and ValueError for missing or short texts."""
+    """Open the training data. Raises DataError, or ValueError for missing or short text files."""
     assert config.data.kind != "script", "trainer.script.samples opens those"
     found: dict[int, Samples] = {}
     opened = _token_stages(config) if config.data.kind == "megatron" else _byte_stages(config)
@@ -146,8 +151,10 @@ def open_samples(config: RunConfig) -> Samples:
 
 
 def open_validation(config: RunConfig, seq_length: int | None = None) -> Samples | None:
-    """The validation data, at a stage's `seq_length` or the job's; None if there are none. Raises
-    what `open_samples` does."""
+    """Open the validation data at `seq_length`, by default the job's. Returns None if it has none.
+
+    Raises the same errors as `open_samples`.
+    """
     data, train, length = config.data, config.train, seq_length or config.train.seq_length
     if train.valid_every is None:
         return None
@@ -169,36 +176,41 @@ def open_validation(config: RunConfig, seq_length: int | None = None) -> Samples
 
 
 def stage_weights(data: DataConfig, stage: TrainingStage) -> dict[str, float]:
-    """The data sets of a stage, of kind megatron, with their weights."""
-    return {each.path: each.weight for each in stage.blend} or data.weighted_paths
+    """Return the weight of each tokenized data set in a training stage, by its prefix."""
+    return {entry.path: entry.weight for entry in stage.blend} or data.weighted_paths
 
 
 def copies_of(samples: Samples, valid: Samples | None) -> dict[str, str]:
-    """Digests, by name, of what the fingerprint of the training data says little or nothing of."""
+    """Return digests, by name, of the data that the training fingerprint does not fully cover."""
     found = {} if valid is None else {"data.valid": valid.fingerprint}
     stages = samples.by_first_step.values() if isinstance(samples, StagedSamples) else [samples]
-    for each in (*stages, valid):
-        if isinstance(each, TokenSamples):
-            found |= each.copies
+    for data in (*stages, valid):
+        if isinstance(data, TokenSamples):
+            found |= data.copies
     return found
 
 
 def has_conversations(config: RunConfig) -> bool:
-    """Whether a data set of any stage, or of validation, has conversations. Those are masked from
-    each other even without `train.document_masking`."""
+    """Return whether any training stage or the validation uses a chat data set.
+
+    Conversations never attend to each other, even without `train.document_masking`.
+    """
     prefixes = data_sets(config.data, config.train)
     return any(located(f"{prefix}{MARKS}.idx").exists() for prefix in prefixes)
 
 
 def check_vocabulary(data: DataConfig, vocabulary: int, train: TrainConfig | None = None) -> None:
-    """Raises DataError if the data have tokens, or their tokenizer has ids, beyond `vocabulary`.
-    With `train`, the data of its stages count too."""
+    """Raise DataError if the data or its tokenizer has token ids outside `vocabulary`.
+
+    If `train` is given, the data sets of its training stages are checked too.
+    """
     for prefix in data_sets(data, train):
         record = read_record(prefix)
         if record is not None and record.vocabulary > vocabulary:
             raise DataError(
-                f"{prefix} was made with {record.tokenizer}, which has {record.vocabulary} token "
-                f"ids, but model.vocab_size is {vocabulary}; set that to {record.vocabulary}"
+                f"{prefix} was built with {record.tokenizer}, which has {record.vocabulary} token "
+                f"ids, but model.vocab_size is {vocabulary}. Set model.vocab_size to "
+                f"{record.vocabulary}."
             )
         if record is None:
             largest = open_tokens(prefix).largest_token(LOOKED_AT_BYTES)
@@ -207,28 +219,29 @@ def check_vocabulary(data: DataConfig, vocabulary: int, train: TrainConfig | Non
 
 
 def data_sets(data: DataConfig, train: TrainConfig | None) -> list[str]:
-    """The prefixes of all data sets of kind megatron: for training, validation and later stages."""
+    """Return the prefixes of all tokenized data sets: for training, validation and later stages."""
     if data.kind != "megatron":
         return []
-    later = [each.path for stage in (stages_of(train) if train else ()) for each in stage.blend]
+    later = [entry.path for stage in (stages_of(train) if train else ()) for entry in stage.blend]
     return list(filter(None, dict.fromkeys((*data.weighted_paths, data.valid, *later))))
 
 
 def split_bounds(split: str, documents: int) -> tuple[Range | None, ...]:
-    """Which documents are for training, validation and test; None: none are.
+    """Return the ranges of documents for training, validation and test, with None for an empty one.
 
-    `split` has their relative numbers, as Megatron writes them, and the bounds are Megatron's.
+    `split` has the format of Megatron's --split, and the bounds are the same as Megatron's.
     """
     numbers = [float(number) for number in re.findall(r"[.0-9]+", split)]
     numbers += [0.0] * (3 - len(numbers))
     parts = [number / sum(numbers) for number in numbers]
-    # Not fsum: what Megatron rounds is the sum of these, one after the other.
+    # Megatron rounds the running sum, so fsum would give other bounds.
     bounds = [round(bound * documents) for bound in accumulate(parts, initial=0.0)]
     return tuple(Range(start, stop) if start < stop else None for start, stop in pairwise(bounds))
 
 
 def _byte_stages(config: RunConfig) -> Iterator[Samples]:
-    """The samples of each stage. They are drawn at random, so no stage depends on another."""
+    """Yield the samples of each training stage. They are drawn at random, independently by
+    stage."""
     data, train = config.data, config.train
     assert data.kind != "megatron" and data.kind != "script"
     loaded: dict[str | None, ByteCorpus] = {}
@@ -242,7 +255,7 @@ def _byte_stages(config: RunConfig) -> Iterator[Samples]:
 
 
 def _token_stages(config: RunConfig) -> Iterator[Samples]:
-    """The samples of each stage. Every data set continues where it was used last."""
+    """Yield the samples of each training stage. Every data set continues where it was last used."""
     train = config.train
     sets: dict[str, SampleSource] = {}
     lengths: dict[str, int] = {}
@@ -277,12 +290,12 @@ def _token_stages(config: RunConfig) -> Iterator[Samples]:
 
 
 def _refuse_other_path(new: SampleSource, earlier: Iterable[SampleSource]) -> None:
-    """Data sets are known by their paths, so the same one at another path would start over."""
-    for each in earlier:
-        if each.fingerprint == new.fingerprint:
+    """Reject a data set that was used before under another path, because it would start over."""
+    for source in earlier:
+        if source.fingerprint == new.fingerprint:
             raise DataError(
-                f"{new.name} has the same data as {each.name}, and would repeat its samples; write "
-                f"its path as {each.name}, so that it continues"
+                f"{new.name} has the same data as {source.name}, and would repeat its samples. Use "
+                f"the path {source.name}, so that the data set continues where it stopped."
             )
 
 
@@ -293,14 +306,14 @@ def _samples_since(train: TrainConfig, earlier: int, step: int) -> int:
 def open_source(
     config: RunConfig, prefix: str, part: int | None, key: int, seq_length: int
 ) -> SampleSource:
-    """A `part` of the split of one data set, or all of it for None. Raises DataError."""
+    """Open split number `part` of a data set, or the whole set for None. Raises DataError."""
     data = config.data
     cache = Path(data.cache).expanduser() if data.cache is not None else None
     if cache is not None:
         try:
             cache.mkdir(parents=True, exist_ok=True)
         except OSError as error:
-            raise DataError(f"data.cache: {cache} cannot be made: {error.strerror}") from None
+            raise DataError(f"data.cache: {cache} cannot be created: {error.strerror}.") from None
     file = open_tokens(prefix)
     _check_tokenizer(config, prefix)
     documents: Range | None = Range(0, len(file.lengths))
@@ -314,20 +327,20 @@ def open_source(
 
 
 def _check_tokenizer(config: RunConfig, prefix: str) -> None:
-    """Raises DataError if the job names an earlier data set that has another tokenizer."""
+    """Raise DataError if an earlier data set of the job was built with a different tokenizer."""
     if "tokenizer" in config.checkpoint.initial_may_differ or not (own := read_record(prefix)):
         return
     if not own.vocabulary_digest and not config.train.stages:
-        return  # Earlier versions made this data set, and ran such a job whatever its tokenizers.
-    for other in takewhile(lambda each: each != prefix, data_sets(config.data, config.train)):
+        return  # Earlier versions built this data set, and ran such jobs with any tokenizers.
+    for other in takewhile(lambda path: path != prefix, data_sets(config.data, config.train)):
         if (record := read_record(other)) is None:
             continue
         if not record.has_tokenizer(own.tokenizer, own.vocabulary, own.vocabulary_digest):
             raise DataError(
-                f"{prefix} was made with another tokenizer ({own.tokenizer}, {own.vocabulary:,} "
-                f"ids) than {other} ({record.tokenizer}, {record.vocabulary:,} ids); build both "
-                "with the same --tokenizer, or, if their ids do mean the same, put tokenizer into "
-                "checkpoint.initial_may_differ"
+                f"{prefix} was built with a different tokenizer ({own.tokenizer}, "
+                f"{own.vocabulary:,} ids) than {other} ({record.tokenizer}, {record.vocabulary:,} "
+                "ids). Build both with the same --tokenizer. If their ids do mean the same tokens, "
+                "add tokenizer to checkpoint.initial_may_differ."
             )
         if record.vocabulary_digest:
             return  # The others are compared with this one.
@@ -335,14 +348,15 @@ def _check_tokenizer(config: RunConfig, prefix: str) -> None:
 
 def _no_part(file: TokenFile, split: str, for_training: bool) -> str:
     purpose = "training" if for_training else "validation"
+    remedy = "Change the split." if for_training else "Change the split, or set data.valid."
     return (
-        f"data.split {split!r} leaves none of the {len(file.lengths)} documents of {file.prefix} "
-        f"for {purpose}; change it" + ("" if for_training else ", or set data.valid")
+        f"data.split {split!r} leaves none of the {len(file.lengths)} documents of "
+        f"{file.prefix} for {purpose}. {remedy}"
     )
 
 
-def _too_large(prefix: str, token: int, vocabulary: int) -> str:
+def _too_large(prefix: str, token: int, vocabulary: int, where: str = "") -> str:
     return (
-        f"{prefix}.bin has token {token}, but model.vocab_size is {vocabulary}; set that to what "
-        "its tokenizer has"
+        f"{prefix}.bin has token {token}{where}, but model.vocab_size is {vocabulary}. "
+        "Set model.vocab_size to the vocabulary size of the data set's tokenizer."
     )

@@ -1,4 +1,4 @@
-"""The samples of a step, wherever the one before it ended (`elastic.protocol.data_order`)."""
+"""Maps the samples of a training step to the data order (`elastic.protocol.data_order`)."""
 
 from __future__ import annotations
 
@@ -17,9 +17,10 @@ from everstep.trainer.data.samples import Samples
 
 @dataclass(frozen=True, slots=True)
 class StepSamples:
-    """`trainer.data.samples.Samples` by the steps of a `plan`, from `data` by data steps.
+    """A `trainer.data.samples.Samples` that is addressed by the training steps of a `plan`.
 
-    `bad_samples` gives injected factors for samples of a data step.
+    The underlying `data` is addressed by data steps, which differ after samples were deferred or
+    skipped. `bad_samples` returns the loss factors of injected faults for samples of a data step.
     """
 
     train: TrainConfig
@@ -29,7 +30,7 @@ class StepSamples:
 
     @property
     def fingerprint(self) -> str:
-        """That of the data."""
+        """The fingerprint of the underlying data."""
         return self.data.fingerprint
 
     def read(self, step: int, indices: Sequence[int]) -> dict[int, Sample]:
@@ -41,11 +42,13 @@ class StepSamples:
         return found
 
     def requests(self, step: int, indices: Sequence[int]) -> list[Request]:
-        """What `read` will ask of the data."""
+        """Return the reads that `read` will issue for these samples, so that they can be
+        prefetched.
+        """
         return [(n, tuple(part.values())) for n, part in self._parts(step, indices).items()]
 
     def factors(self, step: int, indices: Collection[int]) -> dict[int, float]:
-        """Those of the bad ones among these samples."""
+        """Return the loss factor of each of these samples that has an injected fault."""
         found: dict[int, float] = {}
         for number, part in self._parts(step, indices).items():
             bad = self.bad_samples(number, part.values())

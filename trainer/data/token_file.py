@@ -1,15 +1,14 @@
-"""Tokenised documents as Megatron stores them: PREFIX.bin has the tokens, PREFIX.idx where they
-lie.
+"""Reads and writes Megatron's indexed data sets: the tokens in PREFIX.bin, and their index
+PREFIX.idx.
 
-The index has a header of 34 bytes; for each document its length in tokens (int32) and where it
-begins in PREFIX.bin, in bytes (int64); and which documents belong together, which pretraining does
-not use. Megatron calls a document a sequence there.
+The index has a header of 34 bytes, then the length of each document in tokens (int32), then its
+byte offset in PREFIX.bin (int64). It ends with a grouping of the documents, which pretraining does
+not use. Megatron calls a document a sequence in this file.
 
-Everything that the index says of the tokens is held against the size of their file when both are
-opened: megatron-core would find out in the middle of a job. Tokens are read, and not mapped into
-memory, where a file that shrinks would end the process by a signal. And the launcher, which opens
-the files first, does not load torch, as megatron-core does. Tests hold both readers against each
-other.
+everstep has its own reader for three reasons. It compares the index with the size of PREFIX.bin
+when both are opened, where megatron-core would fail in the middle of a job. It does not map the
+file into memory, where a file that shrinks would kill the process with a signal. It also does not
+import torch, which the launcher avoids. Tests compare both readers.
 """
 
 from __future__ import annotations
@@ -30,34 +29,36 @@ from everstep.trainer.data.checksums import CheckedFile
 from everstep.trainer.data.errors import DataError
 
 Tokens = npt.NDArray[Any]
-"""Token ids, of whichever whole type the file has."""
+"""An array of token ids, in the integer dtype of their file."""
 
 MAGIC: Final = b"MMIDIDX\x00\x00"
 VERSION: Final = 1
 HEADER: Final = struct.Struct("<9sQBQQ")
-"""Magic, version, type of tokens, numbers of documents and of bounds between groups of them."""
+"""The index header: magic, version, dtype code, and the numbers of documents and of group bounds.
+"""
 TYPES: Final = {1: "u1", 2: "i1", 3: "<i2", 4: "<i4", 5: "<i8", 8: "<u2"}
-"""Megatron's codes. 6 and 7 are floating-point numbers, which are no tokens."""
+"""Megatron's codes for integer dtypes. Codes 6 and 7 are floating-point types, which are not
+tokens."""
 
 SAMPLES, SAMPLE_BYTES = 64, 4096
-"""Of PREFIX.bin, what the fingerprint reads."""
+"""The number and the size of the pieces of PREFIX.bin that the fingerprint covers."""
 FEWEST_ZEROS, MOST_ZEROS = 4096, 1 << 20
-"""Bytes. Zeros are a hole in a copy if they are the former and a whole document, or the latter."""
+"""Lengths in bytes at which a run of zeros counts as a hole left by a failed copy: the first if the
+run covers a whole document, and the second otherwise."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class TokenFile:
-    """The documents of a data set: `prefix` names its two files, `lengths` are in tokens.
-
-    `fingerprint` is a digest of all lengths and of some of the tokens. The files stay open:
-    `index` is a descriptor.
-    """
+    """An open indexed data set, PREFIX.bin and PREFIX.idx."""
 
     prefix: str
     dtype: np.dtype[Any]
     lengths: npt.NDArray[np.int32]
+    """The length of each document in tokens."""
     fingerprint: str
+    """A digest of all document lengths and of some of the tokens."""
     index: int
+    """The file descriptor of PREFIX.idx."""
     data: CheckedFile
 
     def __del__(self) -> None:
@@ -66,23 +67,24 @@ class TokenFile:
 
     @property
     def tokens(self) -> int:
-        """All tokens."""
+        """The total number of tokens in the data set."""
         return int(self.lengths.sum(dtype=np.int64))
 
     def read(self, document: int, offset: int, count: int) -> Tokens:
-        """`count` tokens of a document, from its token `offset` on.
+        """Read `count` tokens of a document, starting at its token `offset`.
 
-        Raises DataError if the file was changed or is damaged.
+        Raises DataError if the file has changed or is damaged.
         """
         place = HEADER.size + self.lengths.nbytes + 8 * document
         size, places = self.dtype.itemsize, os.pread(self.index, 16, place)
-        begin, end = (int.from_bytes(each, "little") for each in (places[:8], places[8:]))
+        begin, end = (int.from_bytes(raw, "little") for raw in (places[:8], places[8:]))
         if document == len(self.lengths) - 1:
             end = self.data.size
         if end - begin != int(self.lengths[document]) * size:
             raise DataError(
-                f"{self.prefix}.idx was changed or is damaged: document {document} has "
-                f"{self.lengths[document]} tokens, but bytes {begin} to {end}; copy it again"
+                f"{self.prefix}.idx has changed or is damaged: document {document} has "
+                f"{self.lengths[document]} tokens, but spans bytes {begin} to {end}. Copy the file "
+                "again."
             )
         place = begin + offset * size
         data = self.data.read(place, count * size)
@@ -91,7 +93,8 @@ class TokenFile:
         return np.frombuffer(data, self.dtype)
 
     def largest_token(self, most_bytes: int) -> int:
-        """The largest token id; of a file with more bytes than this, in parts of it."""
+        """Return the largest token id, scanning at most `most_bytes` spread evenly over the
+        file."""
         size = self.dtype.itemsize
         total = self.tokens * size
         parts = 1 if total <= most_bytes else SAMPLES
@@ -107,36 +110,47 @@ class TokenFile:
         stop = max(stop, start + FEWEST_ZEROS)
         if stop <= self.data.size and not self.data.read(start, stop - start).strip(b"\0"):
             raise DataError(
-                f"{self.prefix}.bin is damaged: bytes {start} to {stop - 1} are all zero; copy it "
-                f"again, or if they are meant, run `everstep data checksum {self.prefix}`"
+                f"{self.prefix}.bin is damaged: bytes {start} to {stop - 1} are all zero. Copy the "
+                "file again. If the zeros are intended, run `everstep data checksum "
+                f"{self.prefix}`."
             )
 
 
 def open_tokens(prefix: str) -> TokenFile:
-    """Open PREFIX.idx and PREFIX.bin. Raises DataError unless each is what the other needs."""
+    """Open PREFIX.idx and PREFIX.bin. Raises DataError if they are invalid or do not match."""
     index, data = (_open(prefix, suffix) for suffix in (".idx", ".bin"))
     name, size = f"{prefix}.idx", os.fstat(index).st_size
     header = os.pread(index, HEADER.size, 0)
     if not header.startswith(MAGIC):
         raise DataError(
-            f"{name} is no index of tokens: it begins with {header[: len(MAGIC)]!r} instead of "
-            f"{MAGIC!r}; `everstep data build` makes one, and so does Megatron's preprocess_data.py"
+            f"{name} is not a token index: it begins with {header[: len(MAGIC)]!r} instead of "
+            f"{MAGIC!r}. Build the data set with `everstep data build` or Megatron's "
+            "preprocess_data.py."
         )
     if len(header) < HEADER.size:
-        raise DataError(f"{name} has {size} bytes, and its header alone {HEADER.size}: it was cut")
+        raise DataError(
+            f"{name} is truncated: it has {size} bytes, but its header alone needs {HEADER.size}. "
+            "Copy the file again."
+        )
     _, version, code, documents, bounds = HEADER.unpack(header)
     if version != VERSION:
-        raise DataError(f"{name} has version {version} of its format; everstep reads {VERSION}")
+        raise DataError(
+            f"{name} has format version {version}, but everstep reads only version {VERSION}."
+        )
     if code not in TYPES:
-        raise DataError(f"{name} says that tokens have type {code}; whole numbers have {[*TYPES]}")
+        raise DataError(
+            f"{name} has the dtype code {code}, but tokens need an integer dtype (codes "
+            f"{[*TYPES]})."
+        )
     needed = HEADER.size + 12 * documents + 8 * bounds
-    # Megatron adds a byte for each document where it has images too.
+    # Megatron adds one byte per document in a multimodal data set.
     if size not in (needed, needed + documents):
         raise DataError(
-            f"{name} has {size} bytes, but its {documents} documents need {needed}: copy it again"
+            f"{name} has {size} bytes, but its {documents} documents need {needed}. Copy the file "
+            "again."
         )
     if documents == 0:
-        raise DataError(f"{name} has no documents")
+        raise DataError(f"{name} has no documents.")
     lengths = np.fromfile(located(name), "<i4", documents, offset=HEADER.size)
     dtype = np.dtype(TYPES[code])
     last = os.pread(index, 8, HEADER.size + 12 * documents - 8)
@@ -144,8 +158,8 @@ def open_tokens(prefix: str) -> TokenFile:
     found = os.fstat(data)
     if found.st_size != implied:
         raise DataError(
-            f"{prefix}.bin has {found.st_size} bytes, but {name} describes {implied} of them: "
-            "copy both again"
+            f"{prefix}.bin has {found.st_size} bytes, but {name} describes {implied}. Copy both "
+            "files again."
         )
     fingerprint = hashlib.blake2b(dtype.str.encode(), digest_size=16)
     fingerprint.update(lengths.data)
@@ -160,17 +174,17 @@ def _open(prefix: str, suffix: str) -> int:
         return os.open(located(f"{prefix}{suffix}"), os.O_RDONLY)
     except FileNotFoundError:
         raise DataError(
-            f"{prefix}{suffix} does not exist (seen from {Path.cwd()}); name the files without "
-            ".bin and .idx, as `everstep data build` does with --out"
+            f"{prefix}{suffix} does not exist (the working directory is {Path.cwd()}). Give the "
+            "data set's path without .bin or .idx, as in --out of `everstep data build`."
         ) from None
     except OSError as error:
-        raise DataError(f"{prefix}{suffix} cannot be read: {error.strerror}") from None
+        raise DataError(f"{prefix}{suffix} cannot be read: {error.strerror}.") from None
 
 
 def write_index(
     file: BinaryIO, dtype: np.dtype[Any], parts: Iterable[npt.NDArray[np.int32]]
 ) -> None:
-    """Write an index of documents with these lengths, which lie one after the other."""
+    """Write the index of consecutive documents whose lengths are given in `parts`."""
     lengths: Sequence[npt.NDArray[np.int32]] = list(parts)
     documents = sum(map(len, lengths))
     code = next(code for code, name in TYPES.items() if np.dtype(name) == dtype)

@@ -1,7 +1,8 @@
-"""What becomes of each argument of Megatron-LM, or field of a Megatron Bridge configuration.
+"""The treatment of each Megatron-LM argument and Megatron Bridge field on everstep's loop.
 
-Pure. The first row that fits a name counts. A name without a row is refused, unless it is a field
-of the model's configuration, which `trainer.model.provider` judges.
+The first row of the table that matches a name applies. A name without a row is rejected, unless it
+is a field of the model's configuration, which `trainer.model.provider` checks. This module does no
+I/O.
 """
 
 from __future__ import annotations
@@ -16,104 +17,148 @@ from everstep.ntp.layout.model_metadata import ModelRefused
 
 
 class Fate(StrEnum):
-    """What is done with an argument."""
+    """The treatment of an argument on everstep's loop."""
 
-    TAKEN = "taken"
-    OTHER = "another meaning"
-    NONE = "no meaning"
-    REFUSED = "refused"
+    TAKEN = "supported"
+    OTHER = "differs"
+    NONE = "ignored"
+    REFUSED = "rejected"
 
 
 TAKEN, OTHER, NONE, REFUSED = Fate
-UNKNOWN: Final = "everstep knows nothing that does the same; leave it out"
+UNKNOWN: Final = "everstep's loop has no equivalent."
 TABLE: Final = (
     (
         REFUSED,
         "enable_ft_package calc_ft_* ft_* inprocess_* adlr_*",
-        "everstep finds failures and recovers by itself; health.* has its deadlines",
+        "everstep detects failures and recovers by itself. Its timeouts are the health.* settings.",
     ),
-    (REFUSED, "fault_injector_* error_injection_*", "--faults FILE injects failures"),
+    (REFUSED, "fault_injector_* error_injection_*", "Use --faults FILE to inject faults."),
     (
         REFUSED,
         "*fsdp* *_shards gtp_*",
-        "each replica holds all weights; --use-distributed-optimizer divides the optimizer's state",
+        "Each replica stores all weights. Use --use-distributed-optimizer to shard the optimizer "
+        "state.",
     ),
     (
         OTHER,
         "expert_model_parallel_size expert_tensor_parallel_size",
-        "parallel.expert is their product",
+        "parallel.expert is set to the product of the EP size and the experts' TP size.",
     ),
-    (OTHER, "context_parallel_size", "parallel.context; the script sees whole sequences"),
-    (REFUSED, "*context_parallel*", "keys and values are gathered in one way, at once"),
-    (REFUSED, "muon_* sgd_* lion_*", "everstep has Adam, and neither Muon, SGD nor Lion"),
+    (
+        OTHER,
+        "context_parallel_size",
+        "This sets parallel.context. The script sees whole sequences.",
+    ),
+    (
+        REFUSED,
+        "*context_parallel*",
+        "Context parallelism always all-gathers the keys and values in one step.",
+    ),
+    (REFUSED, "muon_* sgd_* lion_*", "everstep's loop has only Adam, and not Muon, SGD or Lion."),
     (
         REFUSED,
         "optimizer_cpu_offload use_precision_aware_optimizer fp?_param_gather",
-        "the optimizer has float32 on the device; --use-distributed-optimizer saves memory",
+        "The optimizer state stays on the GPU in float32. Use --use-distributed-optimizer to save "
+        "memory.",
     ),
     (
         REFUSED,
         "reset_attention_mask *inter_document_masking sft *varlen* sequence_packing_*",
-        "attention is causal over whole sequences",
+        "Attention is causal over the whole sequence.",
     ),
-    (REFUSED, "fim_*", "its samples depend on which were read before"),
-    (REFUSED, "iterations_to_skip", "data.leave_out leaves steps of the data out"),
-    (REFUSED, "ckpt_step", "checkpoint.from_step goes back to a step"),
-    (REFUSED, "use_checkpoint_args", "give the model's arguments on the command line"),
-    (REFUSED, "exit_interval exit_duration_in_mins", "SIGTERM saves and ends a job: `timeout 4h`"),
-    (REFUSED, "loss_scale", "the loss scale is dynamic: --initial-loss-scale"),
-    (OTHER, "save", "has everstep's checkpoints; `everstep checkpoint export` writes Megatron's"),
+    (REFUSED, "fim_*", "Fill-in-the-middle samples depend on which samples were read before."),
+    (REFUSED, "iterations_to_skip", "Use data.leave_out to skip batches."),
+    (REFUSED, "ckpt_step", "Use checkpoint.from_step to resume from an earlier step."),
+    (REFUSED, "use_checkpoint_args", "Give the model's arguments on the command line."),
+    (
+        REFUSED,
+        "exit_interval exit_duration_in_mins",
+        "SIGTERM saves a checkpoint and ends the job, so use `timeout 235m everstep ...`.",
+    ),
+    (REFUSED, "loss_scale", "Loss scaling is always dynamic. Use --initial-loss-scale."),
+    (
+        OTHER,
+        "save",
+        "Checkpoints are written in everstep's format. `everstep checkpoint export` converts them "
+        "to Megatron's.",
+    ),
     (
         OTHER,
         "load pretrained_checkpoint finetune",
-        "weights for step 0, unless --save has a checkpoint",
+        "Only the weights are loaded, at step 0, and only if --save has no checkpoint.",
     ),
-    (OTHER, "use_distributed_optimizer", "train.shard_optimizer, with a mirror of each part"),
-    (OTHER, "eval_iters", "the same samples each time; the test set is not evaluated"),
-    (OTHER, "tensorboard_dir", "curves are in the folder tensorboard of the run"),
-    (OTHER, "wandb_*", "train.wandb, as the variables WANDB_* say"),
-    (OTHER, "recompute_*", "selective: the core of attention; full: every layer"),
+    (
+        OTHER,
+        "use_distributed_optimizer",
+        "This sets train.shard_optimizer, which also keeps a backup copy of each optimizer shard.",
+    ),
+    (OTHER, "eval_iters", "Every validation uses the same samples. The test set is not evaluated."),
+    (
+        OTHER,
+        "tensorboard_dir",
+        "TensorBoard logs are written to tensorboard/ in the run directory.",
+    ),
+    (
+        OTHER,
+        "wandb_*",
+        "This sets train.wandb. Configure W&B with the WANDB_* environment variables.",
+    ),
+    (
+        OTHER,
+        "recompute_*",
+        "The granularity `selective` recomputes core attention, and `full` recomputes every layer.",
+    ),
     (
         OTHER,
         "moe_layer_recompute",
-        "only core attention is recomputed; --recompute-granularity full also recomputes experts",
+        "Only core attention is recomputed. Use --recompute-granularity full to recompute experts "
+        "too.",
     ),
     (
         OTHER,
         "distribute_saved_activations",
-        "each TP rank keeps whole activations, unless --sequence-parallel is given",
+        "Each TP rank keeps whole activations, unless --sequence-parallel is given.",
     ),
-    (OTHER, "cp_comm_type *_cp_layout", "keys and values are all-gathered; the result is the same"),
+    (
+        OTHER,
+        "cp_comm_type *_cp_layout",
+        "Keys and values are always all-gathered. The result is the same.",
+    ),
     (
         OTHER,
         "moe_dispatch_*_dtype moe_combine_*_dtype moe_megakernel_* moe_*hybridep* "
         "moe_router_padding_* *_for_shared_expert",
-        "experts run on everstep's own kernels, in the dtype of the model",
+        "Experts run on everstep's own kernels, in the model's dtype.",
     ),
-    (OTHER, "fp8 fp4", "experts and multi-token layers compute in the dtype of the model"),
+    (OTHER, "fp8 fp4", "Experts and multi-token prediction layers compute in the model's dtype."),
     (
         OTHER,
         "batch_invariant_* disable_bf16_reduced_*",
-        "torch's kernels are not switched, which only changes rounding",
+        "everstep keeps torch's default kernels, which affects only rounding.",
     ),
-    (OTHER, "deterministic_mode", "rerun.tolerance is 0, so GPUs use deterministic kernels"),
-    (OTHER, "overlap_p2p_comm", "model.megatron.overlap_p2p_comm"),
-    (OTHER, "seed", "orders the data as in Megatron; initial weights are drawn in another way"),
+    (
+        OTHER,
+        "deterministic_mode",
+        "This sets rerun.tolerance to 0, so GPUs use deterministic kernels.",
+    ),
+    (OTHER, "overlap_p2p_comm", "This sets model.megatron.overlap_p2p_comm."),
+    (OTHER, "seed", "The data order is the same as in Megatron, but the initial weights differ."),
     (
         OTHER,
         "decoder_*_pipeline_num_layers pipeline_model_parallel_layout account_for_*",
-        "layers are dealt evenly to the stages",
+        "Layers are divided evenly among the pipeline stages.",
     ),
     (
         NONE,
         "tp_comm_* *cuda_graph* te_rng_tracker",
-        "it would be bound to groups that a failure replaces",
+        "These features are bound to process groups, which a recovery replaces.",
     ),
     (
         NONE,
         "moe_token_dispatcher_type moe_*deepep* moe_flex_* moe_permute_fusion moe_router_fusion "
         "moe_shared_expert_overlap moe_router_dtype moe_per_layer_logging",
-        "everstep routes tokens itself, in float32",
+        "everstep routes tokens itself, in float32.",
     ),
     (
         NONE,
@@ -121,30 +166,33 @@ TABLE: Final = (
         "accumulate_allreduce_* distributed_* nccl_* use_sharp use_gloo_* local_rank "
         "*sharding_strategy "
         "use_tp_pp_dp_mapping microbatch_group_* defer_embedding_* wgrad_deferral_* delay_wgrad_*",
-        "everstep makes the groups, and sums gradients in float32 beside the backward pass",
+        "everstep creates the process groups, and overlaps a float32 gradient all-reduce with the "
+        "backward pass.",
     ),
     (
         NONE,
         "*ckpt* async_* fully_parallel_* no_save_* no_load_* non_persistent_* replication* "
         "*_opt_param_scheduler exit_signal*",
-        "everstep saves all state beside training, and on SIGTERM; see checkpoint.*",
+        "everstep saves the full state asynchronously, and on SIGTERM. See the checkpoint.* "
+        "settings.",
     ),
     (
         NONE,
         "rerun_mode check_for_* check_weight_* spiky_* result_rejected_*",
-        "everstep checks the numbers; see rerun.*, spike.* and sdc.*",
+        "everstep checks for NaNs, loss spikes and silent data corruption itself. See the rerun.*, "
+        "spike.* and sdc.* settings.",
     ),
     (
         NONE,
         "log_* logging_* timing_* tensorboard_* *one_logger* *straggler* otel_*",
-        "`everstep status`, `report` and steps.jsonl have the figures of every step",
+        "`everstep status`, `everstep report` and steps.jsonl show the metrics of every step.",
     ),
-    (NONE, "*profile*", "`everstep profile RUN_DIR` records a trace of the running job"),
+    (NONE, "*profile*", "Use `everstep profile RUN_DIR` to record a trace of the running job."),
     (
         NONE,
         "num_workers pin_memory persistent_workers manual_gc* empty_unused_memory_level "
         "use_cpu_initialization init_model_with_meta_device *use_mcore_models use_flash_attn",
-        "everstep reads ahead, builds the model and takes flash attention by itself",
+        "everstep prefetches data, builds the model and selects flash attention by itself.",
     ),
     (
         TAKEN,
@@ -153,29 +201,30 @@ TABLE: Final = (
         "weight_decay* start_weight_decay end_weight_decay "
         "optimizer *_loss_scale loss_scale_window hysteresis eval_interval save_interval "
         "save_retain_interval num_*_per_virtual_pipeline_stage num_virtual_stages_*",
-        "settings of the job",
+        "These flags become settings of the job.",
     ),
     (
         TAKEN,
         "*data_path *data_args_path *cache_path split mock_data *seq_length *tokenizer* tiktoken_* "
         "*vocab_* merge_file special_tokens trust_remote_code eod_mask_loss reset_position_ids "
         "*dataloader* mmap_bin_files *dataset_builder* mid_level_* allow_ambiguous_pad_tokens",
-        "the script makes its data sets with them",
+        "The script builds its data sets with these flags.",
     ),
     (
         TAKEN,
         "group_query_attention num_experts swiglu squared_relu quick_geglu *position_embedding* "
         "*rope_* rotary_* yarn_* untie_* *_fusion no_persist_layer_norm heterogeneous_* spec "
         "hybrid_*_pattern enable_experimental",
-        "the script makes its model with them, as with all fields of TransformerConfig",
+        "The script builds its model with these flags, and with all fields of TransformerConfig.",
     ),
 )
-"""Fate, patterns of names, and what stands for it here."""
+"""Rows of a treatment, the name patterns that it applies to, and an explanation for users."""
 
 
 def fate_of(name: str, of_model: Collection[str]) -> tuple[Fate, str]:
-    """What is done with an argument, and why. `of_model` are the model's fields."""
-    rows = (row for row in TABLE if any(fnmatchcase(name, each) for each in row[1].split()))
+    """Return the treatment of an argument and its explanation. `of_model` has the model's
+    fields."""
+    rows = (row for row in TABLE if any(fnmatchcase(name, pattern) for pattern in row[1].split()))
     fate, _, why = next(rows, (TAKEN if name in of_model else REFUSED, name, UNKNOWN))
     return fate, why
 
@@ -183,14 +232,23 @@ def fate_of(name: str, of_model: Collection[str]) -> tuple[Fate, str]:
 def judge(
     given: Iterable[str], of_model: Collection[str], spelt: Callable[[str], str], notes: list[str]
 ) -> list[str]:
-    """Add notes on the `given` names; returns those without a meaning. Raises ModelRefused."""
+    """Check the `given` arguments, and return the names of those that are ignored.
+
+    Adds a note for each argument that is ignored or works differently. `spelt` formats a name as
+    the user wrote it. Raises ModelRefused for unsupported arguments.
+    """
     found: defaultdict[tuple[Fate, str], list[str]] = defaultdict(list)
     for name in given:
         found[fate_of(name, of_model)].append(name)
-    said = [(fate, ", ".join(map(spelt, names)), why) for (fate, why), names in found.items()]
-    if refused := [
-        f"{names}: cannot be kept: {why}" for fate, names, why in said if fate is REFUSED
-    ]:
+    refused = []
+    remarks = []
+    for (fate, why), names in found.items():
+        listed, pronoun = ", ".join(map(spelt, names)), "it" if len(names) == 1 else "them"
+        if fate is REFUSED:
+            refused.append(f"{listed}: Not supported. Remove {pronoun}. {why}")
+        elif fate is not TAKEN:
+            remarks.append(f"{listed}: Ignored. {why}" if fate is NONE else f"{listed}: {why}")
+    if refused:
         raise ModelRefused("\n".join(refused))
-    notes += [f"{names}: {fate}: {why}" for fate, names, why in said if fate is not TAKEN]
+    notes += remarks
     return [name for (fate, _), names in found.items() if fate is NONE for name in names]

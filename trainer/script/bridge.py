@@ -1,6 +1,6 @@
-"""Runs a recipe of Megatron Bridge on everstep's loop, by taking the place of Bridge's `pretrain`.
+"""Runs a Megatron Bridge recipe on everstep's loop, by replacing Bridge's `pretrain`.
 
-Nothing of Bridge is imported before a call.
+Bridge is not imported until the recipe calls that function.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ from everstep.trainer.script.whole_model import lone_groups
 SECTIONS = ("train", "validation", "optimizer", "scheduler", "ddp", "dist", "rng", "checkpoint")
 LEFT_OUT = ("comm_overlap", "straggler", "nvrx_straggler")
 REFUSED = {
-    "ft": "everstep finds failures by itself",
-    "inprocess_restart": "everstep recovers by itself",
-    "peft": "all weights are trained here; adapters need --loop megatron",
-    "dpo": "a step calls the model once",
+    "ft": "everstep detects failures by itself.",
+    "inprocess_restart": "everstep recovers from failures by itself.",
+    "peft": "everstep's loop trains all weights. Adapters need --loop megatron.",
+    "dpo": "everstep's loop calls the model only once per microbatch.",
 }
 
 
 def intercept(notes: list[str]) -> None:
-    """Have a script's import of Bridge's `pretrain` find ours."""
+    """Make a script's import of Bridge's `pretrain` return everstep's replacement."""
     module = ModuleType("megatron.bridge.training.pretrain")
     vars(module)["pretrain"] = partial(_pretrain, notes)
     sys.modules[module.__name__] = module
@@ -86,7 +86,7 @@ def _provided(provider: Any) -> Any:
     from megatron.core.models.gpt.gpt_layer_specs import get_gpt_decoder_block_spec
 
     if provider.pre_wrap_hook or provider.post_wrap_hook:
-        raise ModelRefused("the model's wrap hooks would be passed over; use a layer spec")
+        raise ModelRefused("everstep's loop does not run the model's wrap hooks. Use a layer spec.")
     if form.is_usual_spec(getattr(provider, "transformer_layer_spec", None)):
         provider.transformer_layer_spec = lambda config, vp_stage=None: get_gpt_decoder_block_spec(
             config, config.transformer_impl != "local", vp_stage=vp_stage
@@ -96,20 +96,27 @@ def _provided(provider: Any) -> Any:
 
 
 def _judge(config: Any, model: Any, notes: list[str]) -> None:
-    """Judge the fields that do not have their defaults, and give those without a meaning these."""
+    """Check the fields that differ from their defaults, and reset the ignored ones."""
     for name, why in REFUSED.items():
         if getattr(config, name, None) is not None:
-            raise ModelRefused(f"config.{name}: cannot be kept; set it to None: {why}")
+            raise ModelRefused(f"config.{name}: Not supported. Set it to None. {why}")
     overrides = type(config.optimizer_config_override_provider).__name__
     if overrides != "OptimizerConfigOverrideProvider":
-        raise ModelRefused(f"{overrides} would be passed over; use --set train.parameter_groups")
-    notes += [f"config.{name}: no meaning" for name in LEFT_OUT if getattr(config, name, None)]
+        raise ModelRefused(
+            f"everstep's loop does not support {overrides}. Use --set train.parameter_groups."
+        )
+    notes += [f"config.{name}: Ignored." for name in LEFT_OUT if getattr(config, name, None)]
     form.assign(config, dict.fromkeys(LEFT_OUT))
     if (order := getattr(config.dataset, "dataloader_type", None)) not in (None, "single"):
-        raise ModelRefused(f"dataset.dataloader_type: {order} depends on the layout; use single")
-    of_model = {each.name for each in fields(model)}
+        raise ModelRefused(
+            f"dataset.dataloader_type: The sample order of {order} depends on the parallel layout. "
+            "Use single."
+        )
+    of_model = {field.name for field in fields(model)}
     for section, part in {**{n: getattr(config, n) for n in SECTIONS}, "model": model}.items():
-        usual = {each.name: each.default for each in fields(part) if each.default is not MISSING}
+        usual = {
+            field.name: field.default for field in fields(part) if field.default is not MISSING
+        }
         given = [name for name, value in usual.items() if getattr(part, name) != value]
         idle = judge(given, of_model, f"{section}.{{}}".format, notes)
         form.assign(part, {name: usual[name] for name in idle})

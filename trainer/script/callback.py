@@ -1,4 +1,4 @@
-"""Calls a script's `on_step`: with a deadline, and captures its output and its exception."""
+"""Calls a script's `on_step` with a timeout, and captures its output and its exception."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from everstep.health.formatting import duration
 from everstep.trainer.script.tracebacks import USER_ERRORS, UserError, is_device_error
 
 MOST_PRINTED_BYTES = 4096
-"""Of one call. The worker's log has all of it."""
+"""The limit on the captured output of one call. The worker's log has the full output."""
 INTERRUPT = signal.SIGRTMIN
-"""Not SIGALRM, which the script may use itself."""
+"""The signal that interrupts a callback. SIGALRM is left for the script to use."""
 
 
 class CallbackTimeout(BaseException):
-    """Interrupts a callback. It is no Exception, which a loop of retries would swallow."""
+    """The timeout of a callback. It is a BaseException, so that a retry loop cannot swallow it."""
 
 
 class Outcome(NamedTuple):
-    """What a call wrote to stdout and stderr, and how it failed if it did."""
+    """The stdout and stderr of one callback call, and its error if it failed."""
 
     printed: str
     failure: UserError | None
@@ -34,14 +34,14 @@ class Outcome(NamedTuple):
 
 def call(
     on_step: Callable[[Mapping[str, Any]], object],
-    figures: Mapping[str, Any],
+    metrics: Mapping[str, Any],
     timeout_seconds: float,
 ) -> Outcome:
-    """Call `on_step` in the main thread. Raises only errors of the GPU, and for lack of memory."""
+    """Call `on_step` in the main thread. Only GPU errors and out-of-memory errors propagate."""
     start, failure = _log_size(), None
     try:
         with _deadline(timeout_seconds):
-            on_step(figures)
+            on_step(metrics)
     except (*USER_ERRORS, CallbackTimeout) as error:
         if is_device_error(error):
             raise
@@ -51,14 +51,14 @@ def call(
 
 @contextmanager
 def _deadline(seconds: float) -> Iterator[None]:
-    """Raise CallbackTimeout within the block, wherever it is after so long."""
+    """Raise CallbackTimeout inside the block if it is still running after `seconds`."""
     is_running = True
 
     def interrupt(*_: object) -> None:
         if is_running:
             raise CallbackTimeout(
-                f"the callback did not return within {duration(seconds)}; if it needs longer, "
-                "raise health.callback_timeout_seconds"
+                f"The callback did not return within {duration(seconds)}. If it needs longer, "
+                "raise health.callback_timeout_seconds."
             )
 
     signal.signal(INTERRUPT, interrupt)
@@ -73,8 +73,11 @@ def _deadline(seconds: float) -> Iterator[None]:
 
 
 def _log_size() -> int:
-    """A worker's stdout and stderr are one log file. Reading that back also finds what loggers,
-    native code and child processes wrote, which replacing `sys.stdout` would miss."""
+    """Return the size of the log file that receives the worker's stdout and stderr.
+
+    Reading that file also captures loggers, native code and child processes, which replacing
+    `sys.stdout` would miss.
+    """
     sys.stdout.flush()
     sys.stderr.flush()
     return os.fstat(STDOUT).st_size

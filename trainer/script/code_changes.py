@@ -16,14 +16,14 @@ MOST_DIFF_LINES, LINE_CHARACTERS = 200, 200
 
 
 class _Changes(msgspec.Struct, frozen=True):
-    """`new` has only the files that are new or changed."""
+    """A delta between two code snapshots. `new` has only the files that are new or changed."""
 
     new: Snapshot
     removed: tuple[str, ...]
 
 
 def encoded_changes(old: Snapshot, new: Snapshot) -> bytes:
-    """What `with_changes` needs to make `new` of `old`; empty if they have the same files."""
+    """Encode the delta from `old` to `new` for `with_changes`. It is empty if nothing changed."""
     paths = changed_paths(old, new)
     if not paths and old.entry == new.entry:
         return b""
@@ -33,7 +33,7 @@ def encoded_changes(old: Snapshot, new: Snapshot) -> bytes:
 
 
 def with_changes(old: Snapshot, encoded: bytes) -> Snapshot:
-    """The snapshot of which `encoded_changes` were taken."""
+    """Apply a delta from `encoded_changes` to `old`, and return the new snapshot."""
     if not encoded:
         return old
     changes = msgspec.msgpack.decode(zlib.decompress(encoded), type=_Changes)
@@ -42,23 +42,23 @@ def with_changes(old: Snapshot, encoded: bytes) -> Snapshot:
 
 
 def changed_paths(old: Snapshot, new: Snapshot) -> set[str]:
-    """The files that differ, and those that only one of the two has."""
+    """Return the paths of the files that were changed, added or removed between two snapshots."""
     return {path for path in old.files | new.files if old.files.get(path) != new.files.get(path)}
 
 
 def changed_imports(old: Snapshot, new: Snapshot) -> list[str]:
-    """The names of the files that one of the two imports, and that differ."""
+    """Return the names of the imported files that differ between two snapshots."""
     before, now = _imported(old), _imported(new)
     return [name for name in now | before if before.get(name) != now.get(name)]
 
 
 def unified_diff(old: Snapshot, new: Snapshot) -> str:
-    """The beginning of the diff of these files."""
+    """Return the first lines of a unified diff of the imported files of two snapshots."""
     before, now = _imported(old), _imported(new)
 
     def lines() -> Iterator[str]:
         for name in changed_imports(old, new):
-            texts = (each.get(name, b"").decode(errors="replace") for each in (before, now))
+            texts = (files.get(name, b"").decode(errors="replace") for files in (before, now))
             first, second = map(str.splitlines, texts)
             yield from difflib.unified_diff(first, second, name, name, n=1, lineterm="")
 

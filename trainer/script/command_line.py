@@ -1,4 +1,4 @@
-"""Changes to a script's command line. Pure, and it knows no flag by name.
+"""Edits and compares the command lines of a script, without knowing any flag by name.
 
 A command line is read as a series of options. An option is a flag with the values that follow it,
 as in ``--lr 1e-4`` and ``--lr=1e-4``, or an override in the form of Megatron Bridge's recipes, as
@@ -17,36 +17,36 @@ _OVERRIDE: Final = re.compile(r"\+*([A-Za-z_]\w*(\.\w+)*)=")
 
 
 class _Option(NamedTuple):
-    """`name` is empty for the words before the first flag."""
+    """One option of a command line. `name` is empty for the words before the first flag."""
 
     name: str
     words: list[str]
 
 
 def amended(arguments: Sequence[str], given: Sequence[str]) -> tuple[str, ...]:
-    """The arguments, in which each `given` option takes the place of those of its name.
+    """Return `arguments` with each `given` option added, or replacing the options of the same name.
 
-    Raises ValueError.
+    Raises ValueError if `given` starts with a value that has no flag.
     """
     new = _options(given)
     if new and not new[0].name:
         raise ValueError(
-            f"{new[0].words[0]} belongs to no flag; give each value after its flag, as in "
-            "-- --lr 1e-4, and another script with --set script.path=FILE"
+            f"{new[0].words[0]} does not follow a flag. Give each value after its flag, as in `-- "
+            "--lr 1e-4`. To change the script, use --set script.path=FILE."
         )
     names, words = {option.name for option in new}, list[str]()
     for option in _options(arguments):
         if option.name not in names:
             words += option.words
             continue
-        # In its place, as an override may also be the value of the flag before it.
-        words += (word for each in new if each.name == option.name for word in each.words)
-        new = [each for each in new if each.name != option.name]
+        # Keep the position, because an override may also be the value of the flag before it.
+        words += (word for other in new if other.name == option.name for word in other.words)
+        new = [other for other in new if other.name != option.name]
     return (*words, *(word for option in new for word in option.words))
 
 
 def differences(before: Sequence[str], after: Sequence[str]) -> Iterator[str]:
-    """A line for each option that was added, removed or changed."""
+    """Yield a line for each option that was added, removed or changed."""
     old, new = _values(before), _values(after)
     for name in old | new:
         if name not in old:
@@ -58,7 +58,7 @@ def differences(before: Sequence[str], after: Sequence[str]) -> Iterator[str]:
 
 
 def _values(arguments: Sequence[str]) -> dict[str, str]:
-    """The values of each option. Those of one that is given twice are joined."""
+    """Return the values of each option by its name. The values of a repeated option are joined."""
     found: dict[str, str] = {}
     for name, (first, *rest) in _options(arguments):
         inline = first.split("=", 1)[1:] if name else [first]

@@ -1,4 +1,4 @@
-"""Megatron's container of configurations -> the sections of a job file."""
+"""Translates Megatron's configuration container into the sections of a job file."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from everstep.ntp.layout.model_metadata import ModelRefused
 
 
 def settings_of(container: Any, model: Any, length: int, notes: list[str]) -> dict[str, Any]:
-    """The job of a container with this TransformerConfig and `length` of sequences.
+    """Return the job settings for a container, its TransformerConfig and the sequence `length`.
 
     Raises ModelRefused.
     """
@@ -40,7 +40,9 @@ def settings_of(container: Any, model: Any, length: int, notes: list[str]) -> di
         train["valid_every"] = validation.eval_interval
         train["valid_samples"] = validation.eval_iters * train["global_batch_size"]
     if not model.calculate_per_token_loss:
-        notes.append("every token weighs the same, as with --calculate-per-token-loss")
+        notes.append(
+            "Every token has the same weight in the loss, as with --calculate-per-token-loss."
+        )
     slots = expert_slots(model) if model.num_moe_experts else 1
     return {
         "parallel": {
@@ -63,13 +65,13 @@ def settings_of(container: Any, model: Any, length: int, notes: list[str]) -> di
 
 
 def expert_slots(given: Any) -> int:
-    """Over how many ranks of a stage Megatron's arguments, or a configuration, spread experts."""
+    """Return the EP size times the experts' TP size, from Megatron's arguments or configuration."""
     within = given.expert_tensor_parallel_size or given.tensor_model_parallel_size
     return int(given.expert_model_parallel_size * within)
 
 
 def least_workers(given: Any) -> int:
-    """Those of the smallest job with these degrees."""
+    """Return the smallest world size that fits the given TP, CP, EP and PP sizes."""
     sharing = given.tensor_model_parallel_size * given.context_parallel_size
     return int(max(sharing, expert_slots(given)) * given.pipeline_model_parallel_size)
 
@@ -77,21 +79,21 @@ def least_workers(given: Any) -> int:
 def _problems(container: Any) -> Iterator[str]:
     scheduler = container.scheduler
     if (name := container.optimizer.optimizer) != "adam":
-        yield f"--optimizer {name}: everstep has Adam with weight decay, and no other; use adam"
+        yield f"--optimizer {name}: everstep's loop has only AdamW. Use --optimizer adam."
     if scheduler.start_weight_decay != scheduler.end_weight_decay:
-        yield "--start-weight-decay: weight decay is constant here; give --weight-decay alone"
+        yield "--start-weight-decay: Weight decay must be constant. Use only --weight-decay."
     if not container.optimizer.decoupled_weight_decay:
-        yield "decoupled_weight_decay: it is always decoupled here; leave it True"
+        yield "decoupled_weight_decay: Weight decay is always decoupled. Set it to True."
     if scheduler.lr_warmup_init:
-        yield "--lr-warmup-init: the warm-up begins at 0 here; leave it out"
+        yield "--lr-warmup-init: Not supported. Remove it. The warmup always starts at 0."
     if not (container.train.train_iters or container.train.train_samples):
-        yield "--train-iters: missing; give it, or --train-samples"
+        yield "--train-iters: The flag is missing. Give it or --train-samples."
     if container.optimizer.lr is None:
-        yield "--lr: missing; give the peak learning rate"
+        yield "--lr: The flag is missing. Give the peak learning rate."
 
 
 def start_calculator(train: Any, replicas: int, length: int) -> Any:
-    """Start Megatron's calculator of the sizes of batches; returns its module."""
+    """Start Megatron's microbatch calculator, and return its module."""
     from megatron.core import num_microbatches_calculator as sizes
 
     sizes.reconfigure_num_microbatches_calculator(
@@ -107,7 +109,7 @@ def start_calculator(train: Any, replicas: int, length: int) -> Any:
 
 
 def _batches(train: Any, replicas: int, length: int) -> dict[str, Any]:
-    """Steps and their sizes, as that has them."""
+    """Return the step count and the batch sizes that Megatron's microbatch calculator gives."""
     sizes = start_calculator(train, replicas, length)
 
     def size_after(samples: int) -> int:
@@ -125,7 +127,8 @@ def _batches(train: Any, replicas: int, length: int) -> dict[str, Any]:
         samples, steps = samples + size, steps + 1
     if train.rampup_batch_size and not ramp:
         raise ModelRefused(
-            "--rampup-batch-size: this Megatron passes it over; use --step-batch-size-schedule"
+            "--rampup-batch-size: This Megatron version ignores the flag. Use "
+            "--step-batch-size-schedule."
         )
     if train.train_samples:
         steps += max(0, train.train_samples - samples) // full
@@ -154,18 +157,20 @@ def _schedule(container: Any, train: dict[str, Any]) -> dict[str, Any]:
         "warmup_steps": round((scheduler.lr_warmup_fraction or 0) * decay, 6) or batches("warmup"),
         "lr_wsd_decay_steps": batches("wsd_decay"),
     }
-    # Whether --train-iters counts the smaller steps of a ramp as such depends on the version.
+    # Megatron versions differ in whether --train-iters accounts for the smaller batches of a ramp.
     resolved = getattr(scheduler, "lr_decay_steps", None)
     follows = train["batch_ramp"] and resolved and abs(resolved - decay * batch) >= 1
     least = optimizer.min_lr or 0.0
-    apart = {
+    decoupled = {
         "parameters": ["*word_embeddings*", "output_layer*"],
         "learning_rate": optimizer.decoupled_lr,
         "min_learning_rate": least if (own := optimizer.decoupled_min_lr) is None else own,
     }
     return {
         **{
-            n: each if each % 1 else int(each) for n, each in lengths.items() if each or "warm" in n
+            n: length if length % 1 else int(length)
+            for n, length in lengths.items()
+            if length or "warm" in n
         },
         **({"schedule_follows_ramp": True} if follows else {}),
         "schedule_by_samples": True,
@@ -173,18 +178,20 @@ def _schedule(container: Any, train: dict[str, Any]) -> dict[str, Any]:
         "min_learning_rate": least,
         "lr_decay_style": scheduler.lr_decay_style,
         "lr_wsd_decay_style": scheduler.lr_wsd_decay_style,
-        "parameter_groups": [apart] if optimizer.decoupled_lr else [],
+        "parameter_groups": [decoupled] if optimizer.decoupled_lr else [],
     }
 
 
 def _checkpoints(given: Any, notes: list[str]) -> dict[str, Any]:
     found: dict[str, Any] = {}
-    for each in filter(None, (given.save, given.load, given.pretrained_checkpoint)):
-        if "://" in str(each):
-            raise ModelRefused(f"{each}: give a folder, or a URL with --set checkpoint.location")
+    for path in filter(None, (given.save, given.load, given.pretrained_checkpoint)):
+        if "://" in str(path):
+            raise ModelRefused(
+                f"{path} is a URL. Give a directory, or use --set checkpoint.location for a URL."
+            )
     if given.save:
         found = {"location": str(Path(given.save).absolute()), "every_steps": given.save_interval}
-        # Megatron removes none unless it is told to.
+        # Megatron keeps all checkpoints by default.
         found["keep_every"] = getattr(given, "save_retain_interval", None) or given.save_interval
     for source, is_meant in ((given.load, given.finetune), (given.pretrained_checkpoint, True)):
         folder = Path(source or "").absolute()
@@ -192,12 +199,16 @@ def _checkpoints(given: Any, notes: list[str]) -> dict[str, Any]:
         if not source or (str(folder) == found.get("location") and not is_megatrons):
             continue
         if not is_meant and not any(folder.glob("*")):
-            notes.append(f"--load: {source} has nothing, so weights are drawn, as in Megatron")
+            notes.append(
+                f"--load: {source} is empty, so the weights are initialized randomly, as in "
+                "Megatron."
+            )
         elif is_meant:
             return found | {"initial": f"megatron:{folder}" if is_megatrons else str(folder)}
         else:
             raise ModelRefused(
-                f"--load: {source} gives only weights: steps, data and schedule would begin anew. "
-                "Add --finetune if that is meant; a run of everstep goes on from --save"
+                f"--load: everstep's loop would load only the weights of {source}, and restart the "
+                "step count, the data and the schedule. Add --finetune if you intend that. An "
+                "everstep run resumes from --save."
             )
     return found

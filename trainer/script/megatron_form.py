@@ -1,5 +1,4 @@
-"""What Megatron-LM's and Megatron Bridge's `pretrain` both get, as arguments of
-`everstep.train`."""
+"""Converts the arguments of Megatron-LM's and Bridge's `pretrain` to those of `everstep.train`."""
 
 from __future__ import annotations
 
@@ -37,55 +36,63 @@ _ONE_RANK: Final = {
 
 
 def assign(target: Any, values: Mapping[str, Any]) -> None:
-    """Set those attributes that the target has."""
+    """Set each attribute in `values` that `target` already has."""
     for name, value in values.items():
         if hasattr(target, name):
             setattr(target, name, value)
 
 
 def fit_to_packages(given: Any, notes: list[str]) -> None:
-    """Make arguments, or a configuration, do without Transformer Engine if it is not installed."""
+    """Switch arguments or a configuration to local layers if Transformer Engine is not
+    installed."""
     if find_spec("transformer_engine") is not None:
         return
     if given.fp8:
-        raise ModelRefused("--fp8-format: needs Transformer Engine; install it, or leave this out")
+        raise ModelRefused(
+            "--fp8-format: FP8 needs Transformer Engine. Install it, or remove the flag."
+        )
     if given.transformer_impl != "local":
-        notes.append("Transformer Engine is not installed: megatron-core's own layers compute")
+        notes.append(
+            "Transformer Engine is not installed, so megatron-core's local layers are used."
+        )
     local = {"transformer_impl": "local", "gradient_accumulation_fusion": False}
     assign(given, {**FOR_GPUS, **local, "no_persist_layer_norm": True})
 
 
 def world_size(least: int) -> int:
-    """The workers of a job that needs a multiple of so many; from now on torch says the same."""
+    """Return the world size, which must be a multiple of `least`, and store it in WORLD_SIZE."""
     size = int(os.environ["WORLD_SIZE"]) or least
     if size % least:
         raise ModelRefused(
-            f"--nproc-per-node x --nnodes is {size}, but these degrees take {least} workers; "
-            "give a multiple of that"
+            f"--nproc-per-node x --nnodes is {size}, but the parallel sizes need a multiple of "
+            f"{least} workers. Change the number of workers or the parallel sizes."
         )
     os.environ["WORLD_SIZE"] = str(size)
     return size
 
 
 def is_usual_spec(spec: Any) -> bool:
-    """Whether it is one of Megatron Bridge's that take Transformer Engine whatever is asked for."""
+    """Return whether `spec` is a stock Bridge layer spec, which always uses Transformer Engine."""
     usual = ("default_layer_spec", "transformer_engine_layer_spec", "get_gpt_decoder_block_spec")
     return getattr(getattr(spec, "func", spec), "__name__", "") in usual
 
 
 def provider_of(build: Callable[[], Any], *sources: Any) -> Callable[[], Any]:
-    """A provider for the model that `build` makes of these arguments and configurations, which
-    know of one rank only from now on."""
-    # The vocabulary is padded for the degree.
+    """Return a model provider for the model that `build` creates.
+
+    `sources` are the arguments and configurations that `build` reads. Their parallel sizes are
+    reset to those of a single rank.
+    """
+    # Read the vocabulary size first, because its padding depends on the TP degree.
     vocabulary = _arguments_of(build)["vocab_size"]
-    for each in sources:
-        assign(each, _ONE_RANK)
+    for source in sources:
+        assign(source, _ONE_RANK)
 
     @cache
     def arguments(implementation: str) -> dict[str, Any]:
         with ExitStack() as stack:
-            for each in sources:
-                stack.enter_context(patch.dict(vars(each), transformer_impl=implementation))
+            for source in sources:
+                stack.enter_context(patch.dict(vars(source), transformer_impl=implementation))
             return _arguments_of(build)
 
     def spec(config: Any) -> Any:
@@ -96,7 +103,7 @@ def provider_of(build: Callable[[], Any], *sources: Any) -> Callable[[], Any]:
         config = copy(given["config"])
         names = given.keys() & {*GPT_OPTIONS, "hybrid_layer_pattern"}
         vars(config).update({name: given[name] for name in names}, vocab_size=vocabulary)
-        # Of Megatron Bridge's providers: it was called already.
+        # A Megatron Bridge provider has this method, which was already called.
         config.provide = None
         return config, spec, getattr(config, "everstep_axes", None)
 
@@ -104,7 +111,7 @@ def provider_of(build: Callable[[], Any], *sources: Any) -> Callable[[], Any]:
 
 
 def _arguments_of(build: Callable[[], Any]) -> dict[str, Any]:
-    """With what `build` calls GPTModel or HybridModel; nothing is built."""
+    """Return the arguments that `build` passes to GPTModel or HybridModel, without building it."""
     from megatron.core.models.gpt import GPTModel
     from megatron.core.models.hybrid.hybrid_model import HybridModel
 
@@ -113,8 +120,9 @@ def _arguments_of(build: Callable[[], Any]) -> dict[str, Any]:
 
     def refuse(model: Any, *_: Any) -> Any:
         raise ModelRefused(
-            f"the script's model is a {type(model).__name__} with changes of its own, which would "
-            "be passed over; return a GPTModel as it is built, with your modules in its layer spec"
+            f"The script's model is a {type(model).__name__} with its own changes, which "
+            "everstep's loop would lose. Return an unmodified GPTModel, and put your modules in "
+            "its layer spec."
         )
 
     def note(model: Any, *some: Any, **named: Any) -> None:
@@ -132,23 +140,30 @@ def _arguments_of(build: Callable[[], Any]) -> dict[str, Any]:
     if stack_spec := found.get("hybrid_stack_spec"):
         from megatron.core.models.hybrid import hybrid_layer_specs
 
-        # megatron-core's own need Transformer Engine, and are what a pattern means without one.
+        # The stock spec needs Transformer Engine, and a pattern without a spec gives the same
+        # layers.
         if stack_spec != hybrid_layer_specs.hybrid_stack_spec:
             found["transformer_layer_spec"] = stack_spec
     return found
 
 
 def builder_of(model: Any, groups: Any) -> Callable[[], Any]:
-    """What builds the model of Megatron's ModelConfig."""
+    """Return a function that builds the model of Megatron's ModelConfig."""
     if model.pre_wrap_hooks or model.post_wrap_hooks:
-        raise ModelRefused("the model's wrap hooks would be passed over; use a layer spec")
+        raise ModelRefused("everstep's loop does not run the model's wrap hooks. Use a layer spec.")
     if getattr(model, "mtp_layer_spec", None):
-        raise ModelRefused("mtp_layer_spec would be passed over: the last layer is repeated")
+        raise ModelRefused(
+            "everstep's loop does not support mtp_layer_spec, because multi-token prediction "
+            "repeats the last layer. Remove it."
+        )
     return lambda: model.get_builder_cls()(model).build_model(groups, True, True, 0)
 
 
 def data_of(provider: Callable[[list[int]], Any], train: Any, settings: Any) -> dict[str, Any]:
-    """`data` and `valid`, of a provider that is asked for as many samples as Megatron asks for."""
+    """Return the `data` and `valid` arguments of `everstep.train` for a data set provider.
+
+    The provider is asked for as many samples as Megatron would ask for.
+    """
     steps, valid = settings["train"]["steps"], settings["train"].get("valid_samples", 0)
     samples = train.train_samples or steps * settings["train"]["global_batch_size"]
     times = steps // settings["train"].get("valid_every", 1) + 1
@@ -157,15 +172,18 @@ def data_of(provider: Callable[[list[int]], Any], train: Any, settings: Any) -> 
 
 
 def loss_of(forward_step: Callable[[Any, Any], Any], *told: Any) -> Callable[[Any, Any], Any]:
-    """The loss of a forward step; all that are `told` learn the step and the size of a batch."""
+    """Wrap Megatron's `forward_step` as a loss function for `everstep.train`.
+
+    Before each call, the step and the microbatch size are written into every object in `told`.
+    """
     from megatron.core.rerun_state_machine import RerunStateMachine
 
-    # It would end the worker; everstep finds out first whose fault a wrong number is.
+    # This check would end the worker, but everstep first finds the cause of a numerical fault.
     RerunStateMachine.validate_result = lambda *_, **__: None
 
     def loss(model: Any, batch: Any) -> Any:
-        for each in filter(None, told):
-            vars(each).update(
+        for target in filter(None, told):
+            vars(target).update(
                 iteration=model.step,
                 curr_iteration=model.step,
                 consumed_train_samples=model.samples_before,
@@ -176,8 +194,10 @@ def loss_of(forward_step: Callable[[Any, Any], Any], *told: Any) -> Callable[[An
         tokens = counted[0] if counted else output.shape[:2].numel()
         # Megatron takes two numbers for a sum and a count, and one for a mean.
         metrics = {
-            name: each if isinstance(each, tuple) or each.numel() == 2 else (each * tokens, tokens)
-            for name, each in report.items()
+            name: value
+            if isinstance(value, tuple) or value.numel() == 2
+            else (value * tokens, tokens)
+            for name, value in report.items()
         }
         return total if counted else total * tokens, tokens, metrics
 
@@ -185,19 +205,19 @@ def loss_of(forward_step: Callable[[Any, Any], Any], *told: Any) -> Callable[[An
 
 
 def on_step_of(callbacks: Any, steps: int) -> Callable[[Mapping[str, Any]], None] | None:
-    """What calls the callbacks of Megatron's CallbackManager that need only figures."""
+    """Return an `on_step` that fires the metric-only events of Megatron's CallbackManager."""
     if callbacks is None:
         return None
     if others := sorted(filter(callbacks.has_callbacks, callbacks.events - {*EVENTS})):
         raise ModelRefused(
-            f"callbacks for {', '.join(others)} cannot be kept, as workers come and go; use "
-            f"{', '.join(EVENTS)}"
+            f"Callbacks for {', '.join(others)} are not supported, because workers may be replaced "
+            f"at any time. Use only {', '.join(EVENTS)}."
         )
 
-    def on_step(figures: Mapping[str, Any]) -> None:
-        metrics = {name: torch.tensor(each) for name, each in figures["metrics"].items()}
+    def on_step(result: Mapping[str, Any]) -> None:
+        metrics = {name: torch.tensor(value) for name, value in result["metrics"].items()}
         valid = {n.removeprefix("valid "): metrics.pop(n) for n in [*metrics] if n[:6] == "valid "}
-        done = figures["step"] + 1
+        done = result["step"] + 1
         state = SimpleNamespace(iteration=done, step=done)
         context = SimpleNamespace(
             user_state=callbacks.user_state,
@@ -205,10 +225,10 @@ def on_step_of(callbacks: Any, steps: int) -> Callable[[Mapping[str, Any]], None
             state=SimpleNamespace(train_state=state),
             loss_dict=metrics,
             total_loss_dict=valid,
-            grad_norm=figures["grad_norm"],
-            skipped_iter=not figures["grad_norm"] < torch.inf,
+            grad_norm=result["grad_norm"],
+            skipped_iter=not result["grad_norm"] < torch.inf,
         )
-        due = (True, figures["valid_loss"] is not None, done == steps)
+        due = (True, result["valid_loss"] is not None, done == steps)
         for event, is_due in zip(EVENTS, due, strict=True):
             for callback in callbacks.list_callbacks(event) if is_due else ():
                 callback(context)

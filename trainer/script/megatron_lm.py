@@ -1,7 +1,8 @@
-"""Our `pretrain` in the place of Megatron-LM's.
+"""Runs a Megatron-LM script on everstep's loop, by replacing Megatron's `pretrain`.
 
-Megatron's own parser reads the arguments. They are judged before it validates them, as it derives
-others from them, and as those without a meaning here may ask for packages that are not there.
+Megatron's own parser reads the arguments. everstep checks them before Megatron validates them,
+because validation derives further arguments, and because ignored arguments may require packages
+that are not installed.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ UNDERSTOOD = frozenset(
     | {"model_type", "get_embedding_ranks", "get_position_embedding_ranks", "store"}
     | {"callbacks", "build_tokenizer"}
 )
-"""The arguments of `pretrain` that are followed, or only say how Megatron makes its groups."""
+"""The arguments of `pretrain` that everstep uses, or that only affect Megatron's process groups."""
 
 
 def intercept(notes: list[str]) -> None:
@@ -40,36 +41,39 @@ def intercept(notes: list[str]) -> None:
     from megatron.core import datasets
     from megatron.training import arguments
 
-    # A checkout has the compiled part of the data sets only once Megatron has trained with it.
+    # A checkout has the compiled data set helpers only after Megatron has trained with it once.
     with suppress(ImportError):
         installed = distribution("megatron-core").locate_file("megatron/core/datasets")
         datasets.__path__.append(str(installed))
-    curves: dict[str, bool] = {}
-    arguments.validate_args = partial(_validate, arguments.validate_args, curves, notes)
-    ours = partial(_pretrain, inspect.signature(training.pretrain), curves, notes)
+    loggers: dict[str, bool] = {}
+    arguments.validate_args = partial(_validate, arguments.validate_args, loggers, notes)
+    ours = partial(_pretrain, inspect.signature(training.pretrain), loggers, notes)
     training.pretrain = training.training.pretrain = ours
 
 
 def _validate(
-    validate: Callable[..., Any], curves: dict[str, bool], notes: list[str], args: Any, *more: Any
+    validate: Callable[..., Any], loggers: dict[str, bool], notes: list[str], args: Any, *more: Any
 ) -> Any:
     from megatron.core.transformer import MLATransformerConfig
     from megatron.training.arguments import add_megatron_arguments
 
-    # What this parser lacks is the script's own.
+    # An argument that this parser lacks is defined by the script itself.
     parser = add_megatron_arguments(argparse.ArgumentParser())
     usual = vars(parser.parse_args([]))
-    typed = {each.partition("=")[0] for each in sys.argv}
+    typed = {word.partition("=")[0] for word in sys.argv}
     flags = {a.dest: flag for a in parser._actions for flag in a.option_strings if flag in typed}
     given = [name for name, value in usual.items() if getattr(args, name, value) != value]
-    of_model = {each.name for each in fields(MLATransformerConfig)}
+    of_model = {field.name for field in fields(MLATransformerConfig)}
     idle = judge(given, of_model, lambda name: flags.get(name, name), notes)
-    curves.update(tensorboard=bool(args.tensorboard_dir), wandb=bool(args.wandb_project))
+    loggers.update(tensorboard=bool(args.tensorboard_dir), wandb=bool(args.wandb_project))
     idle += ("tensorboard_dir", "wandb_project", "overlap_p2p_comm")
     vars(args).update({name: usual[name] for name in idle})
     args.enable_one_logger = False
     if args.create_attention_mask_in_dataloader and (args.seq_length or 0) > 1024:
-        notes.append("add --no-create-attention-mask-in-dataloader: masks are large, and not used")
+        notes.append(
+            "Add --no-create-attention-mask-in-dataloader, because the attention masks are large "
+            "and unused."
+        )
     form.fit_to_packages(args, notes)
     args.world_size = form.world_size(least_workers(args))
     with patch.dict(os.environ, CUDA_DEVICE_MAX_CONNECTIONS="1"):
@@ -78,7 +82,7 @@ def _validate(
 
 def _pretrain(
     signature: inspect.Signature,
-    curves: dict[str, bool],
+    loggers: dict[str, bool],
     notes: list[str],
     *some: Any,
     **named: Any,
@@ -87,23 +91,27 @@ def _pretrain(
     from megatron.training import arguments, global_vars
 
     if (package_info.MAJOR, package_info.MINOR) < (0, 19):
-        raise ModelRefused(f"megatron-core is {package_info.__version__}; install 0.19 or newer")
+        raise ModelRefused(
+            f"megatron-core {package_info.__version__} is too old for Megatron-LM scripts. Install "
+            "0.19 or newer."
+        )
     given = signature.bind(*some, **named).arguments
     if others := [name for name, value in given.items() if value and name not in UNDERSTOOD]:
         raise ModelRefused(
-            f"pretrain is called with {', '.join(others)}, which everstep's own loop would pass "
-            "over; leave it out, and report metrics from the loss function"
+            f"The script calls pretrain with {', '.join(others)}, which everstep's loop does not "
+            "support. Remove that from the call, and report metrics from the loss function."
         )
     args, container = global_vars.get_args(), given["cfg_container"]
     if args.dataloader_type not in (None, "single"):
         raise ModelRefused(
-            f"--dataloader-type {args.dataloader_type}: its order depends on the layout; use single"
+            f"--dataloader-type {args.dataloader_type}: The sample order depends on the parallel "
+            "layout. Use single."
         )
-    # Up to 0.20 the parser has started them.
+    # Up to megatron-core 0.20, the parser starts the runtime services.
     if hasattr(global_vars, "initialize_runtime_services"):
         if not global_vars.is_run_config_initialized():
             global_vars.set_run_config(container)
-        # Counting the steps of batches that grow needs it, and the services start it anew.
+        # Counting the steps of a batch size ramp needs the calculator, which the services restart.
         sizes = start_calculator(container.train, args.data_parallel_size, args.seq_length)
         container.finalize()
         sizes.destroy_num_microbatches_calculator()
@@ -112,7 +120,7 @@ def _pretrain(
     model = getattr(container.model, "transformer", None)
     model = model or arguments.core_transformer_config_from_args(args)
     settings = settings_of(container, model, args.seq_length, notes)
-    settings["train"] |= curves
+    settings["train"] |= loggers
     if "--no-overlap-p2p-communication" in sys.argv:
         settings["model"]["megatron"] = {"overlap_p2p_comm": False}
     if provider := given.get("model_provider"):

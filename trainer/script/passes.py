@@ -1,4 +1,4 @@
-"""Forward and backward with a script's loss function, which may raise."""
+"""Runs forward and backward passes with a script's loss function, and survives its exceptions."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from everstep.trainer.script.whole_model import HiddenStates, WholeModel, alone
 
 
 class ScriptPasses(ForwardBackward):
-    """Passes with a script's `loss`, whose microbatches have samples as their `inputs`.
+    """Forward and backward passes with a script's `loss`. The microbatches' `inputs` are samples.
 
-    `config` is that of the whole model, `length` that of a sequence, and `metrics` are the names of
-    those that are kept. `model` and `reported` are of the newest call.
+    `config` describes the unsharded model, `length` is the sequence length, and `metrics` names the
+    metrics to keep. `model` and `reported` belong to the latest call of the loss function.
 
     If the loss function raises, the pass is completed without it, so that the other ranks do not
-    wait for this one. `take_failure` then tells, and the gradients must not be used.
+    wait for this one. `take_failure` then returns the error, and the gradients must not be used.
     """
 
     def __init__(
@@ -43,12 +43,12 @@ class ScriptPasses(ForwardBackward):
         self._gives_labels = True
 
     def take_failure(self) -> UserError | None:
-        """The first exception of the loss function since this was called last."""
+        """Return and clear the first exception of the loss function since the previous call."""
         failure, self._failure = self._failure, None
         return failure
 
     def wrong_id(self) -> UserError | None:
-        """The first id outside the vocabulary in the newest run. Waits for the GPU."""
+        """Return an error for the latest run's first out-of-vocabulary id. Waits for the GPU."""
         for samples, ids in self._ids:
             if found := ids.first_wrong():
                 row, position, value = found
@@ -60,7 +60,7 @@ class ScriptPasses(ForwardBackward):
                     f"{_named(among)} has {ids.kind} {value} at position {position}{hint}, but "
                     f"model.vocab_size is {vocabulary}",
                     None,
-                    tuple(each.data_step for each in among),
+                    tuple(sample.data_step for sample in among),
                 )
         return None
 
@@ -76,7 +76,7 @@ class ScriptPasses(ForwardBackward):
         except HiddenStates as hidden:
             return hidden.args[0]  # type: ignore[no-any-return]
         finally:
-            # It would keep the logits alive until the next microbatch.
+            # The reference would keep the logits alive until the next microbatch.
             self.model.output = None
 
     def _guarded(self, batch: MicroBatch) -> Tensor:
@@ -89,7 +89,7 @@ class ScriptPasses(ForwardBackward):
             if is_from_model or is_device_error(error):
                 raise
             what = f"the loss function, given {_named(samples)},"
-            steps = tuple(each.data_step for each in samples)
+            steps = tuple(sample.data_step for sample in samples)
             self._failure = self._failure or UserError(what, error, steps)
         finally:
             if self.model.ids:
@@ -100,28 +100,30 @@ class ScriptPasses(ForwardBackward):
         return output.sum().view(1, 1) * 0.0
 
     def _stacked(self, samples: Sequence[Sample]) -> Any:
-        """Samples as one batch on the device, as torch's DataLoader makes it. Each chunk gets one
-        of its own, as a script may change its batch."""
-        batch = default_collate([each.value for each in samples])
+        """Collate samples into one batch on the device, as torch's DataLoader does.
+
+        Each virtual pipeline chunk gets its own copy, because a script may modify its batch.
+        """
+        batch = default_collate([sample.value for sample in samples])
         if self._device.type == "cpu":
             return batch
         return tree_map_only(
-            Tensor, lambda each: each.pin_memory().to(self._device, non_blocking=True), batch
+            Tensor, lambda tensor: tensor.pin_memory().to(self._device, non_blocking=True), batch
         )
 
     def _counted(self, given: Any, batch: MicroBatch) -> Tensor:
-        """Add what the loss function has `given` to the counts; returns its loss."""
+        """Add the loss function's token count and metrics to `counts`, and return its loss."""
         match given:
             case (Tensor() as total, tokens, *rest) if total.numel() == 1 and self.model.calls:
                 self.reported = tuple(metrics := rest[0] if rest else {})
             case _:
                 raise ModelRefused(
-                    f"the loss function returned {type(given).__name__}; call the model, and "
-                    "return the sum of the losses and the number of tokens"
+                    f"The loss function returned {type(given).__name__}. It must call the model, "
+                    "and return the sum of the losses and the number of tokens."
                 )
-        numbers = [tokens, *(each for name in self._metrics for each in metrics.get(name, (0, 0)))]
-        numbers.append(sum(each.wrong.count_nonzero() for each in self.model.ids))
-        self._ids += ((batch.inputs, each) for each in self.model.ids)
+        numbers = [tokens, *(n for name in self._metrics for n in metrics.get(name, (0, 0)))]
+        numbers.append(sum(ids.wrong.count_nonzero() for ids in self.model.ids))
+        self._ids += ((batch.inputs, ids) for ids in self.model.ids)
         zero = total.new_zeros((), dtype=torch.float64)
         with torch.no_grad():
             self.counts += torch.stack([(zero + e).sum() for e in numbers]) * bool(batch.factor)
@@ -129,5 +131,5 @@ class ScriptPasses(ForwardBackward):
 
 
 def _named(samples: Sequence[Sample]) -> str:
-    numbers = ", ".join(str(each.number) for each in samples)
+    numbers = ", ".join(str(sample.number) for sample in samples)
     return f"sample {numbers}" if len(samples) == 1 else f"the microbatch of samples {numbers}"

@@ -1,4 +1,4 @@
-"""`everstep.train`: what a script hands to everstep. Importing this file loads nothing else."""
+"""The public function `everstep.train`. Importing this module loads only the standard library."""
 
 from __future__ import annotations
 
@@ -8,11 +8,12 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, NoReturn, Protocol
 
 RUNNING = "EVERSTEP_SCRIPT"
-"""In the environment while everstep runs a script."""
+"""The environment variable that is set while everstep runs a script."""
 
 
 class DataSet(Protocol):
-    """Samples by number: tensors, arrays or numbers, or dicts or tuples of them."""
+    """A map-style data set. A sample is a tensor, an array or a number, or a dict or tuple of
+    them."""
 
     def __len__(self) -> int: ...
 
@@ -31,7 +32,10 @@ class Recipe(NamedTuple):
 
 
 class Called(BaseException):
-    """Ends a script, with its Recipe; no ``except Exception`` there holds it up."""
+    """The exception by which `train` ends a script and returns its Recipe to everstep.
+
+    It is a BaseException, so ``except Exception`` in the script does not catch it.
+    """
 
 
 def train(
@@ -43,29 +47,44 @@ def train(
     valid: Callable[[], DataSet | None] | None = None,
     on_step: Callable[[Mapping[str, Any]], object] | None = None,
 ) -> NoReturn:
-    """Train, in a script that is started with ``everstep script``. Each worker runs the script up
-    to this call, which does not return.
+    """Train a model with your own data set and loss function. Call this function in a script that
+    you start with ``everstep script``. Each worker runs the script up to this call, which does not
+    return.
 
-    `config` has the sections of a job file. ``model()`` is a provider (docs/models.md); leave it
-    out if `config` gives the model, as ``model.hf`` does. ``data()`` and ``valid()`` open data
-    sets; steps take their samples in order, and begin again at the end. One thread opens and reads
-    them, and the global random generators are seeded for each sample.
+    `config` is a dict with the sections of a job file (docs/settings.md).
 
-    ``loss(model, batch)`` gets a microbatch, stacked and on the device, and calls the model once,
-    as if it were whole: ``model(tokens, labels=labels)`` gives the loss of each token, ``[batch,
-    sequence]``, and ``model(tokens)`` all logits; ``model.step`` counts from 0. A label of -100 has
-    the loss 0. The function returns the sum of the losses, the number of tokens that count, and
-    optionally a dict of metrics, each a sum and a count. It draws no random numbers. In all
-    pipeline stages but the last, its call of the model does not return.
+    ``model()`` is a model provider (docs/models.md). Omit it if `config` defines the model, for
+    example with ``model.hf``.
 
-    ``on_step(figures)`` is called in one worker after each commit, with ``step``, ``loss``,
-    ``grad_norm``, ``tokens``, ``learning_rate``, ``valid_loss`` and ``metrics``. A call is missed
-    if that worker is lost just then, and repeated for a step that is taken again. What it prints
-    appears in the job's output.
+    ``data()`` and ``valid()`` return the training and validation data sets, which need ``__len__``
+    and ``__getitem__``. Steps take the samples in order, and start over at the end of the data set.
+    everstep seeds the global random generators for each sample. One thread opens and reads the data
+    sets, up to two steps ahead and never while a callback runs, so they may keep a file or an
+    SQLite connection open.
 
-    If one of these functions raises again on another worker, the job saves a checkpoint and halts
-    with the traceback (docs/user-code.md).
+    ``loss(model, batch)`` receives one microbatch, collated and on the device. It must call the
+    model exactly once, and can treat it as unsharded: ``model(tokens, labels=labels)`` returns the
+    loss of each token, with shape ``[batch, sequence]``, and ``model(tokens)`` returns the full
+    logits. A label of -100 has a loss of 0. ``model.step`` is the current step, counted from 0. In
+    every pipeline stage except the last, the call of the model does not return.
+
+    The loss function returns the sum of the token losses, the number of tokens in that sum, and
+    optionally a dict that maps metric names to pairs of a sum and a count. It must not draw from
+    the global random generators, so give it its own ``torch.Generator``. If it seeds the global
+    generators in step 0, everstep warns and stops prefetching data.
+
+    ``on_step(metrics)`` is called in one worker after each committed step, with a mapping that has
+    the keys ``step``, ``loss``, ``grad_norm``, ``tokens``, ``learning_rate``, ``valid_loss`` and
+    ``metrics``. A call is missed if that worker fails at that moment, and it is repeated if the
+    step is repeated. The callback's printed output appears in the job's output.
+
+    If one of these functions raises an exception, and raises again on another worker, the job saves
+    a checkpoint and halts with the traceback (docs/user-code.md). If the callback fails on only one
+    worker in three consecutive steps, and the job has a second replica, that worker is replaced. An
+    exception in the callback after the last step only causes a warning.
     """
     if RUNNING not in os.environ:
-        raise SystemExit(f"start it as a job: everstep script {' '.join(sys.argv)}")
+        raise SystemExit(
+            f"This script calls everstep.train. Start it with: everstep script {' '.join(sys.argv)}"
+        )
     raise Called(Recipe(model, data, loss, config, valid, on_step))

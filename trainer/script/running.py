@@ -1,6 +1,6 @@
-"""Runs a user's script up to its call of `everstep.train`, or of a `pretrain` that stands for that.
+"""Runs a user's script up to its call of `everstep.train` or `pretrain`.
 
-Nothing after the call ever runs: it would do so in every worker, before anything is trained.
+The code after that call never runs, because it would run in every worker before any training.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from everstep.trainer.script.whole_model import alone
 
 @cache
 def recipe_of(script: Script) -> tuple[Recipe, list[str]]:
-    """What a script hands over, and notes on its arguments. Raises ModelRefused."""
+    """Run a script, and return its Recipe and notes on its arguments. Raises ModelRefused."""
     prepare()
     _stand_in_for_a_gpu()
     notes: list[str] = []
@@ -48,21 +48,21 @@ def recipe_of(script: Script) -> tuple[Recipe, list[str]]:
             patch("argparse.ArgumentParser.error", lambda _, message: sys.exit(message)),
         ):
             snapshot.run_script(script.path)
-        problem = "ended without a call of pretrain or everstep.train; it needs one"
+        problem = "ended without calling pretrain or everstep.train. Add one of these calls."
     except Called as called:
         if (again := _second_call(called)) is None:
             return called.args[0], notes
-        problem = f"would train a second time, in {again}; make a job of each training"
+        problem = f"would train a second time, in {again}. Run each training as a separate job."
     except ModelRefused:
         raise
     except SystemExit as exit:
-        problem = f"exited before it began to train: {exit.code or 0}"
+        problem = f"exited before training began: {exit.code or 0}"
     except Exception as error:
         problem = f"raised:\n{users_traceback(error)}"
         if "megatron.training" in str(error) and not has_training:
             problem += (
-                f"\nmegatron-core is {version('megatron-core')}; such scripts need 0.19 or newer, "
-                "and so Python 3.12"
+                f"\nmegatron-core {version('megatron-core')} is installed, but Megatron-LM "
+                "scripts need 0.19 or newer, which requires Python 3.12."
             )
     finally:
         for name, value in before.items():
@@ -72,19 +72,20 @@ def recipe_of(script: Script) -> tuple[Recipe, list[str]]:
 
 
 def _stand_in_for_a_gpu() -> None:
-    """What scripts ask of one while they check arguments and fetch a batch."""
+    """Without a GPU, stub the CUDA calls that scripts make to check arguments and fetch a batch."""
     if not torch.cuda.is_available():
-        card = SimpleNamespace(major=10, minor=0, name="cpu", total_memory=0)
+        gpu = SimpleNamespace(major=10, minor=0, name="cpu", total_memory=0)
         vars(torch.cuda).update(
-            get_device_properties=lambda *_: card,
-            get_device_capability=lambda *_: (card.major, card.minor),
+            get_device_properties=lambda *_: gpu,
+            get_device_capability=lambda *_: (gpu.major, gpu.minor),
             synchronize=lambda *_: None,
         )
         torch.Tensor.cuda = lambda self, *_, **__: self  # type: ignore[method-assign]
 
 
 def _second_call(called: Called) -> str | None:
-    """Where the text of the script makes one of the calls again that led to `called`."""
+    """Return where the script's source repeats one of the calls that led to `called`, if it
+    does."""
     for frame in users_frames(called):
         with suppress(OSError, SyntaxError):
             if line := _repeated(ast.parse(snapshot.source(frame.filename)), frame.lineno or 0):
@@ -93,7 +94,7 @@ def _second_call(called: Called) -> str | None:
 
 
 def _repeated(tree: ast.AST, line: int) -> int | None:
-    """The line of a loop around the call in `line`, or of the same call in a later statement."""
+    """Return the line of a loop around the call in `line`, or of a later call of that function."""
     calls = [node for node in ast.walk(tree) if isinstance(node, ast.Call) and node.lineno == line]
     for node in ast.walk(tree) if calls else ():
         body = getattr(node, "body", None)

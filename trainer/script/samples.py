@@ -1,8 +1,8 @@
-"""The samples of a script's data set, by step: there is no position to save here either.
+"""Reads a script's data set by step, without any data loader state to save.
 
 The global random generators of Python, NumPy and torch are seeded for each sample, from the job's
-seed, the epoch and the sample's index. So a random crop or mask is the same on all ranks that read
-the sample, and after any failure, but differs from epoch to epoch.
+seed, the epoch and the sample's index. A random crop or mask is therefore the same on all ranks
+that read the sample, and after any failure, but differs from epoch to epoch.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ from everstep.trainer.script.tracebacks import USER_ERRORS
 from everstep.trainer.script.whole_model import alone
 
 LOOKED_AT = 8
-"""Samples that the fingerprint of a data set is made of."""
+"""The number of samples from which a data set's fingerprint is computed."""
 
 
 class Sample(NamedTuple):
-    """What a data set gave for the index `number`, its digest, and the data step that took it."""
+    """The item at index `number` of a script's data set, with its digest and its data step."""
 
     value: Any
     digest: bytes
@@ -43,22 +43,24 @@ class Sample(NamedTuple):
     data_step: int
 
     def tobytes(self) -> bytes:
-        """What stands for it in the digest of a batch."""
+        """Return the bytes that represent this sample in the digest of a batch."""
         return self.digest
 
 
 class ScriptSamples:
-    """`trainer.data.samples.Samples` of `data`; `before` counts the samples before a step.
+    """A `trainer.data.samples.Samples` that reads a script's data set.
 
-    `first` is the first sample of the data set.
+    ``before(step)`` returns the number of samples that earlier steps took. `first` is the first
+    sample of the data set.
     """
 
     def __init__(self, data: DataSet, before: Callable[[int], int], seed: int) -> None:
         is_indexed = hasattr(data, "__getitem__") and not isinstance(data, IterableDataset)
         if not is_indexed or not len(data):
             raise ModelRefused(
-                f"the script's data set is {type(data).__name__}, without samples by number; give "
-                "one with __len__ and __getitem__, so that a step can be computed again"
+                f"The script's data set, of type {type(data).__name__}, is empty or cannot be "
+                "indexed. Use a non-empty data set with __len__ and __getitem__, so that a step "
+                "can be repeated."
             )
         self._data, self._before, self._seed = data, before, seed
         some = [len(data) * number // LOOKED_AT for number in range(LOOKED_AT)]
@@ -68,19 +70,20 @@ class ScriptSamples:
         self.first, once = samples[0], [sample.digest for sample in samples]
         if once != again:
             raise ModelRefused(
-                "the script's data set gives another sample each time for the same index; use the "
-                "global generators of random, NumPy or torch, which everstep seeds for each sample"
+                "The script's data set returns different samples for the same index. Draw random "
+                "numbers from the global generators of random, NumPy or torch, which everstep "
+                "seeds for each sample."
             )
         self.fingerprint = f"{len(data)} samples, {xxh3_64(b''.join(once)).hexdigest()}"
 
     def read(self, step: int, indices: Sequence[int]) -> dict[int, Any]:
-        """These samples of the batch of a step."""
+        """Read the samples at `indices` of a step's global batch."""
         before = self._before(step)
         with _keeping_random_state():
             return {index: self._sample(before + index, step) for index in indices}
 
     def with_batches_of(self, train: TrainConfig) -> ScriptSamples:
-        """The same samples, in batches of other sizes."""
+        """Return a reader of the same data set that uses the batch sizes of `train`."""
         other = copy(self)
         other._before = partial(samples_before, train)
         return other
@@ -105,7 +108,7 @@ class ScriptSamples:
 
 @contextmanager
 def _keeping_random_state() -> Iterator[None]:
-    """The rest of the script, such as a callback, continues its own random sequences."""
+    """Restore the global random generators on exit, so that callbacks keep their own sequences."""
     python, numpy = random.getstate(), np.random.get_state()
     try:
         with torch.random.fork_rng(devices=[]):
@@ -118,7 +121,7 @@ def _keeping_random_state() -> Iterator[None]:
 def open_script_data(
     recipe: Recipe, train: TrainConfig
 ) -> tuple[ScriptSamples, ScriptSamples | None]:
-    """Those for training, and for validation. Raises ModelRefused, and what the script raises."""
+    """Open a script's training and validation data. Raises ModelRefused, or the script's errors."""
     with alone():
         data = recipe.data()
         valid = recipe.valid() if recipe.valid and train.valid_every else None
@@ -127,7 +130,7 @@ def open_script_data(
 
 
 class ScriptBatch(ReplicaBatch):
-    """A replica's share of such samples."""
+    """One replica's local batch of samples from a script's data set."""
 
     def _cut(
         self, samples: list[Any], parts: list[slice], device: torch.device

@@ -1,11 +1,11 @@
 """A snapshot of the user's Python files, which all processes of a job run instead of the files.
 
-People edit their script while its job runs, and a replacement worker must still compute what the
-other workers do. The process that starts workers keeps the snapshot in memory (`hold`), and its
-descendants import from there (`install`). Modules keep their real paths, so `__file__` and the
-files next to it are what they would be without a snapshot.
+Users edit their script while its job runs, but a replacement worker must run the same code as the
+other workers. The process that starts workers keeps the snapshot in memory (`hold`), and its
+descendants import from it (`install`). Modules keep their real paths, so `__file__` and the files
+next to it work as they do without a snapshot.
 
-Nothing here loads torch or knows what the script does. `trainer.script.user_files` takes snapshots.
+This module does not import torch. `trainer.script.user_files` creates the snapshots.
 """
 
 from __future__ import annotations
@@ -41,28 +41,29 @@ ARCHIVE: Final = "EVERSTEP_CODE"
 """Environment variable with the path from which a process reads the snapshot of its parent."""
 INDEX: Final = "snapshot.json"
 MOST_DIGESTS: Final = 5000
-"""So many names with their digests fit into one value of etcd, which takes 1.5 MiB."""
+"""The number of file names and digests that fit into one etcd value, which is limited to 1.5 MiB.
+"""
 
 
 class Snapshot(msgspec.Struct, frozen=True):
-    """The user's code at one moment.
-
-    `entry` says what it was taken for, and `home` is the folder of the script or, without one, the
-    working directory. `files` has the content of each file by its absolute path, including all
-    Python files of the `folders`. `imported` has the paths of those that the job is known to
-    import, by a name that is the same on every host, such as ``package/module.py``. A snapshot
-    `is_complete` once the job was tried, which may import more than its text shows.
-    """
+    """A copy of the user's code at one moment."""
 
     entry: str
+    """The script or provider for which the snapshot was taken."""
     home: str
+    """The script's directory, or the working directory if there is no script."""
     files: dict[str, bytes] = {}
+    """The content of each file, by its absolute path."""
     folders: frozenset[str] = frozenset()
+    """The directories whose Python files are all in `files`."""
     imported: dict[str, str] = {}
+    """The path of each file that the job is known to import, by a name that is the same on every
+    host, such as ``package/module.py``."""
     is_complete: bool = False
+    """Whether a trial run of the job has added the imports that its source does not show."""
 
     def digests(self) -> dict[str, str]:
-        """A digest of each imported file, by its name."""
+        """Return the digest of each imported file, by its name."""
         named = [(name, xxh3_64_hexdigest(self.files[at])) for name, at in self.imported.items()]
         digests, rest = dict(named[:MOST_DIGESTS]), sorted(named[MOST_DIGESTS:])
         if rest:
@@ -71,7 +72,7 @@ class Snapshot(msgspec.Struct, frozen=True):
         return digests
 
     def archive(self) -> bytes:
-        """The snapshot as a ZIP file, from which a user can also get the files back."""
+        """Return the snapshot as a ZIP file, from which a user can also extract the files."""
         content = io.BytesIO()
         with zipfile.ZipFile(content, "w", zipfile.ZIP_DEFLATED, compresslevel=1) as archive:
             archive.writestr(INDEX, msgspec.json.encode(msgspec.structs.replace(self, files={})))
@@ -81,7 +82,7 @@ class Snapshot(msgspec.Struct, frozen=True):
 
 
 def read_archive(path: str | Path) -> Snapshot:
-    """The snapshot in a file. Raises OSError, also if the file is damaged."""
+    """Read a snapshot from a ZIP file. Raises OSError, also if the file is damaged."""
     try:
         with zipfile.ZipFile(path) as archive:
             index = msgspec.json.decode(archive.read(INDEX), type=Snapshot)
@@ -95,7 +96,8 @@ def read_archive(path: str | Path) -> Snapshot:
 
 
 class _Process:
-    """The snapshot of this process, where others can read it, and the descriptor behind that."""
+    """This process's snapshot, the path at which other processes read it, and its file
+    descriptor."""
 
     snapshot: Snapshot | None = None
     path = ""
@@ -103,16 +105,16 @@ class _Process:
 
 
 def current() -> Snapshot | None:
-    """The snapshot that this process holds or has inherited. Raises OSError."""
+    """Return the snapshot that this process holds or has inherited. Raises OSError."""
     if _Process.snapshot is None and (path := os.environ.get(ARCHIVE)):
         _Process.snapshot, _Process.path = read_archive(path), path
     return _Process.snapshot
 
 
 def hold(snapshot: Snapshot) -> str:
-    """Keep a snapshot for the processes that this one starts; returns the path that they read.
+    """Keep a snapshot for child processes, and return the path at which they read it.
 
-    It is a file in memory, which no cleaner of /tmp removes and which a killed job cannot leave.
+    The file exists only in memory, so no /tmp cleaner removes it and a killed job leaves nothing.
     """
     release()
     _Process.descriptor = descriptor = memfd_create("code")
@@ -126,7 +128,7 @@ def hold(snapshot: Snapshot) -> str:
 def switch_to(snapshot: Snapshot) -> None:
     """Import from another snapshot from now on, in this process alone."""
     _Process.snapshot = snapshot
-    # The finders of the old one see its folders.
+    # The cached finders still refer to the directories of the old snapshot.
     sys.path_importer_cache.clear()
     install()
 
@@ -140,31 +142,35 @@ def release() -> None:
 
 
 def environment() -> dict[str, str]:
-    """The variables with which a new process inherits the snapshot of this one."""
+    """Return the environment variables through which a new process inherits the current
+    snapshot."""
     return {ARCHIVE: _Process.path} if _Process.path else {}
 
 
 def source(path: str | Path) -> bytes:
-    """The content of a file in the snapshot, or else on the disk. Raises OSError."""
+    """Return a file's content from the snapshot, or else from disk. Raises OSError."""
     kept = _kept(path)
     return Path(path).read_bytes() if kept is None else kept
 
 
 def exists(path: str | Path) -> bool:
-    """Whether a file is in the snapshot or on the disk."""
+    """Return whether a file exists in the snapshot or on disk."""
     return _kept(path) is not None or Path(path).is_file()
 
 
 def script_folder(script: str) -> Path:
-    """The folder that Python puts first on `sys.path` for a script, as it was in the snapshot: a
-    link such as ``current`` may point to another release by now."""
+    """Return the directory that Python puts first on `sys.path` for a script.
+
+    The snapshot's value is preferred, because a symlink such as ``current`` may since have been
+    pointed to another release.
+    """
     snapshot = current()
     is_kept = snapshot is not None and snapshot.entry == absolute(script)
     return Path(snapshot.home) if snapshot and is_kept else Path(script).resolve().parent
 
 
 def absolute(path: str | Path) -> str:
-    """The path under which a snapshot has a file. Links stay, as they do in `__file__`."""
+    """Return the path under which a snapshot stores a file. Symlinks are kept, as in `__file__`."""
     # What ".." means depends on the links before it.
     above, up, below = f"{path}/".rpartition("/../")
     return os.path.abspath(f"{os.path.realpath(above + up)}/{below}" if up else path)  # noqa: PTH100
@@ -212,7 +218,7 @@ def _kept(path: str | Path) -> bytes | None:
 
 
 def _show_in_tracebacks(path: str) -> None:
-    """Have `traceback` and `inspect` show the lines that run, and not those on the disk."""
+    """Make `traceback` and `inspect` show the snapshot's lines instead of those on disk."""
     if (kept := _kept(path)) is not None:
         with suppress(SyntaxError, ValueError):  # The compiler reports a wrong encoding.
             lines = io.StringIO(decode_source(kept)).readlines()
@@ -238,11 +244,12 @@ def _get_code(loader: SourceFileLoader, name: str) -> CodeType | None:
 
 def _is_around_files(snapshot: Snapshot, folder: str) -> bool:
     below = f"{folder.rstrip('/')}/"
-    return any(f"{each}/".startswith(below) for each in snapshot.folders)
+    return any(f"{kept}/".startswith(below) for kept in snapshot.folders)
 
 
 def _finder(folder: str) -> FileFinder:
-    """The hook of `sys.path_hooks`."""
+    """Return a finder for a directory of the snapshot. This function is a `sys.path_hooks`
+    entry."""
     snapshot = current()
     if snapshot is None or not _is_around_files(snapshot, absolute(folder)):
         raise ImportError(f"{folder} is not in the snapshot")
@@ -250,8 +257,11 @@ def _finder(folder: str) -> FileFinder:
 
 
 class _FolderAsItWas(FileFinder):
-    """Finds the modules that a folder had, even if they were deleted or renamed, and no new ones,
-    which could hide an installed package or satisfy an optional import."""
+    """An import finder that sees a directory as it was when the snapshot was taken.
+
+    It finds modules that have since been deleted or renamed. It ignores new modules, which could
+    shadow an installed package or satisfy an optional import.
+    """
 
     def __init__(self, folder: str, snapshot: Snapshot) -> None:
         super().__init__(
@@ -270,7 +280,7 @@ class _FolderAsItWas(FileFinder):
         for path in (f"{stem}/__init__.py", f"{stem}.py"):
             if path in snapshot.files:
                 return spec_from_file_location(fullname, path)
-        # While a job is tried, its script may still generate modules.
+        # During the trial run of a job, its script may still generate modules.
         is_closed = snapshot.is_complete and self.path in snapshot.folders
         if found and not (is_closed and isinstance(found.loader, SourceFileLoader)):
             return found

@@ -1,4 +1,4 @@
-"""What a job trains on and for: its samples, its loss, its metrics and its callback."""
+"""The training task of a job: its data, its loss, its metrics and its callback."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Task:
     batch = ReplicaBatch
     metrics: tuple[str, ...] = ()
     counted = 0
-    """The length of `ForwardBackward.counts`; 0 where every label counts as a token."""
+    """The length of `ForwardBackward.counts`, or 0 if every label counts as a token."""
     on_step: Callable[[Mapping[str, Any]], object] | None = None
 
     def __init__(self, config: RunConfig) -> None:
@@ -37,44 +37,49 @@ class Task:
         self.has_user_code = bool(config.model.provider or config.script.path)
 
     def open_data(self, thread: DataThread) -> tuple[Samples, Samples | None]:
-        """The training and the validation data. Raises what opening them does."""
+        """Open the training and the validation data. Errors from opening them propagate."""
         return open_samples(self._config), open_validation(self._config)
 
     def restaged(self, first: Samples, train: TrainConfig, sources: Mapping[str, str]) -> Samples:
-        """The training data, which were `first` opened for other stages than those of `train`.
+        """Reopen the training data for the training stages of `train`.
 
-        Raises DataError if files do not have the fingerprints in `sources`.
+        `first` is the data as it was first opened. Raises DataError if a file does not have its
+        fingerprint in `sources`.
         """
         config = self._config.model_copy(update={"train": train})
         known = [path for path in paths_of(config) if path in sources]
         for path, found in fingerprints(config, known).items():
             if found != sources[path]:
                 raise DataError(
-                    f"{path} differs on this node from the data that the job was given; restore "
-                    "its files, and give new data another path"
+                    f"{path} on this node differs from the data that the job was given. Restore "
+                    "its files, and put new data at another path."
                 )
         return open_samples(config)
 
     def open_validation(self, seq_length: int) -> Samples | None:
-        """The validation data at the sequence length of a later stage."""
+        """Open the validation data at the sequence length of a later training stage."""
         return open_validation(self._config, seq_length)
 
     def placeholder(self, samples: Samples, seq_length: int) -> Any:
-        """What takes the place of a sample that cannot be read."""
-        # Equal tokens would all go to the same experts. Every vocabulary has the bytes.
+        """Return a substitute for a sample that cannot be read."""
+        # Identical tokens would all go to the same experts. Every vocabulary has 256 ids or more.
         return np.arange(seq_length + 1).astype(np.uint8)
 
     def passes(self, model_config: Any) -> Callable[..., ForwardBackward]:
-        """What makes the passes with this task's loss, from the arguments of `ForwardBackward`."""
+        """Return a factory for passes with this task's loss. It takes `ForwardBackward`'s
+        arguments.
+        """
         return ForwardBackward
 
     def failure(self, passes: ForwardBackward, thorough: bool) -> UserError | None:
-        """What went wrong in the loss. `thorough`: also wait for the GPU, and look at the ids."""
+        """Return the loss function's error, if any. With `thorough`, wait for the GPU and check
+        ids.
+        """
         return None
 
 
 class ScriptTask(Task):
-    """The task of a script's `recipe`."""
+    """The task that a script defines in its call of `everstep.train`."""
 
     batch = ScriptBatch
 
@@ -84,29 +89,29 @@ class ScriptTask(Task):
         self.metrics, self.counted = metrics, 2 + 2 * len(metrics)
 
     def open_data(self, thread: DataThread) -> tuple[Samples, Samples | None]:
-        """One thread opens and reads a script's data sets."""
+        """Open the script's data sets in the thread that will also read them."""
         return thread.open(partial(open_script_data, self._recipe, self._config.train))
 
     def restaged(self, first: Samples, train: TrainConfig, sources: Mapping[str, str]) -> Samples:
-        """The data set stays open, as only the batch size can differ."""
+        """Return the open data set with new batch sizes, which is all that a stage can change."""
         return cast(ScriptSamples, first).with_batches_of(train)
 
     def placeholder(self, samples: Samples, seq_length: int) -> Any:
-        """The first sample."""
+        """Return the data set's first sample as the substitute for an unreadable one."""
         return cast(ScriptSamples, samples).first
 
     def passes(self, model_config: Any) -> Callable[..., ForwardBackward]:
-        """Those with the script's loss function."""
+        """Return a factory for passes with the script's loss function."""
         length = self._config.train.seq_length
         return partial(ScriptPasses, self._recipe.loss, model_config, length, self.metrics)
 
     def failure(self, passes: ForwardBackward, thorough: bool) -> UserError | None:
-        """An exception of the loss function, or else an id outside the vocabulary."""
+        """Return the loss function's exception, or else an error for an out-of-vocabulary id."""
         own = cast(ScriptPasses, passes)
         return own.take_failure() or (own.wrong_id() if thorough else None)
 
 
 def task_of(config: RunConfig, metrics: tuple[str, ...] = ()) -> Task:
-    """The task of a job; `metrics` name those that its script reports."""
+    """Return the training task of a job. `metrics` names the metrics that its script reports."""
     script = config.script.called
     return ScriptTask(config, recipe_of(script)[0], metrics) if script else Task(config)

@@ -1,7 +1,8 @@
 """Finds token ids and labels outside the vocabulary, without making the host wait for the GPU.
 
-They are replaced, so that no kernel indexes out of bounds, and counted on the GPU. The count is
-read with the commit vote, and only if it is not 0 does the host look for sample and position.
+Invalid ids are replaced, so that no kernel indexes out of bounds, and are counted on the GPU. The
+count is read with the commit vote. The host looks for the sample and the position only if the count
+is not 0.
 """
 
 from __future__ import annotations
@@ -16,21 +17,22 @@ IGNORED_LABEL: Final = -100
 
 
 class Checked(NamedTuple):
-    """Ids that are `safe` to use, and the `wrong` ones in their places among zeros."""
+    """Validated ids. `safe` is clamped to the vocabulary, and `wrong` is zero at every valid id."""
 
     kind: str
     safe: Tensor
     wrong: Tensor
 
     def first_wrong(self) -> tuple[int, int, int] | None:
-        """Row, position and value of the first wrong id. Waits for the GPU."""
+        """Return the row, position and value of the first invalid id. Waits for the GPU."""
         for row, position in self.wrong.nonzero()[:1].tolist():
             return row, position, int(self.wrong[row, position])
         return None
 
 
 def checked(kind: str, ids: Tensor, vocabulary: int, ignored: Tensor | None = None) -> Checked:
-    """Check ``[batch, sequence]`` ids, other than the `ignored` ones. `kind` names them."""
+    """Validate ``[batch, sequence]`` ids, except the `ignored` ones. `kind` names them in
+    errors."""
     safe = ids.clamp(0, vocabulary - 1)
     is_fine = safe == ids if ignored is None else (safe == ids) | ignored
     return Checked(kind, safe, torch.where(is_fine, 0, ids))

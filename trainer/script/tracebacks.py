@@ -18,35 +18,40 @@ _OF_A_DEVICE: Final = re.compile(
 
 
 class UserError(NamedTuple):
-    """`what` raised the `error`; without an error, `what` is the whole description. `data_steps`
-    are the steps of the data order that have its samples. `is_reading`: these could not be read."""
+    """A failure in the user's data set, loss function or callback."""
 
     what: str
+    """A phrase for the code that raised `error`, or the whole description if `error` is None."""
     error: BaseException | None
     data_steps: tuple[int, ...] = ()
+    """The steps of the data order that contain the samples involved."""
     is_reading: bool = False
+    """Whether the failure happened while the samples were read."""
 
 
 def is_device_error(error: BaseException) -> bool:
-    """Whether the GPU failed or memory ran out. That may surface in any line of the user's code,
-    and the process cannot continue after it."""
+    """Return whether an exception is a GPU error or an out-of-memory error.
+
+    Such an error may surface in any line of the user's code, and the process cannot continue after
+    it.
+    """
     is_torch = isinstance(error, RuntimeError) and bool(_OF_A_DEVICE.search(str(error)))
     return is_torch or isinstance(error, MemoryError)
 
 
 def users_frames(error: BaseException) -> list[traceback.FrameSummary]:
-    """The frames that an error went through, including those of installed packages."""
+    """Return an error's traceback frames in the user's code and in installed packages."""
     others = (f"{Path(__file__).parents[2]}/", f"{Path(torch.__file__).parent}/", "<")
     python = f"{Path(traceback.__file__).parent}/"
     return [
-        each
-        for each in traceback.extract_tb(error.__traceback__)
-        if not each.filename.startswith(others)
-        and (not each.filename.startswith(python) or "-packages/" in each.filename)
+        frame
+        for frame in traceback.extract_tb(error.__traceback__)
+        if not frame.filename.startswith(others)
+        and (not frame.filename.startswith(python) or "-packages/" in frame.filename)
     ]
 
 
 def users_traceback(error: BaseException) -> str:
-    """The last of them, and the error."""
+    """Format an error with its last few frames in the user's code."""
     frames = traceback.format_list(users_frames(error)[-FRAMES:])
     return "".join([*frames, *traceback.format_exception_only(error)]).rstrip()

@@ -1,8 +1,8 @@
 """Finds the user's Python files that a job may import, and reads them into a snapshot.
 
-An import inside a function may first run after days, so the text of each file is searched for
-imports, wherever they stand. A module whose name is computed is nearly always next to one that is
-found this way, so the snapshot also takes the other modules and packages of these folders.
+An import inside a function may first run after days, so the whole source of each file is searched
+for imports. A module whose name is computed is nearly always next to one that this search finds, so
+the snapshot also includes the other modules and packages in these directories.
 """
 
 from __future__ import annotations
@@ -35,21 +35,24 @@ _ALWAYS_IMPORTED: Final = "megatron.core"
 
 
 def of_script(script: str) -> Snapshot:
-    """A snapshot of a script and of what its text imports. Raises OSError."""
+    """Take a snapshot of a script and of the files that its source imports. Raises OSError."""
     path, home = absolute(script), str(Path(script).resolve().parent)
     start = Snapshot(path, home, {path: Path(path).read_bytes()})
     return _Search(start, [home, *sys.path]).extended([path], [_ALWAYS_IMPORTED])
 
 
 def of_module(entry: str, module: str) -> Snapshot:
-    """The same for a module, which may be in the working directory."""
+    """Take a snapshot of a module, which may be in the working directory, and of its imports."""
     start = Snapshot(entry, str(Path.cwd()))
     return _Search(start, [*sys.path, start.home]).extended([], [module, _ALWAYS_IMPORTED])
 
 
 def completed(snapshot: Snapshot, files: Iterable[str], search_path: Sequence[str]) -> Snapshot:
-    """A snapshot with the `files` that a trial of the job imported, and with what is found on the
-    `sys.path` that the trial ended with. Files that it has already are not read again."""
+    """Complete a snapshot with the `files` that a trial run of the job imported.
+
+    Imports are searched again along `search_path`, the `sys.path` at the end of the trial. Files
+    that are already in the snapshot are not read again.
+    """
     search = _Search(snapshot, [*search_path, snapshot.home])
     known = list(snapshot.imported.values())
     traced = sorted(filter(search.is_users, map(absolute, files)))
@@ -57,7 +60,7 @@ def completed(snapshot: Snapshot, files: Iterable[str], search_path: Sequence[st
 
 
 class _Search:
-    """Follows imports along a search path, without importing anything."""
+    """A search that follows import statements along a search path, without importing anything."""
 
     def __init__(self, start: Snapshot, search_path: Sequence[str]) -> None:
         PathFinder.invalidate_caches()
@@ -65,12 +68,12 @@ class _Search:
         self._roots = list(dict.fromkeys(map(absolute, search_path)))
         self._files, self._folders = dict(start.files), set(start.folders)
         self._specs: dict[tuple[str, tuple[str, ...]], ModuleSpec | None] = {}
-        # `pip install --target` fills folders of any name.
+        # `pip install --target` installs packages into directories of any name.
         others = (Path(root) for root in self._roots if root != start.home)
         self._installed = {root for root in others if any(root.glob("*.dist-info"))}
 
     def extended(self, paths: Sequence[str], modules: Sequence[str]) -> Snapshot:
-        """The snapshot with these files and modules, and all that they import."""
+        """Return the snapshot extended by these files and modules, and by all that they import."""
         imported = dict(self._start.imported)
         named, seen = set(imported.values()), set[str]()
         waiting = deque([*paths, *(path for name in modules for path in self._resolve(name))])
@@ -81,7 +84,7 @@ class _Search:
             if path not in named:
                 name = self._name(path)
                 imported[path if name in imported else name] = path
-            # A script may be a link, and Python then imports from the folder of its target.
+            # A script may be a symlink, and Python then imports from the directory of its target.
             folder = Path(self._start.home) if path == self._start.entry else Path(path).parent
             if self.is_users(str(folder / "__init__.py")):
                 self._read_folder(folder)
@@ -90,7 +93,7 @@ class _Search:
         return replace(self._start, files=self._files, folders=folders, imported=imported)
 
     def is_users(self, path: str) -> bool:
-        """Whether a file is Python source that is not part of an installed package."""
+        """Return whether a file is Python source that is not part of an installed package."""
         file = Path(path)
         return (
             file.suffix == ".py"
@@ -100,7 +103,7 @@ class _Search:
         )
 
     def _root(self, file: Path) -> Path | None:
-        return next((each for each in file.parents if str(each) in self._roots), None)
+        return next((parent for parent in file.parents if str(parent) in self._roots), None)
 
     def _name(self, path: str) -> str:
         if path == self._start.entry:
@@ -109,14 +112,15 @@ class _Search:
         return str(Path(path).relative_to(root)) if root else path
 
     def _read(self, path: str) -> bool:
-        """Take a file; returns whether the snapshot has it."""
+        """Add a file to the snapshot if it is readable, and return whether the snapshot has it."""
         if path not in self._files and Path(path).is_file():
             with suppress(OSError):
                 self._files[path] = Path(path).read_bytes()
         return path in self._files
 
     def _read_folder(self, folder: Path, above: tuple[Path, ...] = ()) -> None:
-        """Take its modules and packages. Other folders may have millions of files of data."""
+        """Add a directory's modules and packages. Other subdirectories may hold millions of
+        files."""
         if str(folder) in self._folders or (real := folder.resolve()) in above:
             return
         with suppress(OSError):
@@ -131,7 +135,7 @@ class _Search:
                         self._read_folder(Path(entry.path), (*above, real))
 
     def _imports(self, path: str) -> Iterator[str]:
-        """The user's files that the text of a file imports."""
+        """Yield the user's files that the source of a file imports."""
         text = self._files[path].decode(errors="replace")
         for match in _IMPORT.finditer(text):
             (names, quoted), at = match.groups(""), match.start()
@@ -147,7 +151,7 @@ class _Search:
                     yield from self._resolve(name, (str(Path(path).parents[level - 1]),))
 
     def _resolve(self, module: str, within: tuple[str, ...] = ()) -> Iterator[str]:
-        """The user's files that importing a module runs: those of its packages, and its own."""
+        """Yield the user's files that importing a module runs, including its parent packages."""
         for part in module.split("."):
             if (part, within) not in self._specs:
                 self._specs[part, within] = self._find(part, within)
@@ -159,7 +163,7 @@ class _Search:
                 return
 
     def _find(self, name: str, within: tuple[str, ...]) -> ModuleSpec | None:
-        """A module of the user's, or a namespace package, which may have some."""
+        """Return the spec of a user's module, or of a namespace package that may contain some."""
         if not name.isidentifier():
             return None
         spec = PathFinder.find_spec(name, within or self._roots)

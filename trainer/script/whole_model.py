@@ -1,9 +1,9 @@
-"""Runs a script's loss function on the chunks of a slot, which it takes for a whole model.
+"""Presents one rank's shard of the model to a script's loss function as an unsharded model.
 
-Scripts are written for a layout that never changes: the first rank of a group reads a batch and
-broadcasts it, with fixed sizes, and only some stages do. Here every rank reads the batch, and
-megatron-core's `parallel_state` tells the script that it is alone. Only within the model it has the
-slot's group. So the same code is right at any degree, and in any stage.
+Megatron scripts assume a fixed parallel layout: in some pipeline stages, the first TP rank reads a
+batch and broadcasts it with fixed sizes. Here every rank reads the batch, and megatron-core's
+`parallel_state` tells the script that it is the only rank. The real TP group is visible only inside
+the model. The same script is therefore correct at any TP degree and in any pipeline stage.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from everstep.trainer.script.token_ids import IGNORED_LABEL, Checked, checked
 
 
 class _Lone(Pretended):
-    """A group of one that torch takes for one of its own."""
+    """A process group with one rank, registered so that torch accepts it as its own."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -35,7 +35,7 @@ class _Lone(Pretended):
 
 @cache
 def lone_groups() -> Any:
-    """Make all groups of `parallel_state` ones of this rank alone; returns their collection."""
+    """Set all groups of `parallel_state` to a single-rank group, and return their collection."""
     from megatron.core import parallel_state
     from megatron.core.process_groups_config import ProcessGroupCollection
 
@@ -51,17 +51,17 @@ def lone_groups() -> Any:
 
 
 def alone(group: Any = None) -> AbstractContextManager[None]:
-    """Within it `parallel_state` knows no other rank, or those of this tensor-parallel `group`."""
+    """Return a context in which `parallel_state` has only this rank, or only the TP `group`."""
     lone = lone_groups().tp
     return using_groups(lone if group is None else group, lone)
 
 
 class HiddenStates(BaseException):
-    """Ends the loss function in a chunk that has no output layer, with its hidden states."""
+    """The exception that exits the loss function with the hidden states of a non-final chunk."""
 
 
 class WholeModel:
-    """What the loss function gets for a `chunk`. It has no parameters: those are cut."""
+    """The model that the loss function receives. It exposes no parameters, as they are sharded."""
 
     step = samples_before = 0
     vp_stage = None
@@ -71,11 +71,11 @@ class WholeModel:
         self.config, self.training, self.pg_collection = config, chunk.training, lone_groups()
         self._chunk, self._length, self._padding = chunk, length, padded - length
         self.calls: list[Tensor | None] = []
-        """The attention mask of each."""
+        """The attention mask of each call of the model."""
         self.ids: list[Checked] = []
         """The token ids of the call, and its labels if it had any."""
         self.output: Tensor | None = None
-        """What the call returned."""
+        """The tensor that the call of the model returned."""
 
     def __call__(
         self,
@@ -87,7 +87,7 @@ class WholeModel:
         loss_mask: Tensor | None = None,
         **others: Any,
     ) -> Tensor:
-        """As GPTModel, with causal attention. A position with the label -100 has the loss 0."""
+        """Run the model like GPTModel, with causal attention. The label -100 has a loss of 0."""
         from megatron.core.tensor_parallel import reduce_from_tensor_model_parallel_region
 
         self._check(input_ids, labels, others)
@@ -102,8 +102,8 @@ class WholeModel:
                 loss_mask = ~ignored if loss_mask is None else loss_mask * ~ignored
         self.calls.append(attention_mask)
         tokens, positions, targets, mask = (
-            each if each is None or not self._padding else functional.pad(each, (0, self._padding))
-            for each in (self.ids[0].safe, position_ids, labels, loss_mask)
+            ids if ids is None or not self._padding else functional.pad(ids, (0, self._padding))
+            for ids in (self.ids[0].safe, position_ids, labels, loss_mask)
         )
         with alone(chunk.slot.group):
             output: Tensor = chunk(tokens, positions, None, labels=targets, loss_mask=mask)
@@ -124,24 +124,25 @@ class WholeModel:
     def _check(self, tokens: Tensor, labels: Tensor | None, others: Mapping[str, Any]) -> None:
         if self.calls:
             raise ModelRefused(
-                "the loss function calls the model twice; a pipeline can do one call"
+                "The loss function calls the model twice, but a pipeline allows only one call."
             )
         if tokens.ndim != 2 or tokens.shape[1] != self._length:
             raise ModelRefused(
-                f"the model is called with tokens of shape {list(tokens.shape)}, but "
-                f"train.seq_length is {self._length}; give it [batch, {self._length}]"
+                f"The model is called with tokens of shape {list(tokens.shape)}, but "
+                f"train.seq_length is {self._length}. Pass tokens of shape [batch, {self._length}]."
             )
         if labels is not None and labels.shape != tokens.shape:
             raise ModelRefused(
-                f"the model is called with labels of shape {list(labels.shape)}, and tokens of "
-                f"shape {list(tokens.shape)}; give it one label for each token"
+                f"The model is called with labels of shape {list(labels.shape)} and tokens of "
+                f"shape {list(tokens.shape)}. Pass one label for each token."
             )
-        if any(each is not None and each.is_floating_point() for each in (tokens, labels)):
-            raise ModelRefused("the model is called with floating-point ids; give it integers")
+        if any(ids is not None and ids.is_floating_point() for ids in (tokens, labels)):
+            raise ModelRefused("The model is called with floating-point ids. Pass integers.")
         if labels is None and self.config.mtp_num_layers:
-            raise ModelRefused("mtp_num_layers needs the labels; call the model with them")
+            raise ModelRefused("mtp_num_layers needs the labels. Call the model with labels=.")
         for name, value in others.items():
             if value is not None and name != "runtime_gather_output":
                 raise ModelRefused(
-                    f"the model is called with {name}, which everstep cannot follow; leave it out"
+                    f"The model is called with {name}, which everstep's loop does not support. "
+                    "Remove that argument."
                 )

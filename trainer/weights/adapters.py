@@ -1,4 +1,4 @@
-"""The LoRA or DoRA adapters in a checkpoint of Megatron Bridge, and whether peft can have them."""
+"""Exports the LoRA or DoRA adapters of a Megatron Bridge checkpoint in peft's format."""
 
 from __future__ import annotations
 
@@ -17,34 +17,38 @@ ROW_PARALLEL: Final = ("linear_proj", "linear_fc2")
 
 @dataclass(frozen=True, slots=True)
 class Adapters:
-    """Those in `folder`, which was saved with the ConfigContainer `config`."""
+    """The adapters in the checkpoint `folder`, which was saved with the ConfigContainer
+    `config`."""
 
     folder: Path
     config: dict[str, Any]
 
     @classmethod
     def of(cls, folder: Path) -> Adapters | None:
-        """None if the folder of an iteration has a whole model. Raises ModelRefused or OSError."""
+        """Return a checkpoint's adapters, or None for a full model. Raises ModelRefused or
+        OSError."""
         config = read_run_config(folder / "run_config.yaml")
         return cls(folder, config) if isinstance(config.get("peft"), dict) else None
 
     def write(self, base: str | None, out: Path) -> None:
-        """Write them for the Hugging Face model `base`, by default the one that the run names."""
+        """Write the adapters for the Hugging Face model `base`, by default the run's base model."""
         kind = str(self.config["peft"].get("_target_"))
         if kind not in bridge_export.KINDS:
-            known = ", ".join(each.rpartition(".")[2] for each in bridge_export.KINDS)
-            raise ModelRefused(f"{self.folder} has adapters of {kind}; everstep exports {known}")
+            known = ", ".join(name.rpartition(".")[2] for name in bridge_export.KINDS)
+            raise ModelRefused(
+                f"{self.folder} has adapters of type {kind}, but everstep exports only {known}."
+            )
         if kind == bridge_export.DORA:
             self._check_dora()
         if not (base := base or hf_source(self.config)):
             raise ModelRefused(
                 f"{self.folder} does not name the Hugging Face model that its adapters were "
-                "trained on; give its folder or name with --base"
+                "trained on. Give that model's directory or name with --base."
             )
         if not has_bridge():
             raise ModelRefused(
-                "Megatron Bridge exports adapters, and is not installed here; run this command in "
-                "the environment of the job"
+                "Exporting adapters needs Megatron Bridge, which is not installed. Run this "
+                "command in the job's environment."
             )
         bridge_export.write_adapters(self.folder, kind, str(model_place(base)), out)
 
@@ -52,17 +56,17 @@ class Adapters:
         model, targets = self.config.get("model") or {}, self.config["peft"].get("target_modules")
         tensor = model.get("transformer", model).get("tensor_model_parallel_size", 1)
         # A pattern may match any layer.
-        cut = [each for each in targets or ROW_PARALLEL if each.endswith((*ROW_PARALLEL, "*"))]
+        cut = [name for name in targets or ROW_PARALLEL if name.endswith((*ROW_PARALLEL, "*"))]
         if tensor > 1 and cut:
             raise ModelRefused(
-                f"{self.folder} has DoRA on {', '.join(cut)} at TP{tensor}. Bridge normalizes the "
-                "columns of each rank by themselves there, so peft would compute another model; "
-                "train at TP1, or leave these layers out of target_modules"
+                f"{self.folder} has DoRA on {', '.join(cut)} at TP{tensor}. In these layers Bridge "
+                "normalizes each rank's columns separately, so peft would compute a different "
+                "model. Train at TP1, or remove these layers from target_modules."
             )
 
 
 def hf_source(config: dict[str, Any]) -> str | None:
-    """The Hugging Face model that a run of Bridge names in its ConfigContainer."""
+    """Return the Hugging Face model that a Bridge run names in its ConfigContainer, if any."""
     model, checkpoint = config.get("model") or {}, config.get("checkpoint") or {}
     pretrained = checkpoint.get("pretrained_checkpoint")
     if pretrained and Path(pretrained, "config.json").exists():

@@ -1,4 +1,4 @@
-"""Weights from and to Hugging Face through Megatron Bridge, for architectures of no family."""
+"""Converts Hugging Face weights through Megatron Bridge, for architectures without a family."""
 
 from __future__ import annotations
 
@@ -31,7 +31,8 @@ _OF_TRAINING: Final = re.compile(r"loss|balancing|update_rate|dropout|columns_pe
 
 
 class Converter:
-    """Between the tensors `specs` of a bridged `model` and those of Hugging Face."""
+    """A converter between the tensors `specs` of a Bridge-built `model` and Hugging Face's
+    tensors."""
 
     def __init__(self, model: ModelConfig, specs: Sequence[TensorSpec]) -> None:
         self.mappings = Mappings(
@@ -40,7 +41,7 @@ class Converter:
         self._vocabulary, self._names = model.vocab_size, {spec.name for spec in specs}
 
     def cuts(self, spec: TensorSpec, whole: Tensor) -> list[Cut]:
-        """The parameters of megatron-core in one of our tensors, by the names that Bridge knows."""
+        """Split one of everstep's tensors into megatron-core parameters, under Bridge's names."""
         if spec.update is Update.EXPERT_SHARES:
             return []
         cut = as_megatron(spec, whole)
@@ -51,26 +52,28 @@ class Converter:
             # Experts are grouped or sequential.
             layer, _, leaf = cut.name.rpartition("experts.")
             parts = [
-                ([f"{layer}{leaf}{n}", f"{layer}local_experts.{n}.{leaf}"], each)
-                for n, each in enumerate(values)
+                ([f"{layer}{leaf}{n}", f"{layer}local_experts.{n}.{leaf}"], view)
+                for n, view in enumerate(values)
             ]
-        return [Cut(self.mappings.known(names), each, tuple(each.shape)) for names, each in parts]
+        return [Cut(self.mappings.known(names), view, tuple(view.shape)) for names, view in parts]
 
     def hf_cuts(self, spec: TensorSpec, whole: Tensor) -> list[Cut]:
-        """What one of our tensors is in Hugging Face's model. These are no views of it."""
+        """Convert one of everstep's tensors to Hugging Face tensors, which are copies and not
+        views.
+        """
         found = self.mappings.to_hf((cut.name, cut.view) for cut in self.cuts(spec, whole))
-        return [Cut(name, each.clone(), tuple(each.shape)) for name, each in found.items()]
+        return [Cut(name, tensor.clone(), tuple(tensor.shape)) for name, tensor in found.items()]
 
 
 class Bridged(WeightSource):
-    """The safetensors of a model in a folder or on the hub, as Bridge converts them."""
+    """The safetensors of a local or hub model, converted by Megatron Bridge."""
 
     def __init__(self, name: str, model: ModelConfig, specs: Sequence[TensorSpec]) -> None:
         self._converter = Converter(model, specs)
         untied = {"untie_embeddings_and_output_weights": any(s.name == OUTPUT for s in specs)}
         self._files = HuggingFace(name, model.model_copy(update=untied))
         self.version, self.unread, self.shapes = self._files.version, self._files.unread, {}
-        # Tensors without values show what is there, and which shapes it will have.
+        # Meta tensors show which weights exist, and their shapes after conversion.
         empty = _Stored(self._files, "meta")
         for spec in specs:
             for cut in self.cuts(spec, torch.empty(spec.shape, device="meta")):
@@ -80,8 +83,8 @@ class Bridged(WeightSource):
                     continue
                 except RuntimeError as error:
                     raise ModelRefused(
-                        f"Megatron Bridge cannot make {cut.name} of {name} ({error}); set model.hf "
-                        "to that model"
+                        f"Megatron Bridge cannot convert the weights of {name} to {cut.name} "
+                        f"({error}). Set model.hf to that model."
                     ) from None
                 self.shapes[cut.name] = tuple(found.shape)
         self.shapes |= {k: shape for k, shape in self._files.shapes.items() if k not in empty.asked}
@@ -97,7 +100,7 @@ class Bridged(WeightSource):
 
 
 class _Stored(Mapping[str, Tensor]):
-    """The tensors in `files`, which are read when they are `asked` for."""
+    """A lazy mapping of the tensors in `files`. `asked` has the names that were requested."""
 
     def __init__(self, files: HuggingFace, device: str) -> None:
         self._files, self._device, self.asked = files, device, set[str]()
@@ -120,14 +123,15 @@ class _Stored(Mapping[str, Tensor]):
 
 
 def bridged_config(config: RunConfig) -> dict[str, Any]:
-    """The config.json of a run whose model Bridge built. Raises ModelRefused."""
+    """Return the config.json of a run whose model Bridge built. Raises ModelRefused."""
     model = config.model
     fields = {n: v for n, v in model.megatron.items() if not is_for_speed(n)}
     base = fields.pop("rotary_base", None)
     if changed := sorted(name for name in fields if not _OF_TRAINING.search(name)):
         raise ModelRefused(
-            f"model.megatron.{changed[0]} changes the model that Megatron Bridge made of "
-            "config.json, and everstep cannot say that in the export; export it --to torch_dist"
+            f"model.megatron.{changed[0]} changes the model that Megatron Bridge built from "
+            "config.json, and the exported config.json cannot express that change. Export with "
+            "--to torch_dist."
         )
     found = without_mtp(json.loads(model.hf_config or ""))
     found.pop("quantization_config", None)
@@ -146,24 +150,26 @@ def bridged_config(config: RunConfig) -> dict[str, Any]:
 
 
 def saved_by_bridge(folder: Path) -> bool:
-    """Whether Bridge saved the folder of an iteration. Raises ModelRefused or OSError."""
+    """Return whether Megatron Bridge saved this checkpoint. Raises ModelRefused or OSError."""
     return str(read_run_config(folder / RUN_CONFIG).get("_target_")).startswith("megatron.bridge.")
 
 
 def write_bridges_checkpoint(folder: Path, base: str | None, out: Path) -> None:
-    """Have Bridge export an iteration that it saved, in the form of the Hugging Face model `base`,
-    by default the one that the run names. Raises ValueError or OSError."""
-    # This names a file that is torn, which Bridge would not.
+    """Export a Bridge checkpoint with Bridge itself, in the form of the Hugging Face model `base`.
+
+    By default `base` is the model that the run names. Raises ValueError or OSError.
+    """
+    # Opening the checkpoint reports a truncated file by name, which Bridge would not.
     Megatron(folder)
     if not has_bridge():
         raise ModelRefused(
-            f"Megatron Bridge saved {folder} and exports further architectures, but is not "
-            "installed here; run this command in the environment of the job"
+            f"Exporting {folder} needs Megatron Bridge, which saved it but is not installed. Run "
+            "this command in the job's environment."
         )
     if not (base := base or hf_source(read_run_config(folder / RUN_CONFIG))):
         raise ModelRefused(
-            f"{folder} names no Hugging Face model; for Megatron Bridge to export it, give one of "
-            "the same architecture with --base"
+            f"{folder} names no Hugging Face model, which Megatron Bridge needs for the export. "
+            "Give a model of the same architecture with --base."
         )
-    print(f"exporting with Megatron Bridge, as a model like {base}", file=sys.stderr)
+    print(f"Exporting with Megatron Bridge, in the architecture of {base}.", file=sys.stderr)
     bridge_export.write_model(folder, str(model_place(base)), out)

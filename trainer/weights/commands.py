@@ -1,4 +1,4 @@
-"""What `everstep checkpoint export` and `everstep sample` do with the weights of a checkpoint."""
+"""The implementation of `everstep checkpoint export` and `everstep sample`."""
 
 from __future__ import annotations
 
@@ -48,29 +48,40 @@ def export(
     step: int | None = None,
     base: str | None = None,
 ) -> None:
-    """Write the weights that `find_checkpoint` finds into the new folder `out`. With a `base`
-    model, or if they are of no family, Megatron Bridge exports a checkpoint that it saved."""
+    """Export the checkpoint that `find_checkpoint` selects into the new directory `out`.
+
+    Megatron Bridge exports a checkpoint that it saved if `base` is given, or if everstep has no
+    family for the model.
+    """
     if optimizer and to == "hf":
-        raise ModelRefused("Hugging Face's format has no optimizer; export it --to torch_dist")
+        raise ModelRefused(
+            "Hugging Face's format has no optimizer state. Remove --optimizer, or use --to "
+            "torch_dist."
+        )
     place = _whole_model(where, step)
     if place.is_megatrons and to != "hf":
-        raise ModelRefused(f"{place.folder} is Megatron's already; copy it, or export it --to hf")
+        raise ModelRefused(
+            f"{place.folder} is already in Megatron's format. Copy it, or use --to hf."
+        )
     _check_new(out)
     if (weights := _unless_for_bridge(place, to, base)) is None:
         if dtype or tokenizer:
-            raise ModelRefused("Megatron Bridge's export takes neither --dtype nor --tokenizer")
+            raise ModelRefused(
+                "Megatron Bridge's export takes neither --dtype nor --tokenizer. Remove these "
+                "options."
+            )
         with _whole_or_absent(out, 0) as folder:
             write_bridges_checkpoint(Path(place.folder), base, folder)
-        print(f"wrote {out}, with Megatron Bridge")
+        print(f"Wrote {out} with Megatron Bridge.")
         return
     source, specs, config, named = weights.source, weights.specs, weights.config, weights.hf
     tokens = (
         tokens_of(config, weights.arguments, named["vocab_size"], tokenizer) if to == "hf" else None
     )
     precision = getattr(torch, dtype or config.train.dtype)
-    each = precision.itemsize + optimizer * len(StateKind) * source.dtype.itemsize
+    element_bytes = precision.itemsize + optimizer * len(StateKind) * source.dtype.itemsize
     with (
-        _whole_or_absent(out, sum(prod(spec.shape) for spec in specs) * each) as folder,
+        _whole_or_absent(out, sum(prod(spec.shape) for spec in specs) * element_bytes) as folder,
         Progress(console=Console(stderr=True), transient=True) as progress,
     ):
         advanced = partial(progress.advance, progress.add_task("writing", total=len(specs)))
@@ -83,22 +94,22 @@ def export(
             write_torch_dist(
                 source, specs, config, precision, folder, advanced, optimizer=optimizer
             )
-    print(f"wrote {out}, {'with its' if tokens and tokens.tokenizer else 'without a'} tokenizer")
+    print(f"Wrote {out} {'with its' if tokens and tokens.tokenizer else 'without a'} tokenizer.")
 
 
 def export_adapters(
     where: str | Path, out: Path, base: str | None, *, step: int | None = None
 ) -> None:
-    """Write the LoRA or DoRA adapters in a checkpoint of Megatron Bridge into the new `out`."""
+    """Export the LoRA or DoRA adapters of a Bridge checkpoint into the new directory `out`."""
     place = find_checkpoint(where, step)
     if not place.is_megatrons or (adapters := Adapters.of(Path(place.folder))) is None:
         raise ModelRefused(
-            f"{place.folder} has no adapters of Megatron Bridge; export a whole model --to hf"
+            f"{place.folder} has no Megatron Bridge adapters. Use --to hf to export a full model."
         )
-    print(f"reading {place.folder} with Megatron Bridge, and its base model", file=sys.stderr)
+    print(f"Reading {place.folder} and its base model with Megatron Bridge.", file=sys.stderr)
     with _whole_or_absent(out, 0) as folder:
         adapters.write(base, folder)
-    print(f"wrote {out}, for peft.PeftModel.from_pretrained")
+    print(f"Wrote {out}. Load it with peft.PeftModel.from_pretrained.")
 
 
 def sample(
@@ -111,22 +122,22 @@ def sample(
     *,
     step: int | None = None,
 ) -> None:
-    """Print each prompt with what a checkpoint makes of it. `name` is the tokenizer's."""
+    """Print each prompt with the text that a checkpoint generates. `name` selects the tokenizer."""
     if not prompts:
-        raise ModelRefused("there is nothing to continue; give a prompt, or --prompts FILE")
+        raise ModelRefused("There is no prompt. Give one as an argument, or use --prompts FILE.")
     weights = open_weights(_whole_model(where, step))
     config, source = weights.config, weights.source
     # Only the ids of the prompts have to fit the model.
     trained = tokens_of(config, weights.arguments, sys.maxsize, name)
     if trained.tokenizer is None and config.data.kind != "mock":
-        raise ModelRefused("the run's data do not name their tokenizer; give it with --tokenizer")
+        raise ModelRefused("The run's data does not name its tokenizer. Give it with --tokenizer.")
     tokenizer = _opened(trained.tokenizer)
     if not all(encoded := tokenizer.encode(prompts)):
-        raise ModelRefused("there is nothing to continue: a prompt has no tokens")
+        raise ModelRefused("A prompt has no tokens. Give a prompt that is not empty.")
     if (ids := max(map(max, encoded)) + 1) > config.model.vocab_size:
         raise ModelRefused(
-            f"the tokenizer needs {ids} ids, and the model has {config.model.vocab_size}; give "
-            "that of its data with --tokenizer"
+            f"The tokenizer needs {ids} ids, but the model has {config.model.vocab_size}. Give the "
+            "tokenizer of the training data with --tokenizer."
         )
     import_megatron()
     from everstep.trainer.model.provider import definition_of
@@ -137,28 +148,28 @@ def sample(
         new = islice(continued(model, config, prompt, temperature, seed), tokens)
         with Progress(console=Console(stderr=True), transient=True) as progress:
             drawn = progress.track(new, tokens, description="sampling")
-            text = [*prompt, *takewhile(lambda each: each not in trained.ends, drawn)]
+            text = [*prompt, *takewhile(lambda token: token not in trained.ends, drawn)]
         print(tokenizer.decode(text))
 
 
 def _whole_model(where: str | Path, step: int | None) -> FoundCheckpoint:
     place = find_checkpoint(where, step)
     if place.is_megatrons and Adapters.of(Path(place.folder)):
-        raise ModelRefused(f"{place.folder} has only adapters; export them --to peft")
+        raise ModelRefused(f"{place.folder} has only adapters. Export them with --to peft.")
     return place
 
 
 def _unless_for_bridge(place: FoundCheckpoint, to: str, base: str | None) -> Weights | None:
-    """The weights to export; None if that is left to Megatron Bridge."""
+    """Open the weights to export, or return None if Megatron Bridge must do the export."""
     is_bridges = place.is_megatrons and saved_by_bridge(Path(place.folder))
     if base and not is_bridges:
-        raise ModelRefused(f"Megatron Bridge did not save {place.folder}; leave out --base")
+        raise ModelRefused(f"Megatron Bridge did not save {place.folder}. Remove --base.")
     try:
         return None if base else open_weights(place, as_hf=to == "hf")
     except ModelRefused as error:
         if not is_bridges:
             raise
-        print(f"everstep cannot export this itself: {error}", file=sys.stderr)
+        print(f"everstep cannot export this checkpoint itself. {error}", file=sys.stderr)
         return None
 
 
@@ -171,15 +182,15 @@ def _write_tokens(tokens: Tokens, family: str, out: Path) -> None:
     forced = FAMILIES[family].forced_tokenizer if family in FAMILIES else None
     if forced and not own.startswith(forced):
         print(
-            f"WARNING: for a {family}, AutoTokenizer of transformers 5 splits text as {forced} "
-            f"does, whatever the files say. Unless the tokenizer is of that kind, load it with "
-            f"{GENERIC_CLASS}.from_pretrained",
+            f"WARNING: For a {family} model, AutoTokenizer of transformers 5 splits text as "
+            f"{forced} does, regardless of the tokenizer's files. Unless the tokenizer is of that "
+            f"kind, load it with {GENERIC_CLASS}.from_pretrained.",
             file=sys.stderr,
         )
 
 
 def _opened(tokenizer: HfTokenizer | None) -> Tokenizer:
-    """Bytes need no library."""
+    """Open an exported tokenizer for encoding. The byte tokenizer needs no library."""
     if tokenizer is None or tokenizer.name == "byte":
         return Bytes()
     with TemporaryDirectory() as folder:
@@ -189,27 +200,28 @@ def _opened(tokenizer: HfTokenizer | None) -> Tokenizer:
 
 def _check_new(out: Path) -> None:
     if out.exists():
-        raise ModelRefused(f"{out} exists; remove it, or give another name")
+        raise ModelRefused(f"{out} already exists. Remove it, or choose another directory.")
 
 
 @contextmanager
 def _whole_or_absent(out: Path, size: int) -> Iterator[Path]:
-    """A folder for `size` bytes that becomes `out` unless something is raised."""
+    """Yield a temporary directory with space for `size` bytes, and rename it to `out` on
+    success."""
     _check_new(out)
     out.parent.mkdir(parents=True, exist_ok=True)
     if (free := shutil.disk_usage(out.parent).free) < size:
         raise ModelRefused(
-            f"the export needs {size:,} bytes, and {out.parent} has {free:,}; make room, or give "
-            "a folder on another disk"
+            f"The export needs {size:,} bytes, but {out.parent} has only {free:,} free. Free some "
+            "space, or choose a directory on another disk."
         )
     with TemporaryDirectory(prefix=f".{out.name}.unfinished-", dir=out.parent) as hidden:
         (folder := Path(hidden, "files")).mkdir()
-        # A new folder has the mode that the umask or a default ACL gives.
+        # A new directory has the mode that the umask or a default ACL gives.
         mode = S_IMODE(folder.stat().st_mode)
         yield folder
-        # safetensors makes its files for their owner alone.
-        for each in folder.rglob("*"):
+        # safetensors creates files that only their owner can read.
+        for path in folder.rglob("*"):
             # Some mounted buckets have no modes.
             with suppress(OSError):
-                each.chmod(mode if each.is_dir() else mode & 0o666)
+                path.chmod(mode if path.is_dir() else mode & 0o666)
         folder.rename(out)

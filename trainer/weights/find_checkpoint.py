@@ -1,4 +1,4 @@
-"""Which checkpoint a directory means. Without torch."""
+"""Finds the checkpoint that a path refers to. This module does not import torch."""
 
 from __future__ import annotations
 
@@ -26,8 +26,10 @@ CONFIG = "config.yaml"
 
 @dataclass(frozen=True, slots=True)
 class FoundCheckpoint:
-    """The `folder` of one of everstep's checkpoints, or of an iteration of Megatron's. `run` is the
-    directory of the run that saved it, or that lies where that run would."""
+    """The directory of one everstep or Megatron checkpoint.
+
+    `run` is the run directory that belongs to the checkpoint, judging by its location.
+    """
 
     folder: str
     is_megatrons: bool = False
@@ -35,19 +37,24 @@ class FoundCheckpoint:
 
 
 def find_checkpoint(where: str | Path, step: int | None = None) -> FoundCheckpoint:
-    """The checkpoint of `step`, or else the newest one. `where` is the directory of a run, a
-    location such as the folder of --save, or the checkpoint. Raises ValueError or OSError."""
+    """Find the checkpoint of `step`, or the latest checkpoint. Raises ValueError or OSError.
+
+    `where` is a run directory, a checkpoint location such as the --save directory, or one
+    checkpoint.
+    """
     where = str(where).rstrip("/") or "/"
     if "://" in where:
         return FoundCheckpoint(_of_step(where, (), step))
     if not (path := Path(where).expanduser().resolve()).is_dir():
-        raise ModelRefused(f"{where} is not a directory; give that of a run, or of a checkpoint")
+        raise ModelRefused(
+            f"{where} is not a directory. Give a run directory or a checkpoint directory."
+        )
     if is_checkpoint(path) or save_directory(path):
         return FoundCheckpoint(str(_iteration(path, step)), is_megatrons=True)
     if (path / CONFIG).exists():
         settings = load(path / CONFIG).checkpoint.under(path)
         location = settings.location
-        # The folder of --save may have been moved, with the run's directory in it.
+        # The --save directory may have been moved, with the run directory inside it.
         if path.name == "run" and "://" not in location and not Path(location).exists():
             location = str(path.parent)
         return FoundCheckpoint(_of_step(location, settings.ignore, step), run=path)
@@ -62,57 +69,67 @@ def find_checkpoint(where: str | Path, step: int | None = None) -> FoundCheckpoi
 
 
 def _of_step(location: str, ignored: tuple[str, ...], step: int | None) -> str:
-    """Of several checkpoints of one step, the newest. An `ignored` one is taken only if it is the
-    only one of the step that is asked for."""
+    """Return the directory of the latest checkpoint of `step`, or of any step for None.
+
+    An `ignored` checkpoint is chosen only if `step` is given and has no other checkpoint.
+    """
     if own := checkpoint_id(location.rpartition("/")[2]):
         if step not in (None, own.step):
-            raise ModelRefused(f"{location} is of step {own.step}, not {step}; leave out --step")
+            raise ModelRefused(
+                f"{location} is a checkpoint of step {own.step}, not {step}. Remove --step."
+            )
         return location
-    kept = sorted(list_checkpoints(location), key=lambda each: each.manifest.id.folder in ignored)
-    for each in kept:
-        if each.manifest.step == step or (step is None and each.manifest.id.folder not in ignored):
-            return each.folder
+    kept = sorted(list_checkpoints(location), key=lambda found: found.manifest.id.folder in ignored)
+    for found in kept:
+        if found.manifest.step == step or (
+            step is None and found.manifest.id.folder not in ignored
+        ):
+            return found.folder
     if step is None or not kept:
         raise ModelRefused(
-            f"{location} has no checkpoint; give the directory of a run that saved one"
+            f"{location} has no checkpoint. Give the directory of a run that saved one."
         )
-    raise _not_kept(location, "step", step, (each.manifest.step for each in kept))
+    raise _not_kept(location, "step", step, (found.manifest.step for found in kept))
 
 
 def _iteration(path: Path, step: int | None) -> Path:
-    """The folder of an iteration of Megatron's, in the one format that everstep reads."""
+    """Return the directory of a Megatron iteration, which must have the format torch_dist."""
     if (save := save_directory(path)) is None or is_checkpoint(path):
         if step not in (None, (stored := stored_at(path)).iteration):
             raise ModelRefused(
-                f"{path} is of iteration {stored.iteration}, not {step}; leave out --step"
+                f"{path} is a checkpoint of iteration {stored.iteration}, not {step}. Remove "
+                "--step."
             )
     else:
-        kept = [each for each in stored_in(save) if each.format != SNAPSHOT]
+        kept = [entry for entry in stored_in(save) if entry.format != SNAPSHOT]
         found = [e for e in kept if (e.is_newest if step is None else e.iteration == step)]
-        complete = [each.iteration for each in kept if each.is_complete]
+        complete = [entry.iteration for entry in kept if entry.is_complete]
         if not found and step is not None and complete:
             raise _not_kept(str(save), "iteration", step, complete)
         if not found:
-            raise ModelRefused(f"{save} has no complete checkpoint of Megatron's")
+            raise ModelRefused(f"{save} has no complete Megatron checkpoint.")
         stored = found[0]
     if stored.format != TORCH_DIST:
         state = f"has the format {stored.format}" if stored.format else "is incomplete"
         raise ModelRefused(
-            f"{stored.folder} {state}, and only torch_dist can be read; have Megatron save it "
-            "with --ckpt-format torch_dist"
+            f"{stored.folder} {state}, but everstep reads only torch_dist checkpoints. Save it in "
+            "Megatron with --ckpt-format torch_dist."
         )
     return stored.folder
 
 
 def _not_kept(location: str, unit: str, step: int, kept: Iterable[int]) -> ModelRefused:
+    listed = ", ".join(map(str, sorted(set(kept))))
     return ModelRefused(
-        f"{location} has no checkpoint of {unit} {step}; give --step one of those that are kept: "
-        + ", ".join(map(str, sorted(set(kept))))
+        f"{location} has no checkpoint of {unit} {step}. Set --step to one of these: {listed}."
     )
 
 
 def newest_checkpoint(where: str) -> str:
-    """The folder of a checkpoint, from itself, its location or its run. Raises ModelRefused."""
+    """Return the latest checkpoint of a run or location, or `where` itself if it is a checkpoint.
+
+    Raises ModelRefused.
+    """
     location, ignored = where.rstrip("/"), tuple[str, ...]()
     if "://" not in where:
         location = str(Path(where).expanduser().absolute())
@@ -123,7 +140,8 @@ def newest_checkpoint(where: str) -> str:
 
 
 def pinned(initial: str) -> str:
-    """A value of checkpoint.initial that means the same weights when newer ones are saved."""
+    """Resolve checkpoint.initial to one checkpoint, so that later saves do not change its
+    meaning."""
     kind, _, name = initial.partition(":")
     if kind == "hf":
         return initial

@@ -1,6 +1,6 @@
-"""Stored weights as the initial ones of a model that may have more token ids, or fewer layers.
+"""Adapts stored weights to a model that may have a larger vocabulary or fewer layers.
 
-Nothing is initialized or left out without a note for the user.
+Every tensor that is initialized or skipped is reported to the user.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ NAMED: Final = 10
 
 
 class _Rows(NamedTuple):
-    """A stored tensor with a row for each token id, of which the first `trained` are no padding."""
+    """A stored tensor with one row per token id. The rows after the first `trained` are padding."""
 
     name: str
     shape: tuple[int, ...]
@@ -36,7 +36,7 @@ class _Rows(NamedTuple):
 
 
 class Fitted(WeightSource):
-    """A `source` for the model of a job. Raises ModelRefused if it does not fit."""
+    """A weight source adapted to the model of a job. Raises ModelRefused if it does not fit."""
 
     def __init__(
         self, source: WeightSource, config: RunConfig, specs: Sequence[TensorSpec]
@@ -49,7 +49,8 @@ class Fitted(WeightSource):
         self._rows = {spec.name: rows for spec in specs if (rows := self._rows_of(spec))}
         has_mtp = any(map(_is_mtp, self.shapes))
         self._drawn = {spec.name: "" for spec in specs if _is_mtp(spec.name) and not has_mtp}
-        """Our tensors that are not read, each with the misfit that was allowed."""
+        """The model's tensors that are initialized from the seed, each with its allowed
+        mismatch."""
         stored = [spec for spec in specs if spec.name not in self._drawn]
         validation_errors = {}
         for spec in stored:
@@ -62,20 +63,24 @@ class Fitted(WeightSource):
             elif _is_mtp(name):
                 self.unread[name] = MULTI_TOKEN
             else:
-                validation_errors[name] = "is left over"
+                validation_errors[name] = "is not in the model"
                 self.unread[name] = "checkpoint.initial_may_differ"
         if lines := [
             f"  {n} {how}\n" for n, how in validation_errors.items() if not self._allows(n)
         ]:
             raise ModelRefused(
                 f"checkpoint.initial: {len(lines)} of the tensors of {config.checkpoint.initial} "
-                f"do not fit:\n{''.join(lines[:NAMED])}change the model, or allow them by patterns "
-                "in checkpoint.initial_may_differ, which initializes them from the seed"
+                f"do not fit the model:\n{''.join(lines[:NAMED])}Change the model, or add patterns "
+                "for these tensors to checkpoint.initial_may_differ, which initializes them from "
+                "the seed."
             )
 
     def read(self, spec: TensorSpec, dtype: torch.dtype) -> Tensor | None:
-        """See `WeightSource.read`. The row of a new token id is the mean of the trained ones, so
-        that it gets an average logit. Random rows could take most of the probability."""
+        """Read a tensor as `WeightSource.read` does, and resize its vocabulary if needed.
+
+        The row of a new token id is the mean of the trained rows, so that it gets an average logit.
+        Random rows could take most of the probability.
+        """
         if spec.name in self._drawn:
             return None
         if (rows := self._rows.get(spec.name)) is None:
@@ -86,49 +91,51 @@ class Fitted(WeightSource):
         if self._adds_zeros:
             values[rows.trained :] = 0
         elif rows.trained < self._ids:
-            # Every worker needs the same bits. numpy adds row after row, whatever the CPU.
+            # Every worker needs the same bits, and numpy adds row by row on every CPU.
             mean = values[: rows.trained].numpy().mean(axis=0, dtype="float64")
             values[rows.trained : self._ids] = torch.from_numpy(mean)
         return values[:ours].view(spec.shape)
 
     def notes(self) -> Iterator[str]:
-        """How the model's first weights differ from the stored ones."""
-        ids, names = self._ids, " and ".join(each.name for each in self._rows.values())
-        for trained in {each.trained for each in self._rows.values()} - {ids}:
-            yield f"the vocabulary is resized from {trained:,} to {ids:,} token ids: " + (
+        """Yield a note for each way in which the initial weights differ from the stored ones."""
+        ids, names = self._ids, " and ".join(rows.name for rows in self._rows.values())
+        for trained in {rows.trained for rows in self._rows.values()} - {ids}:
+            yield f"The vocabulary is resized from {trained:,} to {ids:,} token ids: " + (
                 f"the {trained:,} trained rows of {names} are kept, and {ids - trained:,} new ones "
-                f"start at {'zero, as in Megatron' if self._adds_zeros else 'their mean'}"
+                f"start at {'zero, as in Megatron' if self._adds_zeros else 'their mean'}."
                 if ids > trained
                 else f"the first {ids:,} rows of {names} are kept, and the other "
-                f"{trained - ids:,} are treated as padding"
+                f"{trained - ids:,} are treated as padding."
             )
         for part, count in Counter(self.unread.values()).items():
-            keys = [name for name, each in self.unread.items() if each == part]
+            keys = [name for name, reason in self.unread.items() if reason == part]
             if part == LATER_LAYERS:
                 left = len(set(map(layer_of, keys)))
                 yield (
-                    f"the model has the first {self._layers} of {self._layers + left} layers; the "
-                    f"{left} left over are not read"
+                    f"The model has the first {self._layers} of {self._layers + left} layers. The "
+                    f"remaining {left} are not read."
                 )
             else:
                 listed = ", ".join(few(_folded(keys)))
-                yield f"the model does not read {counted(count, 'tensor')} ({part}): {listed}"
-        if further := [name for name, why in self._drawn.items() if not why]:
+                yield f"The model does not read {counted(count, 'tensor')} ({part}): {listed}"
+        if mtp := [name for name, why in self._drawn.items() if not why]:
             yield (
-                f"the {len(further)} tensors of multi-token prediction (mtp.*) are drawn from the "
-                "seed; set model.megatron.mtp_num_layers to null to train without them"
+                f"The {len(mtp)} tensors of multi-token prediction (mtp.*) are initialized from "
+                "the seed. To train without them, set model.megatron.mtp_num_layers to null."
             )
-        if drawn := [f"{name} (there, {why})" for name, why in self._drawn.items() if why]:
+        if drawn := [f"{name} (the stored {why})" for name, why in self._drawn.items() if why]:
             yield (
-                f"checkpoint.initial_may_differ has {counted(len(drawn), 'tensor')} drawn from the "
-                "seed:\n  " + "\n  ".join(_folded(drawn))
+                f"checkpoint.initial_may_differ initializes {counted(len(drawn), 'tensor')} from "
+                "the seed:\n  " + "\n  ".join(_folded(drawn))
             )
 
     def _allows(self, name: str) -> bool:
-        return any(fnmatchcase(name, each) for each in self._config.checkpoint.initial_may_differ)
+        return any(
+            fnmatchcase(name, pattern) for pattern in self._config.checkpoint.initial_may_differ
+        )
 
     def _rows_of(self, spec: TensorSpec) -> _Rows | None:
-        """The stored rows of a tensor of the vocabulary, if they are to be kept."""
+        """Return the stored rows of an embedding or output tensor, if they are to be kept."""
         if spec.axis != VOCAB_ROW or spec.atom_dim or len(spec.shape) < 2:
             return None
         name = next(iter(self._source.cuts(spec, torch.empty(spec.shape, device="meta")))).name
@@ -137,10 +144,10 @@ class Fitted(WeightSource):
             return None
         rows = _Rows(name, shape, self._source.token_ids or prod(shape[:-1]))
         if rows.trained < self._ids:
-            # The rows of another tokenizer mean nothing.
+            # Rows that were trained with another tokenizer are meaningless.
             is_other = "tokenizer" in checkpoint.initial_may_differ and self._allows(name)
             return None if is_other else rows
-        # Neither Megatron nor a run whose softmax included its padding says how much that is.
+        # Megatron does not record its padding, nor does a run whose softmax included the padding.
         may_be_padding = (checkpoint.initial or "").startswith("megatron:") or (
             isinstance(self._source, Saved) and not self._source.token_ids and shape == spec.shape
         )
@@ -150,10 +157,10 @@ class Fitted(WeightSource):
         if self._allows(name):
             return None
         raise ModelRefused(
-            f"checkpoint.initial: {checkpoint.initial} has {rows.trained:,} token ids, and "
-            f"model.vocab_size is only {self._ids:,}; set it to {rows.trained}, which may exceed "
-            "the tokenizer's size, or put vocab_size into checkpoint.initial_may_differ to keep "
-            f"only the first {self._ids:,} rows"
+            f"checkpoint.initial: {checkpoint.initial} has {rows.trained:,} token ids, but "
+            f"model.vocab_size is only {self._ids:,}. Set it to {rows.trained}, which may exceed "
+            "the tokenizer's size, or add vocab_size to checkpoint.initial_may_differ to keep only "
+            f"the first {self._ids:,} rows."
         )
 
 
@@ -162,12 +169,12 @@ def _is_mtp(name: str) -> bool:
 
 
 def _folded(lines: Sequence[str]) -> list[str]:
-    """Lines about tensors, with one for those that differ only in their layer."""
+    """Merge the lines about tensors that differ only in their layer number."""
     alike = defaultdict(list)
     for line in lines:
         alike[re.sub(r"layers\.\d+", "layers.N", line)].append(line)
     return [
-        f"{line} for N in {', '.join(str(layer_of(each.removeprefix('mtp.'))) for each in some)}"
+        f"{line} for N in {', '.join(str(layer_of(name.removeprefix('mtp.'))) for name in some)}"
         if len(some) > 1
         else some[0]
         for line, some in alike.items()

@@ -1,7 +1,7 @@
-"""The config.json of a trained model: the inverse of `trainer.config.hf`.
+"""Derives the config.json of a trained model. This is the inverse of `trainer.config.hf`.
 
-Each family writes the keys that it has. The result is read again, and is accepted only if it
-describes the model that was trained. So no family has to know what it cannot express.
+Each model family writes its own keys. The result is parsed again, and is accepted only if it
+describes the trained model. A family therefore does not need to know what it cannot express.
 """
 
 from __future__ import annotations
@@ -39,7 +39,8 @@ _YARN: Final = {
     for name, value in YARN_OPTIONS.items()
     if name != "yarn_correction_range_round_to_int"
 }
-"""The same fields as latent attention names them. It always rounds the correction range."""
+"""The YaRN fields under their names in latent attention, which always rounds the correction range.
+"""
 _LATENT: Final = {
     **_YARN,
     "rotary_scaling_factor": 40.0,
@@ -80,19 +81,19 @@ _OF_TRAINING: Final = re.compile(
     r"|columns_per_atom|scaled_down|max_sequence_length"
 )
 _LLAMA3_BAND: Final = (1.0, 4.0, 8192)
-"""What megatron-core's rope_scaling has built in."""
+"""The low factor, high factor and original length that megatron-core's rope_scaling hard-codes."""
 
 
 def hf_config(
     fields: Mapping[str, Any], length: int, source: Mapping[str, Any] | None = None
 ) -> Theirs:
-    """The config.json, without token ids and dtype, of a model that was trained on sequences of
-    `length`. Raises ModelRefused if it is of no family.
+    """Return the config.json, without token ids and dtype, of a model trained at sequence `length`.
 
-    `fields` have megatron-core's names, with vocab_size and the name of activation_func. Those that
-    are left out have megatron-core's defaults, and unknown ones are ignored. `source` is the
-    config.json that the model was made from: its family is tried first, and it gives what training
-    does not depend on, such as a longer max_position_embeddings.
+    `fields` uses megatron-core's names, and includes vocab_size and the name of activation_func.
+    Missing fields have megatron-core's defaults, and unknown fields are ignored. `source` is the
+    config.json from which the model was created. Its family is tried first, and it supplies values
+    that training does not depend on, such as a longer max_position_embeddings. Raises ModelRefused
+    if no family matches.
     """
     ours, before = _resolved(fields), text_model(source or {})
     own = FAMILIES.get(named := str(before.get("model_type")))
@@ -108,21 +109,23 @@ def hf_config(
             if not unlike[kind]:
                 return config
     if not unlike:
-        raise ModelRefused("no config.json can describe the model (docs/families.md)")
+        raise ModelRefused("No config.json can describe the model (see docs/families.md).")
     nearest = min(unlike, key=lambda kind: len(unlike[kind]))
     raise ModelRefused(
-        f"the model is of no family that can be exported --to hf (docs/families.md). The nearest "
-        f"is {nearest}, but {'; '.join(unlike[nearest])}"
+        "The model matches no family that --to hf can export (see docs/families.md). The closest "
+        f"is {nearest}, but the model has {', and '.join(unlike[nearest])}."
     )
 
 
 def _resolved(fields: Mapping[str, Any]) -> Ours:
-    """The fields in the one form that all equal models have: no default is left out, and each
-    pattern is a list with an entry for each layer."""
+    """Return the fields in a canonical form, in which equal models compare equal.
+
+    All defaults are filled in, and each layer pattern becomes a list with one entry per layer.
+    """
     ours = {**_DEFAULTS, **fields}
     if fields.get("multi_latent_attention") and "normalization" not in fields:
         ours["normalization"] = "RMSNorm"
-    # Only for this one does None mean something else than the default.
+    # q_lora_rank is the only field for which None does not mean the default.
     ours |= {n: v for n, v in _DEFAULTS.items() if ours[n] is None and n != "q_lora_rank"}
     heads, layers = ours["num_attention_heads"], range(1, ours["num_layers"] + 1)
 
@@ -132,7 +135,7 @@ def _resolved(fields: Mapping[str, Any]) -> Ours:
     def pattern(name: str, rule: Any) -> list[int]:
         given = ours[name]
         if isinstance(given, list | tuple):
-            return [int(bool(each)) for each in given[: len(layers)]]
+            return [int(bool(entry)) for entry in given[: len(layers)]]
         return [int(bool(rule(number, given))) for number in layers]
 
     fill("num_query_groups", heads)
@@ -171,7 +174,7 @@ def _resolved(fields: Mapping[str, Any]) -> Ours:
 
 
 def _idle(ours: Ours) -> Iterator[str]:
-    """Patterns of the fields that this model does not depend on."""
+    """Return regular expressions for the fields that have no effect on this model."""
     positions, is_latent = ours["position_embedding_type"], ours["multi_latent_attention"]
     has_experts = ours["num_moe_experts"]
     idle = {
@@ -196,7 +199,10 @@ def _idle(ours: Ours) -> Iterator[str]:
 
 
 def _differences(ours: Ours, theirs: Ours, named: Mapping[str, Any]) -> Iterator[str]:
-    """How the trained model differs from that of a config.json, which has `named` these fields."""
+    """Yield each difference between the trained model and the model of a config.json.
+
+    `named` has the fields that the config.json sets explicitly.
+    """
     idle = re.compile("|".join(_idle(ours)))
     for name in {**_DEFAULTS, **named}:
         has, wanted = ours.get(name), theirs[name]
@@ -205,7 +211,7 @@ def _differences(ours: Ours, theirs: Ours, named: Mapping[str, Any]) -> Iterator
         else:
             is_same = (_plain(has) or None) == (_plain(wanted) or None)
         if not (is_same or idle.fullmatch(name) or _OF_TRAINING.search(name)):
-            yield f"it has {name} {_shown(has)} instead of {_shown(wanted)}"
+            yield f"{name} {_shown(has)} instead of {_shown(wanted)}"
 
 
 def _shown(value: Any) -> str:
@@ -217,7 +223,7 @@ def _plain(value: Any) -> Any:
 
 
 def _written(kind: str, ours: Ours, length: int, before: Theirs) -> Theirs:
-    """The config.json of a family that comes nearest to the model."""
+    """Return the config.json of the family `kind` that comes closest to the model."""
     family, rope = FAMILIES[kind], _rope(ours)
     names = {name: theirs for theirs, name in ACTIVATIONS.items()}
     positions = before.get("max_position_embeddings")
@@ -247,7 +253,7 @@ def _written(kind: str, ours: Ours, length: int, before: Theirs) -> Theirs:
 
 
 def _rope(ours: Ours) -> Theirs:
-    """How the rotary embedding is scaled."""
+    """Return the RoPE scaling parameters in the format of config.json."""
     is_latent = ours["multi_latent_attention"]
     if ours["rope_type" if is_latent else "position_embedding_type"] == "yarn":
         yarn = {name: ours[name if is_latent else f"yarn_{name}"] for name in _YARN}

@@ -1,4 +1,4 @@
-"""The weights of a checkpoint as the safetensors that transformers loads."""
+"""Writes the weights of a checkpoint as safetensors files that transformers can load."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from everstep.trainer.weights.hf_names import Cut, hf_cuts
 from everstep.trainer.weights.sources import WeightSource
 
 SHARD_BYTES: Final = 128 << 20
-"""A shard is in memory whole while it is written."""
+"""The target size of a safetensors shard, which is held in memory while it is written."""
 WRITERS: Final = 2
 
 
@@ -31,20 +31,22 @@ def write_hf(
     source: WeightSource,
     specs: Sequence[TensorSpec],
     model: ModelConfig,
-    described: Mapping[str, Any],
+    config: Mapping[str, Any],
     dtype: torch.dtype,
     out: Path,
     advanced: Callable[[], None],
 ) -> None:
-    """Write shards, their index, and `described` as config.json. Rows of the vocabulary beyond
-    those of `model` are left out."""
+    """Write the safetensors shards, their index, and `config` as config.json.
+
+    Vocabulary rows beyond the vocab_size of `model` are dropped.
+    """
     shards = _shards(specs, dtype)
     bridge = Converter(model, specs) if model.provider == BRIDGE_MODEL else None
 
     def cuts(spec: TensorSpec, whole: torch.Tensor) -> Iterable[Cut]:
         if bridge:
             return bridge.hf_cuts(spec, whole)
-        return hf_cuts(described["model_type"], model, spec.name, whole)
+        return hf_cuts(config["model_type"], model, spec.name, whole)
 
     def write(number: int) -> list[tuple[str, str, int]]:
         file = f"model-{number + 1:05}-of-{len(shards):05}.safetensors"
@@ -56,30 +58,31 @@ def write_hf(
                     cut.put(tensors)
             advanced()
         save_file(tensors, out / file, {"format": "pt"})
-        return [(name, file, each.nbytes) for name, each in tensors.items()]
+        return [(name, file, tensor.nbytes) for name, tensor in tensors.items()]
 
     with ThreadPoolExecutor(WRITERS) as pool:
-        written = [each for shard in pool.map(write, range(len(shards))) for each in shard]
+        written = [entry for shard in pool.map(write, range(len(shards))) for entry in shard]
     precision = dict.fromkeys(("dtype", "torch_dtype"), str(dtype).removeprefix("torch."))
     files = {
         INDEX: {
             "metadata": {"total_size": sum(size for *_, size in written)},
             "weight_map": {name: file for name, file, _ in written},
         },
-        "config.json": {**described, **precision},
+        "config.json": {**config, **precision},
     }
     for name, content in files.items():
         (out / name).write_text(json.dumps(content, indent=2))
 
 
 def _shards(specs: Sequence[TensorSpec], dtype: torch.dtype) -> list[list[TensorSpec]]:
-    """The blocks of a parameter stay together, as they may be one stored tensor."""
-    shards, room = list[list[TensorSpec]](), 0
+    """Group tensors into shards. A parameter's blocks stay together, as they may form one
+    tensor."""
+    shards, free = list[list[TensorSpec]](), 0
     for _, together in groupby(specs, lambda spec: spec.parameter):
         blocks = list(together)
-        if (size := sum(prod(each.shape) for each in blocks) * dtype.itemsize) > room:
+        if (size := sum(prod(block.shape) for block in blocks) * dtype.itemsize) > free:
             shards.append([])
-            room = SHARD_BYTES
+            free = SHARD_BYTES
         shards[-1] += blocks
-        room -= size
+        free -= size
     return shards

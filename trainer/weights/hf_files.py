@@ -1,6 +1,6 @@
-"""Which files of a Hugging Face checkpoint a model needs.
+"""Selects and downloads the files of a Hugging Face checkpoint that a model needs.
 
-Without torch, so that the launcher can download them where the user sees the progress.
+This module does not import torch, so the launcher can download the files and show the progress.
 """
 
 from __future__ import annotations
@@ -24,14 +24,18 @@ MULTI_TOKEN: Final = "multi-token prediction"
 
 
 def layer_of(name: str) -> int | None:
-    """The number of the decoder layer that a tensor belongs to, in any format."""
+    """Return the decoder layer of a tensor name in any format, or None if it is in no such
+    layer."""
     found = re.match(r"(?!mtp\.).*?\blayers\.(\d+)\.", name)
     return int(found[1]) if found else None
 
 
 def hf_initial(config: RunConfig) -> str | None:
-    """The Hugging Face model that checkpoint.initial names, if it names one. Without ``hf:`` that
-    is a file, a folder with a config.json, or the name of model.hf."""
+    """Return the Hugging Face model that checkpoint.initial names, if it names one.
+
+    Without the prefix ``hf:``, the value must be a file, a directory with a config.json, or equal
+    to model.hf.
+    """
     initial = config.checkpoint.initial or ""
     path = local_path(initial)
     is_model = path and (path.is_file() or (path / "config.json").exists())
@@ -48,16 +52,19 @@ def download_initial(config: RunConfig) -> None:
         files = HfFiles(name, config.model.num_layers)
         for number, _ in enumerate(files.paths(), 1):
             if len(files.shards) > 1:
-                print(f"{name}: {number} of {len(files.shards)} files are here", file=sys.stderr)
+                print(
+                    f"{name}: {number} of {len(files.shards)} files are downloaded.",
+                    file=sys.stderr,
+                )
     except ModelRefused as error:
         raise ModelRefused(f"checkpoint.initial: {error}") from None
 
 
 class HfFiles:
-    """The checkpoint `name`, for a model of so many `layers`. Raises ModelRefused.
+    """The files of the Hugging Face checkpoint `name`, for a model with `layers` layers.
 
-    `shards` are the files that the model needs. `unread` has the tensors found so far that it does
-    not need, each with what it belongs to.
+    `shards` lists the files that the model needs. `unread` maps each unneeded tensor found so far
+    to the component that it belongs to. Raises ModelRefused.
     """
 
     def __init__(self, name: str, layers: int | None) -> None:
@@ -72,16 +79,16 @@ class HfFiles:
         self.shards = [SINGLE] if self._single else self._indexed()
 
     def paths(self) -> Iterator[Path]:
-        """Where the `shards` are, each downloaded if need be."""
+        """Yield the local path of each shard, downloading it if needed."""
         for shard in self.shards:
             yield self._single or self._found(shard, model_file(self._name, shard))
 
     def needed_as(self, key: str) -> str | None:
-        """The name of a stored tensor in the language model; None if that does not need it."""
+        """Return a stored tensor's name in the language model, or None if it is not needed."""
         name = text_tensor(self.config, key)
         layer, first = layer_of(name or ""), self._first_multi_token
         if name is None:
-            self.unread[key] = MULTI_TOKEN if "mtp" in key else "encoders of images or sound"
+            self.unread[key] = MULTI_TOKEN if "mtp" in key else "vision or audio encoders"
         elif layer is not None and isinstance(first, int) and layer >= first:
             self.unread[key] = MULTI_TOKEN
         elif layer is not None and self._layers and layer >= self._layers:
@@ -92,12 +99,14 @@ class HfFiles:
         index = self._found(f"{SINGLE} and {INDEX}", model_file(self._name, INDEX))
         files = _object(index, MOST_INDEX_BYTES).get("weight_map")
         if not isinstance(files, dict) or not all(isinstance(f, str) for f in files.values()):
-            raise ModelRefused(f"{index} has no weight_map from tensors to files; fetch it again")
+            raise ModelRefused(f"{index} has no valid weight_map. Download it again.")
         return sorted({file for key, file in files.items() if self.needed_as(key)})
 
     def _found(self, name: str, path: Path | None) -> Path:
         if path is None:
-            raise ModelRefused(f"{self._name} lacks {name}; fetch it again, as safetensors")
+            raise ModelRefused(
+                f"{self._name} lacks {name}. Download the model again, in safetensors format."
+            )
         return path
 
 
@@ -107,5 +116,5 @@ def _object(path: Path, most_bytes: int) -> dict[str, Any]:
     except ValueError as error:
         raise ModelRefused(str(error)) from None
     if not isinstance(found, dict):
-        raise ModelRefused(f"{path} holds no JSON object; fetch it again")
+        raise ModelRefused(f"{path} does not contain a JSON object. Download it again.")
     return found

@@ -1,4 +1,4 @@
-"""Where the tensors of Hugging Face lie in ours. They are views, so one table serves both ways."""
+"""Maps Hugging Face tensors to views of everstep's tensors, for both import and export."""
 
 from __future__ import annotations
 
@@ -38,10 +38,11 @@ Shapes = Mapping[str, tuple[int, ...]]
 
 
 class Cut(NamedTuple):
-    """The tensor `name`, of `shape`, has the elements of `view` in their order.
+    """A stored tensor, with its `name` and `shape`, and the `view` of our tensor with its elements.
 
-    With `rows`, it has other tensors of ours too: its rows are divided among some heads, and `view`
-    is a range of the rows of each.
+    If `rows` is set, the stored tensor also contains other tensors of ours. Its rows are then
+    divided among ``rows[0]`` heads, and `view` corresponds to the slice ``rows[1]`` of each head's
+    rows.
     """
 
     name: str
@@ -50,7 +51,7 @@ class Cut(NamedTuple):
     rows: tuple[int, slice] | None = None
 
     def within(self, stored: Tensor) -> Tensor:
-        """The elements of the `stored` tensor that `view` has, in its shape."""
+        """Return the elements of the `stored` tensor that belong to `view`, in the view's shape."""
         if self.rows is not None:
             heads, rows = self.rows
             stored = stored.unflatten(0, (heads, -1))[:, rows]
@@ -69,8 +70,11 @@ class Cut(NamedTuple):
 def hf_cuts(
     family: str, model: ModelConfig, name: str, whole: Tensor, stored: Shapes | None = None
 ) -> Iterator[Cut]:
-    """What a global tensor is in a model of Hugging Face. `stored` are the tensors of a checkpoint
-    that is read, where experts may have any of three forms."""
+    """Yield the Hugging Face tensors that make up one unsharded tensor of everstep's model.
+
+    On import, `stored` has the shapes in the checkpoint, where experts may have any of three
+    layouts.
+    """
     entry, is_vocabulary = FAMILIES[family], name in (EMBEDDING, OUTPUT)
     router = {} if entry.stacks_experts else {"router": "gate"}
     for ours, theirs in (*entry.tensor_names.items(), *(_NAMES | router).items()):
@@ -91,7 +95,7 @@ def hf_cuts(
 
 
 def _plain(name: str, view: Tensor) -> Cut:
-    """A vector or a matrix, with its atoms joined."""
+    """Return a cut whose stored form is a vector or a matrix, with the atom dimension merged."""
     if view.dim() == 1 or name.endswith("norm.weight") or not name.endswith("weight"):
         return Cut(name, view, (view.numel(),))
     if name.endswith(("o_proj.weight", "out_proj.weight", "down_proj.weight")):
@@ -104,7 +108,8 @@ def _attention(model: ModelConfig, name: str, whole: Tensor) -> Iterator[Cut]:
     heads = whole.view(model.query_groups, -1, model.head_channels, width)
     queries, keys, values = heads.tensor_split([-2, -1], dim=1)
     if model.megatron.get("attention_output_gate"):
-        # Here the gates follow all queries of a group, and there each follows its own.
+        # In Megatron the gates follow all queries of a group. In Hugging Face each follows its
+        # query.
         queries = queries.unflatten(1, (2, -1)).transpose(1, 2)
     for letter, part in zip("qkv", (queries, keys, values), strict=True):
         yield _plain(name.replace("linear_qkv", f"{letter}_proj"), part)
@@ -113,12 +118,13 @@ def _attention(model: ModelConfig, name: str, whole: Tensor) -> Iterator[Cut]:
 def _halves(
     model: ModelConfig, names: Sequence[str], first: Tensor
 ) -> Iterable[tuple[str, Tensor]]:
-    """The gates and the ups in the `first` layer of an MLP, with their names."""
+    """Return the gate and up projections in the `first` linear layer of an MLP, with their
+    names."""
     return zip(names, first, strict=True) if model.gated_linear_unit else [(names[1], first)]
 
 
 def _blocks(packed: Packed, name: str, whole: Tensor) -> Iterator[Cut]:
-    """A block of a mixer's parameter, or all of its blocks if they are of one size."""
+    """Yield the cut of one block of a mixer's parameter, or of all blocks if they have one size."""
     parameter, _, number = name.partition("#")
     mixer, module, leaf = parameter.rsplit(".", 2)
     inner = () if leaf == "bias" else (1, -1) if module == "conv1d" else (-1,)
@@ -139,7 +145,7 @@ def _experts(
     stacked = f"{layer}.{'gate_up' if is_first else 'down'}_proj"
     if whole.shape[1] == 1:
         whole = whole.squeeze(1)
-    first, second = (stored.get(f"{layer}.{each}_proj") for each in ("gate_up", "down"))
+    first, second = (stored.get(f"{layer}.{kind}_proj") for kind in ("gate_up", "down"))
     # Qwen3-VL was published with inputs before outputs. At most one of the two is square.
     has_inputs_first = first and second and (*first[2:], *second[1:2]) != (model.hidden_size,) * 2
     if family.stacks_experts or has_inputs_first:
@@ -150,10 +156,12 @@ def _experts(
         shape = (*view.shape[:-2], view.shape[-2:].numel()) if is_first else tuple(view.shape)
         yield Cut(stacked + "_bias" * is_bias, view, shape)
     elif first:
-        # As transformers 5 holds them: outputs before inputs.
+        # This is the layout of transformers 5, with outputs before inputs.
         yield Cut(stacked, whole, (len(whole), whole.shape[1:-1].numel(), whole.shape[-1]))
     else:
         *firsts, last = family.expert_names
         for number, expert in enumerate(whole):
-            for each, part in _halves(model, firsts, expert) if is_first else [(last, expert)]:
-                yield _plain(f"{layer}.{number}.{each}.weight", part)
+            for projection, part in (
+                _halves(model, firsts, expert) if is_first else [(last, expert)]
+            ):
+                yield _plain(f"{layer}.{number}.{projection}.weight", part)

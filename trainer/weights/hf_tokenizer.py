@@ -1,4 +1,4 @@
-"""Any tokenizer that everstep knows, as the files that transformers 4.57 and 5 both load."""
+"""Converts any supported tokenizer to files that both transformers 4.57 and 5 can load."""
 
 from __future__ import annotations
 
@@ -12,76 +12,78 @@ from everstep.elastic.config.limits import MOST_INDEX_BYTES, read_json, read_lim
 from everstep.trainer.data.builder.tokenizers import (
     END_OF_TEXT,
     Ranks,
-    file_beside,
     hf_file,
     open_tokenizer,
+    tokenizer_file,
     tokenizer_name,
 )
 from everstep.trainer.data.errors import DataError
 from everstep.trainer.weights import tokenizer_json
 
 GENERIC_CLASS: Final = "PreTrainedTokenizerFast"
-"""It follows tokenizer.json in both versions. In transformers 5 the class of a model splits text in
-its own way, whatever the file says, and transformers 4 lacks the generic class of 5."""
+"""The tokenizer class that follows tokenizer.json in both versions of transformers. In version 5 a
+model's own class splits text its own way, and version 4 lacks the generic class of version 5."""
 TEMPLATE: Final = "chat_template.jinja"
 _KEPT: Final = (
     *("added_tokens_decoder", "chat_template", "model_max_length"),
     *("padding_side", "truncation_side", "response_schema"),
 )
-"""What is kept of a tokenizer_config.json beside the special tokens. The rest is for its class."""
+"""The keys of tokenizer_config.json that are kept in addition to the special tokens. The other keys
+are specific to the tokenizer's class."""
 
 
 @dataclass(frozen=True, slots=True)
 class HfTokenizer:
-    """`content` is its tokenizer.json, and `ids` has the id of each token. `end` is its own end of
-    a document, and `digest` is that of `Tokenizer.vocabulary_digest`, where there is one.
-
-    `settings`, `templates` (by file name) and `generation` are the tokenizer_config.json, the chat
-    templates and the generation_config.json that it came with.
-    """
+    """A tokenizer in Hugging Face's format, with the configuration files that it came with."""
 
     name: str
     content: dict[str, Any]
+    """The content of tokenizer.json."""
     ids: Mapping[str, int]
     end: int | None
+    """The tokenizer's own end-of-document id."""
     digest: str | None = None
+    """The result of `Tokenizer.vocabulary_digest`, if it is known."""
     settings: dict[str, Any] = field(default_factory=dict)
+    """The content of tokenizer_config.json."""
     templates: dict[str, str] = field(default_factory=dict)
+    """The chat templates, by file name."""
     generation: dict[str, Any] = field(default_factory=dict)
+    """The content of generation_config.json."""
 
     @property
     def size(self) -> int:
-        """All ids are below this."""
+        """The vocabulary size, which is the largest id plus one."""
         return max(self.ids.values()) + 1
 
     @property
     def special(self) -> dict[int, str]:
         """The special tokens, by their ids."""
         added = self.content.get("added_tokens") or ()
-        return {self.ids[each["content"]]: each["content"] for each in added if each["special"]}
+        return {self.ids[token["content"]]: token["content"] for token in added if token["special"]}
 
     def token(self, id: int | None) -> str | None:
-        """The token with this id, if there is one."""
-        return next((token for token, each in self.ids.items() if each == id), None)
+        """Return the token with this id, if there is one."""
+        return next((token for token, own in self.ids.items() if own == id), None)
 
     def id_of(self, role: str) -> int | None:
-        """The id of a special token such as ``bos_token``, if the settings name one."""
+        """Return the id of a special token such as ``bos_token``, if the settings name one."""
         return self.ids.get(_text(self.settings.get(role)) or "")
 
     def with_template(self, template: str) -> HfTokenizer:
-        """The same tokenizer with this chat template in the place of its own."""
-        settings = {key: each for key, each in self.settings.items() if key != "chat_template"}
+        """Return a copy of the tokenizer with `template` as its only chat template."""
+        settings = {key: value for key, value in self.settings.items() if key != "chat_template"}
         return replace(self, settings=settings, templates={TEMPLATE: template})
 
     def without_framing(self) -> HfTokenizer:
-        """The same tokenizer, which adds no token before or after a text."""
+        """Return a copy of the tokenizer that adds no token before or after a text."""
         own = self.content.get("post_processor") or {}
-        kept = [each for each in own.get("processors", [own]) if each.get("type") == "ByteLevel"]
+        kept = [step for step in own.get("processors", [own]) if step.get("type") == "ByteLevel"]
         content = self.content | {"post_processor": kept[0] if kept else None}
         return replace(self, content=content, settings=self.settings | {"add_bos_token": False})
 
     def write(self, out: Path) -> None:
-        """Write its files into a folder."""
+        """Write the tokenizer's files into the directory `out`."""
         named = self._named()
         prefix = (self.content.get("pre_tokenizer") or {}).get("add_prefix_space")
         settings = {key: self.settings[key] for key in _KEPT if key in self.settings} | {
@@ -106,7 +108,7 @@ class HfTokenizer:
             "tokenizer.json": json.dumps(self._framed(), ensure_ascii=False),
             "tokenizer_config.json": json.dumps(settings, indent=2),
             "special_tokens_map.json": json.dumps(
-                {key: each for key, each in named.items() if key in settings}, indent=2
+                {key: token for key, token in named.items() if key in settings}, indent=2
             ),
         }
         for name, text in texts.items():
@@ -114,7 +116,7 @@ class HfTokenizer:
             (out / name).write_text(text, encoding="utf-8")
 
     def _named(self) -> dict[str, Any]:
-        """The special tokens by their roles. transformers would give a new id to an unknown one."""
+        """Return the special tokens by role, omitting unknown tokens, which would get new ids."""
         extra = self.settings.get("extra_special_tokens") or []
         roles = self.settings | (extra if isinstance(extra, dict) else {})
         named: dict[str, Any] = {
@@ -127,12 +129,13 @@ class HfTokenizer:
         # transformers 5 saves this list under a key where transformers 4 needs a mapping.
         listed = [*(self.settings.get("additional_special_tokens") or ())]
         listed += extra if isinstance(extra, list) else []
-        if further := [each for each in dict.fromkeys(map(_text, listed)) if each in self.ids]:
-            named["additional_special_tokens"] = further
+        if additional := [text for text in dict.fromkeys(map(_text, listed)) if text in self.ids]:
+            named["additional_special_tokens"] = additional
         return named
 
     def _framed(self) -> dict[str, Any]:
-        """tokenizer.json with the start token that only the class of its model used to add."""
+        """Return tokenizer.json with the BOS token that the model's own tokenizer class would
+        add."""
         own, bos = self.content.get("post_processor") or {}, self.id_of("bos_token")
         is_bare = own.get("type", "ByteLevel") == "ByteLevel"
         if bos is None or not is_bare or not self.settings.get("add_bos_token"):
@@ -148,8 +151,11 @@ class HfTokenizer:
 
 
 def read_tokenizer(name: str, most_ids: int | None = None) -> HfTokenizer:
-    """The tokenizer that `open_tokenizer` opens. Bytes have an end of a document only if that is
-    among the `most_ids` of a model. Raises DataError."""
+    """Read the tokenizer that `open_tokenizer` opens, in Hugging Face's format. Raises DataError.
+
+    The byte tokenizer gets an end-of-document token only if a model with `most_ids` ids has space
+    for it.
+    """
     opened = open_tokenizer(name := tokenizer_name(name))
     end, digest = opened.end_of_document, opened.vocabulary_digest()
     if isinstance(opened, Ranks):
@@ -162,17 +168,17 @@ def read_tokenizer(name: str, most_ids: int | None = None) -> HfTokenizer:
             name, content, content["model"]["vocab"], special.get(END_OF_TEXT), digest
         )
     place = name.removeprefix("hf:")
-    # As in `data build`: what it was last used with would cut texts, pad them, or draw tokens.
+    # As in `data build`, ignore saved settings that would truncate, pad or apply BPE dropout.
     content = read_object(file := hf_file(place)) | {"truncation": None, "padding": None}
     if "dropout" in content["model"]:
         content["model"]["dropout"] = None
     tokens, settings, generation = (
-        read_object(file_beside(place, f"{each}.json"))
-        for each in ("special_tokens_map", "tokenizer_config", "generation_config")
+        read_object(tokenizer_file(place, f"{stem}.json"))
+        for stem in ("special_tokens_map", "tokenizer_config", "generation_config")
     )
-    files = {TEMPLATE: file_beside(place, TEMPLATE)}
-    for each in file.parent.glob("additional_chat_templates/*.jinja"):
-        files[str(each.relative_to(file.parent))] = each
+    files = {TEMPLATE: tokenizer_file(place, TEMPLATE)}
+    for path in file.parent.glob("additional_chat_templates/*.jinja"):
+        files[str(path.relative_to(file.parent))] = path
     templates = {key: read_limited(path).decode("utf-8-sig") for key, path in files.items() if path}
     return HfTokenizer(
         name, content, opened.named, end, digest, tokens | settings, templates, generation
@@ -180,13 +186,13 @@ def read_tokenizer(name: str, most_ids: int | None = None) -> HfTokenizer:
 
 
 def read_object(path: Path | None) -> dict[str, Any]:
-    """The JSON object in a file; empty without a file. Raises ValueError or OSError."""
+    """Read the JSON object in a file, or return {} for None. Raises ValueError or OSError."""
     if not isinstance(found := read_json(path, MOST_INDEX_BYTES) if path else {}, dict):
-        raise DataError(f"{path} holds no JSON object; fetch it again")
+        raise DataError(f"{path} does not contain a JSON object. Download it again.")
     return found
 
 
 def _text(token: object) -> str | None:
-    """A token of a tokenizer_config.json, which may be written with its options."""
+    """Return the text of a token in tokenizer_config.json, which is a string or an object."""
     text = token.get("content") if isinstance(token, dict) else token
     return text if isinstance(text, str) else None

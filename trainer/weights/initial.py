@@ -1,4 +1,4 @@
-"""The weights that checkpoint.initial names, checked against the model."""
+"""Opens the weights that checkpoint.initial names, and checks them against the model."""
 
 from __future__ import annotations
 
@@ -36,14 +36,14 @@ _OF_TRAINING = re.compile("loss|balancing|update_rate|^mtp_|layer_freq")
 
 
 def open_initial(config: RunConfig, specs: Sequence[TensorSpec]) -> Fitted:
-    """Raises ModelRefused if the weights cannot be read, or do not fit."""
+    """Open the job's initial weights. Raises ModelRefused if they are unreadable or do not fit."""
     name = hf_initial(config)
     try:
         place = f"hf:{name}" if name else pinned(config.checkpoint.initial or "")
         source = _open(place, config, specs)
     except (OSError, ValueError) as error:
         has_kind = name or ":" in (config.checkpoint.initial or "")
-        hint = "" if has_kind else "; other weights are named hf:NAME or megatron:FOLDER"
+        hint = "" if has_kind else "\nFor other weights, use hf:NAME or megatron:FOLDER."
         raise ModelRefused(f"checkpoint.initial: {error}{hint}") from None
     fitted = Fitted(source, config, specs)
     if isinstance(source, HuggingFace):
@@ -54,42 +54,43 @@ def open_initial(config: RunConfig, specs: Sequence[TensorSpec]) -> Fitted:
 
 
 def _check_settings(config: RunConfig, source: HuggingFace) -> None:
-    """Settings that were typed by hand may give tensors of the same shapes another meaning."""
+    """Reject hand-written model settings that differ from the source's despite equal tensor
+    shapes."""
     model, allowed = config.model, config.checkpoint.initial_may_differ
     if model.hf_config or model.provider:
         return
     theirs = model_of(source.config)
-    ours, wanted = (each.as_megatron() | each.megatron for each in (model, theirs))
+    ours, wanted = (side.as_megatron() | side.megatron for side in (model, theirs))
     names = list(UNSEEN)
     if text_model(source.config)["model_type"] != "llama":
         names += [name for name in theirs.megatron if not _OF_TRAINING.search(name)]
     if unlike := [
-        f"{name} is {wanted[name]} there, and {ours.get(name, 'not set')} in the model"
+        f"{name} is {wanted[name]} in the checkpoint, but {ours.get(name, 'not set')} in the model."
         for name in names
         if (ours.get(name) or None) != (wanted[name] or None) and name not in allowed
     ]:
         raise ModelRefused(
-            f"checkpoint.initial: {'; '.join(unlike)}; take the model's settings with model.hf, or "
-            "put these names into checkpoint.initial_may_differ"
+            f"checkpoint.initial: {' '.join(unlike)} Use model.hf to take the checkpoint's "
+            "settings, or add these names to checkpoint.initial_may_differ."
         )
 
 
 def _check_rotary_base(config: RunConfig, folder: str) -> None:
-    """A stage may have changed it, so that the other run's section `model` no longer says it."""
+    """Reject a rotary base that differs from the one that the checkpoint's training stage set."""
     stage = stage_of(read_manifest(folder), config)
     if stage.rotary_base is None:
         return
     ours = float(model_metadata(config).settings.get("rotary_base", config.model.rotary_base))
     if stage.rotary_base != ours:
         raise ModelRefused(
-            f"checkpoint.initial: {folder} was trained with rotary_base {stage.rotary_base}, in "
-            f"its stage {stage.number}, and the model has {ours:.0f}; set model.rotary_base to "
-            "that, or put rotary_base into checkpoint.initial_may_differ"
+            f"checkpoint.initial: {folder} was trained with rotary_base {stage.rotary_base} in its "
+            f"stage {stage.number}, but the model has {ours:.0f}. Set model.rotary_base to "
+            f"{stage.rotary_base}, or add rotary_base to checkpoint.initial_may_differ."
         )
 
 
 def inspect_weights(question: bytes) -> list[str]:
-    """`open_initial` for the launcher; returns what the user is to be told."""
+    """Check the initial weights on behalf of the launcher, and return the notes for the user."""
     text, specs = msgspec.json.decode(question, type=tuple[str, list[TensorSpec]])
     config = RunConfig.model_validate_json(text)
     notes = list(open_initial(config, specs).notes())
@@ -98,11 +99,11 @@ def inspect_weights(question: bytes) -> list[str]:
 
 
 def check_tokenizer(config: RunConfig) -> None:
-    """Raises ModelRefused if the weights come with another tokenizer than the data's. Either may
-    be the other with tokens added.
+    """Raise ModelRefused if the initial weights come with a different tokenizer than the data.
 
-    Weights without a tokenizer have that of model.hf, unless they are those of another run, which
-    may have taken only its architecture from there.
+    One tokenizer may extend the other with added tokens. Weights without a tokenizer are assumed to
+    use that of model.hf. The weights of another everstep run are not checked, because that run may
+    have taken only its architecture from model.hf.
     """
     name, checkpoint = hf_initial(config), config.checkpoint
     is_foreign = name or (checkpoint.initial or "").startswith("megatron:")
@@ -117,24 +118,26 @@ def check_tokenizer(config: RunConfig) -> None:
         theirs = open_tokenizer(f"hf:{file}")
         own = f"hf:{model}", theirs.vocabulary, theirs.vocabulary_digest()
         others = [
-            f"{prefix} was made with another one, {each.tokenizer}, of {each.vocabulary}"
-            for prefix, each in records.items()
-            if not each.has_tokenizer(*own) and not _one_extends_other(each, theirs)
+            f"{prefix} was built with a different one, {record.tokenizer}, which has "
+            f"{record.vocabulary}"
+            for prefix, record in records.items()
+            if not record.has_tokenizer(*own) and not _one_extends_other(record, theirs)
         ]
         if is_text and theirs.vocabulary != 256:
-            others.append("that of the data 256")
+            others.append("the data is read as bytes, which have 256")
         if others:
             raise ModelRefused(
-                f"checkpoint.initial: the tokenizer of {model} has {theirs.vocabulary} ids, and "
-                f"{others[0]}; make the data with everstep data build --tokenizer hf:{model}, or "
-                "with a copy that only adds tokens and that this machine can read, or put "
-                "tokenizer into checkpoint.initial_may_differ"
+                f"checkpoint.initial: The tokenizer of {model} has {theirs.vocabulary} ids, but "
+                f"{others[0]}. Build the data with `everstep data build --tokenizer hf:{model}`, "
+                "or with a copy of that tokenizer that only adds tokens and that this machine can "
+                "read. To skip this check, add tokenizer to checkpoint.initial_may_differ."
             )
         return
 
 
 def _one_extends_other(record: SetRecord, theirs: Tokenizer) -> bool:
-    """Whether the larger of the data's tokenizer and `theirs` begins with all of the smaller."""
+    """Return whether the smaller of the data's vocabulary and `theirs` is a prefix of the
+    larger."""
     if record.vocabulary <= theirs.vocabulary:
         return theirs.vocabulary_digest(record.vocabulary) == record.vocabulary_digest
     with suppress(DataError):

@@ -1,7 +1,7 @@
-"""Lists and verifies what is in Megatron's --save directory, without torch or Megatron.
+"""Lists and verifies the checkpoints in Megatron's --save directory, without torch or Megatron.
 
-Megatron has no checksums unless it saves with --verify-integrity. But every tensor and object in
-its files is a ZIP archive of `torch.save`, which has a CRC-32 of each part.
+Megatron writes no checksums unless it saves with --verify-integrity. However, every tensor and
+object in its files is a ZIP archive from `torch.save`, which has a CRC-32 for each entry.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.weights.torch_records import read_records
 
 TORCH_DIST, TORCH_DCP, TORCH, SNAPSHOT = "torch_dist", "torch_dcp", "torch", "snapshot"
-"""The formats. fsdp_dtensor has the files of torch_dcp; a snapshot was written by the agents."""
+"""The checkpoint formats. fsdp_dtensor has the files of torch_dcp, and agents write snapshots."""
 METADATA, BACKENDS, MANIFEST = ".metadata", "metadata.json", "integrity.json"
 COMMON_FILE, COMMON_ENTRY = "common.pt", "common_state/shard_0_1"
-"""Older versions keep the arguments and counters in a file, newer ones beside the tensors."""
+"""Older Megatron versions store arguments and counters in a file, and newer ones as an entry."""
 
 _CHECKPOINT: Final = re.compile(r"iter_(\d+)|release")
 _SNAPSHOT: Final = re.compile(r"snapshot-(\d+)-g\d+")
@@ -38,39 +38,44 @@ _SNAPSHOT: Final = re.compile(r"snapshot-(\d+)-g\d+")
 
 @dataclass(frozen=True, slots=True)
 class Stored:
-    """A checkpoint or snapshot after `iteration`. `format` is empty if too little is there to tell.
-    `is_complete`: its save has ended. `is_newest`: Megatron's tracker file names it."""
+    """A Megatron checkpoint, or a snapshot on disk, taken after `iteration`."""
 
     folder: Path
     iteration: int
     format: str
+    """The checkpoint's format, or an empty string if too few files exist to tell."""
     is_complete: bool
+    """Whether the save has finished."""
     is_newest: bool = False
+    """Whether Megatron's tracker file names this checkpoint."""
 
     @property
     def name(self) -> str:
-        """Its path in the --save directory."""
+        """The checkpoint's path relative to the --save directory."""
         return f"{self.folder.parent.name}/" * (self.format == SNAPSHOT) + self.folder.name
 
     def size_and_time(self) -> tuple[int, float]:
-        """Its bytes, and when its last file was written; 0 if it has none."""
+        """Return the checkpoint's size in bytes and its latest mtime, or zeros if it has no
+        files."""
         size, written = 0, 0.0
-        # Megatron may remove it at any time.
+        # Megatron may remove the checkpoint at any time.
         with suppress(FileNotFoundError):
-            for found in (each.stat() for each in self.folder.rglob("*") if each.is_file()):
+            for found in (path.stat() for path in self.folder.rglob("*") if path.is_file()):
                 size, written = size + found.st_size, max(written, found.st_mtime)
         return size, written
 
 
 class Verdict(NamedTuple):
-    """What is wrong with a checkpoint, each with its file, and how far the check could go."""
+    """The result of verifying a checkpoint: its problems by file, and a phrase for what was
+    checked.
+    """
 
     damages: list[str]
     checked: str
 
 
 def save_directory(where: str | Path) -> Path | None:
-    """The --save directory that a run on Megatron's loop has, or that `where` is; else None."""
+    """Return the --save directory of a run on Megatron's loop, or `where` if it is one, or None."""
     path = Path(where)
     if (path / INPUTS[0]).exists():
         match read_config(path):
@@ -82,14 +87,14 @@ def save_directory(where: str | Path) -> Path | None:
 
 
 def is_checkpoint(folder: Path) -> bool:
-    """Whether this is the folder of one iteration."""
+    """Return whether `folder` is the directory of one Megatron iteration."""
     return bool(_CHECKPOINT.fullmatch(folder.name)) and folder.is_dir()
 
 
 def stored_in(save: Path) -> list[Stored]:
-    """All that is there, newest first, and what the tracker names even if it is gone.
+    """List all checkpoints and snapshots in a --save directory, newest first. Raises OSError.
 
-    Raises OSError.
+    The checkpoint that the tracker file names is listed even if it is missing.
     """
     latest = latest_iteration(save)
     folders = set(filter(is_checkpoint, save.glob("*")))
@@ -97,15 +102,15 @@ def stored_in(save: Path) -> list[Stored]:
     if newest is not None:
         newest = save / "release" if latest == 0 and newest not in folders else newest
         folders.add(newest)
-    found = [*(stored_at(each, each == newest) for each in folders), *_snapshots(save)]
-    return sorted(found, key=lambda each: (each.iteration, each.name), reverse=True)
+    found = [*(stored_at(folder, folder == newest) for folder in folders), *_snapshots(save)]
+    return sorted(found, key=lambda stored: (stored.iteration, stored.name), reverse=True)
 
 
 def stored_at(folder: Path, is_newest: bool = False) -> Stored:
-    """The checkpoint in the folder of an iteration."""
+    """Describe the checkpoint in the directory of one iteration."""
     number = folder.name.removeprefix("iter_")
     iteration = int(number) if number.isdecimal() else 0
-    # Each format writes one file last, but for `torch`, where only the tracker can tell.
+    # Each format writes one file last, except `torch`, where only the tracker shows completion.
     if (folder / BACKENDS).exists():
         return Stored(folder, iteration, TORCH_DIST, True, is_newest)
     if (folder / METADATA).exists():
@@ -117,21 +122,25 @@ def stored_at(folder: Path, is_newest: bool = False) -> Stored:
 
 
 def verify(stored: Stored) -> Verdict:
-    """Read all of a checkpoint or snapshot whose save has ended."""
+    """Read a complete checkpoint or snapshot in full, and report any corruption."""
     folder = stored.folder
     if stored.format == SNAPSHOT:
-        damages = [each for path in files.share_files(str(folder)) for each in _of_share(path)]
+        damages = [
+            problem
+            for path in files.share_files(str(folder))
+            for problem in _of_snapshot_shard(path)
+        ]
         return Verdict(damages, "every byte, by its checksums")
     if not folder.is_dir():
-        return Verdict([f"{folder}: missing, and {TRACKER} names it"], "")
+        return Verdict([f"{folder}: missing, although {TRACKER} names it"], "")
     damages, intact = _of_manifest(folder)
     for path in sorted({*folder.glob("*.pt"), *folder.glob("mp_rank_*/*.pt")} - intact):
         with path.open("rb") as file:
             damages += [f"{path}: {problem}" for problem in _of_archive(file)]
     if stored.format == TORCH:
-        empty = (each for each in sorted(folder.glob("mp_rank_*")) if not any(each.glob("*.pt")))
-        damages += [f"{each / 'model_optim_rng.pt'}: missing" for each in empty]
-        return Verdict(damages, "the files that are there, by CRC-32; this format has no list")
+        empty = (rank for rank in sorted(folder.glob("mp_rank_*")) if not any(rank.glob("*.pt")))
+        damages += [f"{rank / 'model_optim_rng.pt'}: missing" for rank in empty]
+        return Verdict(damages, "the existing files, by CRC-32; this format has no list of files")
     damages += _of_shards(folder, intact)
     if intact:
         checked = f"every byte of the files in {MANIFEST}, by SHA-256"
@@ -149,7 +158,7 @@ def _snapshots(save: Path) -> list[Stored]:
 
 
 def _of_manifest(folder: Path) -> tuple[list[str], set[Path]]:
-    """What Megatron's integrity manifest finds, and the files that match it."""
+    """Check Megatron's integrity manifest, and return the problems and the files that match it."""
     try:
         manifest = json.loads((folder / MANIFEST).read_bytes())
         digests = dict(manifest["files"]) if manifest["algorithm"] == "sha256" else {}
@@ -166,12 +175,13 @@ def _of_manifest(folder: Path) -> tuple[list[str], set[Path]]:
             if hashlib.file_digest(file, "sha256").hexdigest() == expected:
                 intact.add(path)
             else:
-                damages.append(f"{path}: its SHA-256 is not the one in {MANIFEST}")
+                damages.append(f"{path}: its SHA-256 does not match {MANIFEST}")
     return damages, intact
 
 
 def _of_shards(folder: Path, intact: set[Path]) -> Iterator[str]:
-    """What is wrong with the files of torch.distributed.checkpoint."""
+    """Yield the problems in the files of torch.distributed.checkpoint, except the `intact`
+    files."""
     by_file: defaultdict[Path, list[tuple[str, Any]]] = defaultdict(list)
     try:
         for index, place in read_records(folder / METADATA).storage_data.items():
@@ -180,7 +190,7 @@ def _of_shards(folder: Path, intact: set[Path]) -> Iterator[str]:
         yield f"{folder / METADATA}: missing"
         return
     except (ModelRefused, AttributeError, TypeError):
-        yield f"{folder / METADATA}: cut short or damaged"
+        yield f"{folder / METADATA}: truncated or damaged"
         return
     keys = {key for items in by_file.values() for key, _ in items}
     # Only torch_dist has such keys.
@@ -197,11 +207,11 @@ def _of_shard(path: Path, items: list[tuple[str, Any]]) -> Iterator[str]:
         return
     size, needed = path.stat().st_size, max(place.offset + place.length for _, place in items)
     if size < needed:
-        yield f"cut short: it has {size:,} bytes of {needed:,}"
+        yield f"truncated: it has {size:,} of {needed:,} bytes"
         return
     with path.open("rb") as file:
-        for key, place in sorted(items, key=lambda each: each[1].offset):
-            # What is compressed or encrypted is no archive.
+        for key, place in sorted(items, key=lambda item: item[1].offset):
+            # A compressed or encrypted entry is not a ZIP archive.
             if not getattr(place, "transform_descriptors", None):
                 file.seek(place.offset)
                 for problem in _of_archive(io.BytesIO(file.read(place.length))):
@@ -212,15 +222,15 @@ def _of_archive(file: IO[bytes]) -> Iterator[str]:
     try:
         with zipfile.ZipFile(file) as archive:
             # torch can be told to compute no checksums.
-            for entry in (each for each in archive.infolist() if each.CRC):
+            for entry in (info for info in archive.infolist() if info.CRC):
                 with archive.open(entry) as part:
                     while part.read(BLOCK_BYTES):
                         pass
     except Exception as error:  # A damaged archive raises anything.
-        yield "does not match its CRC-32" if "CRC" in str(error) else "cut short or damaged"
+        yield "does not match its CRC-32" if "CRC" in str(error) else "truncated or damaged"
 
 
-def _of_share(path: Path) -> Iterator[str]:
+def _of_snapshot_shard(path: Path) -> Iterator[str]:
     try:
         with path.open("rb") as file:
             checksums = files.read_header(file)

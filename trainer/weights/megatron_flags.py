@@ -1,4 +1,4 @@
-"""The flags with which Megatron-LM builds a model, from the fields of its configuration."""
+"""Derives the Megatron-LM flags that build a model from the fields of its configuration."""
 
 from __future__ import annotations
 
@@ -29,29 +29,33 @@ _ACTIVATIONS: Final = {
     # Megatron's fused kernel approximates GELU.
     ("gelu", False): "--no-bias-gelu-fusion",
 }
-"""By the function, and whether the MLP is gated."""
+"""The flags for each activation function, keyed by its name and by whether the MLP is gated."""
 _DEFAULTS: Final = {"position_embedding_type": "rope", "hidden_dropout": 0, "attention_dropout": 0}
 _LATENT_DEFAULTS: Final = {"q_lora_rank": 512, "kv_lora_rank": 512, "rotary_scaling_factor": 40}
-"""A job's defaults, where those of Megatron's flags are others."""
+"""everstep's defaults for the fields whose Megatron flags have different defaults."""
 _BUILT_IN: Final = {"beta_fast": 32, "beta_slow": 1, "rope_scaling_band": [1, 4, 8192]}
-"""These have no flag, and Megatron computes with these values."""
+"""The fields that have no Megatron flag, with the values that Megatron hard-codes."""
 WITHOUT_FLAG: Final = (
     *("attn_logit_softcapping", "embedding_multiplier", "final_logit_softcapping"),
     *("moe_router_group_scores", "post_layernorm", "qk_l2_norm", "softmax_scale"),
     *_BUILT_IN,
 )
-"""--qk-l2-norm is another thing: it also normalizes in the layers without rotary positions."""
+"""The fields that no Megatron flag sets. --qk-l2-norm differs from qk_l2_norm, because it also
+normalizes in the layers without RoPE."""
 
 
 class Flags(NamedTuple):
-    """Each of `lines` is a flag with its values. `lacking` are settings that no flag gives."""
+    """A model's Megatron flags, one per line, and the settings that no flag can express
+    (`lacking`).
+    """
 
     lines: list[str]
     lacking: list[str]
 
 
 def flags_of(fields: Mapping[str, Any], positions: int) -> Flags:
-    """Those of a model with these `fields`, which was trained on so many `positions`."""
+    """Return the Megatron flags of a model with these `fields` and the sequence length
+    `positions`."""
     usual = _DEFAULTS | (_LATENT_DEFAULTS if fields.get("multi_latent_attention") else {})
     left: dict[str, Any] = {**usual, **fields}
     left["padded_vocab_size"] = left.pop("vocab_size")
@@ -96,7 +100,7 @@ def _flag(name: str, value: Any) -> str | None:
         return None
     flag = f"--{_RENAMED.get(name) or name.replace('_', '-')}"
     if isinstance(value, list) and name.endswith("_freq"):
-        value = f"[{','.join(str(int(each)) for each in value)}]"
+        value = f"[{','.join(str(int(entry)) for entry in value)}]"
     elif isinstance(value, list):
         value = ("," if name == "window_size" else " ").join(map(str, value))
     return flag if value is True else f"{flag} {value}"

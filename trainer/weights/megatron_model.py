@@ -1,7 +1,8 @@
-"""Which Hugging Face model a checkpoint of Megatron's holds, by the settings that it has saved.
+"""Derives the Hugging Face configuration of a Megatron checkpoint from its saved settings.
 
-These are its arguments and, from 0.21 on, its run_config.yaml. The latter wins, as it also has what
-a script sets in code. Names are those of TransformerConfig and GPTModel.
+The settings are the checkpoint's arguments and, from megatron-core 0.21 on, its run_config.yaml.
+That file takes precedence, because it also has the values that a script sets in code. Settings have
+the names of TransformerConfig and GPTModel.
 """
 
 from __future__ import annotations
@@ -40,27 +41,28 @@ _ACTIVATIONS: Final = {
 
 
 def saved_settings(folder: Path) -> dict[str, Any]:
-    """The settings of the model in the folder of an iteration. Raises ModelRefused or OSError."""
+    """Read the model settings of a Megatron checkpoint. Raises ModelRefused or OSError."""
     settings, of_run = _of_arguments(folder), _of_run_config(folder / "run_config.yaml")
     factor = settings.get("rope_scaling_factor", DEFAULT_ROPE_FACTOR)
     if not of_run and settings.get("rope_scaling") and factor != DEFAULT_ROPE_FACTOR:
         settings["rope_scaling_factor"] = DEFAULT_ROPE_FACTOR
         print(
-            f"WARNING: this Megatron's pretrain_gpt.py ignores --rope-scaling-factor {factor:g}, "
-            f"so config.json has {DEFAULT_ROPE_FACTOR:g}; edit it if your script does use the flag",
+            "WARNING: pretrain_gpt.py of this Megatron version ignores --rope-scaling-factor "
+            f"{factor:g}, so config.json has {DEFAULT_ROPE_FACTOR:g}. Edit config.json if your "
+            "script does use the flag.",
             file=sys.stderr,
         )
     settings |= of_run
     if not settings.get("num_layers"):
         raise ModelRefused(
-            f"{folder} has neither Megatron's arguments nor a run_config.yaml that describe its "
-            "model; describe it in a job file, with checkpoint.initial: megatron:FOLDER"
+            f"{folder} has neither Megatron's arguments nor a run_config.yaml that describes its "
+            "model. Define the model in a job file, and set checkpoint.initial to megatron:FOLDER."
         )
     return settings
 
 
 def hf_config_of(settings: Mapping[str, Any], vocabulary: int) -> dict[str, Any]:
-    """The config.json of a model with an embedding of so many rows. Raises ModelRefused."""
+    """Return the config.json of a model with `vocabulary` embedding rows. Raises ModelRefused."""
     own = [n for n in _OWN_LAYERS if settings.get(n) and not _USUAL_SPEC.search(str(settings[n]))]
     balance = str(settings.get("moe_router_load_balancing_type"))
     if settings.get("num_moe_experts") and re.search("sinkhorn|quantile", balance):
@@ -69,9 +71,10 @@ def hf_config_of(settings: Mapping[str, Any], vocabulary: int) -> dict[str, Any]
     if settings.get("qk_l2_norm") and settings.get("no_rope_freq"):
         own.append("qk_l2_norm")
     if own:
+        listed = ", and ".join(f"{name} {settings[name]}" for name in own)
         raise ModelRefused(
-            "the model is of no family that can be exported --to hf (docs/families.md): "
-            + "; ".join(f"it has {name} {settings[name]}" for name in own)
+            "The model matches no family that --to hf can export (see docs/families.md), because "
+            f"it has {listed}."
         )
     length = settings.get("max_position_embeddings") or settings["seq_length"]
     return hf_config({**settings, "vocab_size": vocabulary}, length)
@@ -108,7 +111,8 @@ def _of_arguments(folder: Path) -> dict[str, Any]:
 
 
 def read_run_config(path: Path) -> dict[str, Any]:
-    """A checkpoint's run_config.yaml; empty if it has none. Raises ModelRefused or OSError."""
+    """Read a checkpoint's run_config.yaml, or return {} if absent. Raises ModelRefused or
+    OSError."""
     if not path.exists():
         return {}
     try:
@@ -119,7 +123,7 @@ def read_run_config(path: Path) -> dict[str, Any]:
 
 
 def _of_run_config(path: Path) -> dict[str, Any]:
-    # It has no model if the script gives pretrain a function that builds one.
+    # The file has no model section if the script passes pretrain a function that builds the model.
     if not isinstance(model := read_run_config(path).get("model"), dict):
         return {}
     settings: dict[str, Any] = (model.get("transformer") or {}) | model

@@ -1,4 +1,4 @@
-"""The tokenizer and the data sets that the arguments of a Megatron script name."""
+"""Finds the tokenizer and the data sets that the arguments of a Megatron script name."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from everstep.trainer.weights import tokenizer_json
 from everstep.trainer.weights.hf_tokenizer import HfTokenizer, read_object, read_tokenizer
 
 Arguments = Mapping[str, Any]
-"""By the names that Megatron's parser gives them."""
+"""A Megatron script's arguments, by their names in Megatron's parser."""
 
 _SINGLE: Final = (
     *("tokenizer-type", "tokenizer-model", "vocab-file", "merge-file", "vocab-size"),
@@ -24,7 +24,7 @@ _SINGLE: Final = (
     "max-position-embeddings",
 )
 _SPECIAL: Final = ("tokenizer_special_tokens", "special_tokens", "tiktoken_special_tokens")
-"""Versions of Megatron differ in the name."""
+"""The names that different Megatron versions give the argument for special tokens."""
 _DATA: Final = ("data_path", "train_data_path")
 _SENTENCEPIECE: Final = ("Llama2Tokenizer", "SentencePieceTokenizer", "GPTSentencePieceTokenizer")
 _TIKTOKEN_SPECIAL: Final = ("<unk>", "<s>", "</s>", "<mask>", "<pad>", "<cls>", "<sep>")
@@ -36,7 +36,7 @@ _TIKTOKEN_WORDS: Final = {
 
 
 def of_command_line(words: Sequence[str]) -> dict[str, Any]:
-    """Those arguments in the command line of a script that an export needs, as text."""
+    """Parse the arguments that an export needs from a script's command line, as strings."""
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     for name in _SINGLE:
         parser.add_argument(f"--{name}", nargs="?")
@@ -46,13 +46,16 @@ def of_command_line(words: Sequence[str]) -> dict[str, Any]:
 
 
 def data_prefixes(arguments: Arguments) -> list[str]:
-    """The prefixes of the training data, among the weights of a blend."""
-    lists = (each for name in _DATA if isinstance(each := arguments.get(name), list))
-    return [str(word) for each in lists for word in each]
+    """Return the words of the training data paths, which are prefixes mixed with blend weights."""
+    lists = (words for name in _DATA if isinstance(words := arguments.get(name), list))
+    return [str(word) for words in lists for word in words]
 
 
 def tokenizer_of(arguments: Arguments) -> HfTokenizer | None:
-    """None if the arguments name none that reads text. Raises ValueError or OSError."""
+    """Read the tokenizer that Megatron's arguments name. Raises ValueError or OSError.
+
+    Returns None if they name no tokenizer, or a null tokenizer.
+    """
     # pretrain_gpt.py has this default.
     kind = arguments.get("tokenizer_type") or (arguments.get("merge_file") and "GPT2BPETokenizer")
     if not kind or kind.startswith("Null"):
@@ -65,12 +68,12 @@ def tokenizer_of(arguments: Arguments) -> HfTokenizer | None:
         return _with_special(read_tokenizer(f"hf:{model}"), special)
     if kind == "GPT2BPETokenizer":
         return _with_special(_gpt2(arguments), special)
-    # The folders of Hugging Face have both forms of one tokenizer, under these names.
+    # Hugging Face model directories have both forms of one tokenizer, under these names.
     file = located(model)
     is_pair = file.name == "tokenizer.model" and file.with_suffix(".json").exists()
     if kind in _SENTENCEPIECE and is_pair and not special:
         return read_tokenizer(f"hf:{file.with_suffix('.json')}")
-    raise DataError(f"everstep cannot convert Megatron's {kind} to a tokenizer.json")
+    raise DataError(f"everstep cannot convert Megatron's {kind} to a tokenizer.json.")
 
 
 def _gpt2(arguments: Arguments) -> HfTokenizer:
@@ -87,29 +90,31 @@ def _gpt2(arguments: Arguments) -> HfTokenizer:
 
 
 def _tiktoken(file: str, special: Sequence[str], arguments: Arguments) -> HfTokenizer:
-    """Megatron puts the special tokens first, and cuts the ranks to --vocab-size."""
+    """Convert Megatron's TikTokenizer, which has special tokens first and stops at --vocab-size."""
     reserved = int(arguments.get("tiktoken_num_special_tokens") or 1000)
     size = int(arguments.get("vocab_size") or 2**17)
     names = [*special, *(f"<SPECIAL_{id}>" for id in range(len(special), reserved))]
     try:
         entries = read_json(located(file), MOST_INDEX_BYTES)[: size - reserved]
-        ranks = {base64.b64decode(each["token_bytes"]): each["rank"] + reserved for each in entries}
+        ranks = {
+            base64.b64decode(entry["token_bytes"]): entry["rank"] + reserved for entry in entries
+        }
         words = _TIKTOKEN_WORDS[arguments.get("tiktoken_pattern") or "v2"]
     except (LookupError, TypeError) as error:
-        raise DataError(f"{file} is not a vocabulary of TikTokenizer: {error!r}") from None
+        raise DataError(f"{file} is not a TikTokenizer vocabulary ({error!r}).") from None
     content = tokenizer_json.of_ranks(ranks, words, {name: id for id, name in enumerate(names)})
     roles = {"bos_token": "<s>", "eos_token": "</s>", "unk_token": "<unk>", "pad_token": "<pad>"}
     return HfTokenizer(file, content, content["model"]["vocab"], names.index("</s>"), None, roles)
 
 
 def _with_special(tokenizer: HfTokenizer, special: Sequence[str]) -> HfTokenizer:
-    """Megatron gives the next ids to the special tokens that a tokenizer lacks."""
+    """Add special tokens to a tokenizer. As in Megatron, new tokens get the next free ids."""
     if not special:
         return tokenizer
-    new = [each for each in dict.fromkeys(special) if each not in tokenizer.ids]
+    new = [token for token in dict.fromkeys(special) if token not in tokenizer.ids]
     ids = {**tokenizer.ids, **{token: id for id, token in enumerate(new, tokenizer.size)}}
     added = tokenizer.content.get("added_tokens") or []
-    known = {each["content"] for each in added}
+    known = {entry["content"] for entry in added}
     more = tokenizer_json.added_tokens(
         (t, ids[t]) for t in dict.fromkeys(special) if t not in known
     )

@@ -1,4 +1,4 @@
-"""A model in one piece on the CPU, and the tokens with which it continues a prompt."""
+"""Builds an unsharded model on the CPU, and generates tokens with it."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from everstep.trainer.weights.sources import WeightSource
 def whole_model(
     model: Definition, specs: Sequence[TensorSpec], source: WeightSource, dtype: torch.dtype
 ) -> nn.Module:
-    """The model with the weights of `source`."""
+    """Build an unsharded model in evaluation mode, with the weights of `source`."""
     built = build_chunk(model, replace(EXACT, dtype=dtype), whole_slot(model))
     for name, tensor in tensors_of(built).items():
         blocks = [source.read(spec, dtype) for spec in specs if spec.parameter == name]
-        if found := [each.flatten() for each in blocks if each is not None]:
+        if found := [block.flatten() for block in blocks if block is not None]:
             tensor.data = torch.cat(found).view(tensor.shape)
     return built.eval().requires_grad_(False)
 
@@ -32,7 +32,7 @@ def whole_model(
 def continued(
     model: nn.Module, config: RunConfig, prompt: Sequence[int], temperature: float, seed: int
 ) -> Iterator[int]:
-    """Token after token, without an end; at `temperature` 0 the likeliest."""
+    """Yield generated tokens after `prompt` without end. A `temperature` of 0 decodes greedily."""
     tokens, random = list(prompt), torch.Generator().manual_seed(seed)
     while True:
         seen = torch.tensor([tokens[-config.train.seq_length :]])

@@ -1,4 +1,4 @@
-"""Weights that exist already, as global tensors by our names, read one at a time."""
+"""Reads stored weights one at a time, as unsharded tensors under everstep's names."""
 
 from __future__ import annotations
 
@@ -24,28 +24,29 @@ from everstep.trainer.weights.hf_names import Cut, hf_cuts
 
 
 class WeightSource:
-    """Stored tensors, with their `shapes` by their own names."""
+    """A set of stored tensors. `shapes` has their shapes, by their stored names."""
 
     shapes: dict[str, tuple[int, ...]]
     version: str
-    """Tells them from newer ones at the same place."""
+    """An identifier that distinguishes these weights from newer ones at the same location."""
     dtype: torch.dtype = torch.float32
-    """A type that holds any of their values."""
+    """A dtype that can represent all stored values."""
     unread: Mapping[str, str] = {}
-    """Further stored tensors that the model does not need, each with what it belongs to."""
+    """The stored tensors that the model does not need, each with the component it belongs to."""
     token_ids: int | None = None
-    """The rows of the vocabulary that are no padding, where it is known to have some."""
+    """The vocabulary size without padding, if the weights are known to be padded."""
 
     def cuts(self, spec: TensorSpec, whole: Tensor) -> Iterable[Cut]:
-        """Where stored tensors lie in one of ours."""
+        """Return the stored tensors that make up one of the model's tensors, as views of
+        `whole`."""
         return [Cut(spec.name, whole, spec.shape)]
 
     def fill(self, cut: Cut) -> None:
-        """Read a stored tensor into its place."""
+        """Read a stored tensor into the view of its cut."""
         raise NotImplementedError
 
     def read(self, spec: TensorSpec, dtype: torch.dtype) -> Tensor | None:
-        """One of our tensors; None if it is not there. Padding is zero."""
+        """Read one of the model's tensors, with zeros as padding. Returns None if it is missing."""
         whole = torch.zeros(spec.shape, dtype=dtype)
         for cut in self.cuts(spec, whole):
             if self.shapes.get(cut.name) != cut.shape:
@@ -54,26 +55,30 @@ class WeightSource:
         return whole
 
     def whole(self, spec: TensorSpec, dtype: torch.dtype) -> Tensor:
-        """A tensor that is known to be there."""
+        """Read one of the model's tensors, which must be present."""
         values = self.read(spec, dtype)
         assert values is not None, f"{spec.name} is missing"
         return values
 
     def validation_errors(self, specs: Sequence[TensorSpec]) -> Iterator[tuple[str, str]]:
-        """The tensors that are missing, left over or of another shape, each with which it is."""
+        """Yield the name and the problem of each tensor that is missing, extra or of a wrong
+        shape."""
         for spec in specs:
             yield from self.validation_errors_of(spec)
-        yield from ((name, "is left over") for name in self.left_over(specs))
+        yield from ((name, "is not in the model") for name in self.left_over(specs))
 
     def validation_errors_of(self, spec: TensorSpec) -> Iterator[tuple[str, str]]:
-        """The `validation_errors` among the stored tensors that one of ours is made of."""
+        """Yield the missing or misshapen stored tensors that one of the model's tensors needs."""
         for name, shape in self._wanted(spec).items():
             found = self.shapes.get(name)
             if found != shape and spec.update is not Update.EXPERT_SHARES:
-                yield name, f"is {found}, and {shape} in the model" if found else "is missing"
+                yield (
+                    name,
+                    f"has shape {found}, but {shape} in the model" if found else "is missing",
+                )
 
     def left_over(self, specs: Sequence[TensorSpec]) -> list[str]:
-        """The stored tensors that none of ours is made of."""
+        """Return the names of the stored tensors that the model does not use."""
         wanted = {name for spec in specs for name in self._wanted(spec)}
         return [name for name in self.shapes if name not in wanted]
 
@@ -83,35 +88,36 @@ class WeightSource:
 
 
 class Saved(WeightSource):
-    """The parameters in the folder of one of our checkpoints, which have `dtype`."""
+    """The weights in an everstep checkpoint. `dtype` is the dtype in which they are stored."""
 
     def __init__(self, folder: str) -> None:
         self._folder, manifest = folder, read_manifest(folder)
         self._checkpoint = Checkpoint(folder.rpartition("/")[0], manifest)
         self.version = manifest.id.folder
         self.token_ids = manifest.settings.get(UNPADDED)
-        self.shapes = {each.name: each.shape for each in manifest.tensors}
+        self.shapes = {tensor.name: tensor.shape for tensor in manifest.tensors}
         self._chunks: dict[str, list[tuple[str, ChunkRecord]]] = defaultdict(list)
-        for share in manifest.shares():
-            for chunk in read_index(self._checkpoint, share).chunks:
-                self._chunks[chunk.tensor].append((share, chunk))
+        for shard in manifest.shares():
+            for chunk in read_index(self._checkpoint, shard).chunks:
+                self._chunks[chunk.tensor].append((shard, chunk))
                 self.dtype = getattr(torch, chunk.dtype)
 
     def whole(
         self, spec: TensorSpec, dtype: torch.dtype, kind: StateKind = StateKind.MASTER
     ) -> Tensor:
-        """A tensor that is known to be there. The moments of a frozen one are zeros."""
+        """Read a tensor's master weights or Adam moment. The moments of a frozen tensor are
+        zeros."""
         values = torch.zeros(spec.shape, dtype=dtype)
         self.fill(Cut(spec.name, values, spec.shape), kind)
         return values
 
     def fill(self, cut: Cut, kind: StateKind = StateKind.MASTER) -> None:
         """See `WeightSource.fill`."""
-        for share, chunk in self._chunks[kind.of(cut.name)]:
+        for shard, chunk in self._chunks[kind.of(cut.name)]:
             bounds = zip(chunk.offsets, chunk.sizes, strict=True)
             place = tuple(slice(at, at + size) for at, size in bounds)
-            with self._checkpoint.opener(join(self._folder, share)) as file:
-                cut.view[place] = read_chunk(file, chunk, share)
+            with self._checkpoint.opener(join(self._folder, shard)) as file:
+                cut.view[place] = read_chunk(file, chunk, shard)
 
 
 class HuggingFace(WeightSource):
@@ -129,13 +135,17 @@ class HuggingFace(WeightSource):
             try:
                 file = safe_open(path, "pt")
             except SafetensorError as error:
-                raise ModelRefused(f"{path} is torn ({error}); fetch it again") from None
+                raise ModelRefused(
+                    f"{path} is truncated or damaged ({error}). Download it again."
+                ) from None
             for key in file.offset_keys():
                 if key.endswith("inv_freq") or (own := files.needed_as(key)) is None:
                     continue
                 stored = file.get_slice(key)
                 if (dtype := stored.get_dtype()) not in ("BF16", "F16", "F32", "F64"):
-                    raise ModelRefused(f"{key} is quantized ({dtype}); give a copy in bfloat16")
+                    raise ModelRefused(
+                        f"{key} is quantized ({dtype}). Use a bfloat16 copy of the model."
+                    )
                 if own.startswith("lm_head") and not model.untie_embeddings_and_output_weights:
                     files.unread[key] = "the model's output layer is tied to its embedding"
                 else:
@@ -154,11 +164,16 @@ class HuggingFace(WeightSource):
 
 
 def _check_family(name: str, family: str, model: ModelConfig) -> None:
-    """Raises ModelRefused unless the model can be of this `family`. A provider's settings are not
-    compared with the checkpoint's, so it is taken for a Llama."""
+    """Raise ModelRefused unless the job's model can belong to the checkpoint's `family`.
+
+    A provider's settings are not compared with the checkpoint's, so its model is assumed to be a
+    Llama.
+    """
     wanted = family if family in FAMILIES and not model.provider else "llama"
     if model.hf_config:
         wanted = str(text_model(json.loads(model.hf_config))["model_type"])
     ours, theirs = ((k in FAMILIES and FAMILIES[k].same_as) or k for k in (wanted, family))
     if ours != theirs:
-        raise ModelRefused(f"{name} is a {family}, not a {wanted}; set model.hf to it")
+        raise ModelRefused(
+            f"{name} is a {family} model, not a {wanted} model. Set model.hf to {name}."
+        )

@@ -1,4 +1,4 @@
-"""Byte-level BPE tokenizers of other libraries as a tokenizer.json of Hugging Face. Pure."""
+"""Converts byte-level BPE tokenizers of other libraries to Hugging Face's tokenizer.json."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ _LETTERS: Final = {
 def of_ranks(
     ranks: Mapping[bytes, int], pattern: str | None, special: Mapping[str, int]
 ) -> dict[str, Any]:
-    """A tokenizer that gives the ids of tiktoken, which first splits a text by `pattern`.
+    """Return a tokenizer.json that produces the same ids as tiktoken with `ranks` and `pattern`.
 
-    tiktoken joins the two neighbours that make the token of the lowest rank. So every way to cut a
-    token into two tokens is a merge, and it has the priority of that token.
+    tiktoken merges the two neighbors that form the token with the lowest rank. Every way to split a
+    token into two tokens is therefore a merge, with the priority of that token.
     """
     merges = [
         f"{_spelt(token[:cut])} {_spelt(token[cut:])}"
@@ -40,13 +40,13 @@ def of_ranks(
 def of_merges(
     vocabulary: Mapping[str, int], lines: Sequence[str], special: Mapping[str, int]
 ) -> dict[str, Any]:
-    """GPT-2's tokenizer, from its vocab.json and the lines of its merges.txt."""
+    """Return the tokenizer.json of a GPT-2 tokenizer, from its vocab.json and merges.txt."""
     merges = [line for line in lines if line and not line.startswith("#version")]
     return _bpe(vocabulary, merges, special, [_byte_level(splits=True)])
 
 
 def added_tokens(special: Iterable[tuple[str, int]]) -> list[dict[str, Any]]:
-    """The entries of `added_tokens` for special tokens with their ids."""
+    """Return the `added_tokens` entries of tokenizer.json for special tokens and their ids."""
     plain = dict.fromkeys(("single_word", "lstrip", "rstrip", "normalized"), False)
     return [{"id": id, "content": token, **plain, "special": True} for token, id in special]
 

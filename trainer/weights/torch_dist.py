@@ -1,4 +1,4 @@
-"""Megatron's checkpoints of format torch_dist, read and written without a process group."""
+"""Reads and writes Megatron's torch_dist checkpoints, without a process group."""
 
 from __future__ import annotations
 
@@ -43,11 +43,11 @@ _OTHER_NAMES: Final = {
     ".mtp_model_layer.": ".transformer_layer.",
     "decoder.final_layernorm.": "decoder.final_norm.",
 }
-"""In multi-token layers, and in a HybridModel."""
+"""Megatron's different names in multi-token prediction layers and in a HybridModel."""
 _WITH_EXTRA_STATE: Final = re.compile(
     r"(.*(?:linear_\w+|output_layer|layernorm|core_attention))\.(?:weight|softmax_offset)"
 )
-"""A tensor, with its module, if Megatron asks a checkpoint for that module's `_extra_state`."""
+"""A pattern for the tensors whose module needs an `_extra_state` entry. Group 1 is the module."""
 _OF_GPT: Final = re.compile(
     r"embedding\.(word|position)_embeddings\.weight|output_layer\.weight"
     r"|decoder\.(final_layernorm|layers\.\d+\.("
@@ -55,7 +55,8 @@ _OF_GPT: Final = re.compile(
     r"|(self_attention|mlp|mlp\.shared_experts)\.linear_\w+(\.post_layernorm)?"
     r"|mlp\.(router|experts|shared_experts)))\.\w+"
 )
-"""Our names of the tensors that Megatron's GPT can have, and of Gemma 2's norms in Bridge."""
+"""A pattern for everstep's names of the tensors in Megatron's GPT, and of Bridge's Gemma 2 norms.
+"""
 _UNSTACKING: Final = ("moe_layer_freq", "linear_attention_freq")
 _NEVER_STACKED: Final = ("heterogeneous_block_specs", "hetereogenous_dist_checkpoint")
 _OF_OPTIMIZER: Final = {
@@ -66,7 +67,7 @@ _OF_OPTIMIZER: Final = {
 
 
 def as_megatron(spec: TensorSpec, whole: Tensor) -> Cut:
-    """One of our tensors as Megatron has it, but for fused norms and stacked layers."""
+    """Return a tensor under Megatron's name and shape, ignoring fused norms and stacked layers."""
     name = re.sub(r"experts\.weight(\d)", r"experts.experts.linear_fc\1.weight", spec.name)
     name = re.sub(r"experts\.fc(\d)_bias", r"experts.experts.linear_fc\1.bias", name)
     lead = int(spec.axis == EXPERT)
@@ -81,11 +82,11 @@ def as_megatron(spec: TensorSpec, whole: Tensor) -> Cut:
 
 
 class Megatron(WeightSource):
-    """The model in the folder of an iteration."""
+    """The model weights in one iteration's torch_dist checkpoint."""
 
     def __init__(self, folder: Path, vocabulary: int = 0) -> None:
         if not (folder / ".metadata").is_file():
-            raise ModelRefused(f"{folder} lacks .metadata; save with --ckpt-format torch_dist")
+            raise ModelRefused(f"{folder} lacks .metadata. Save it with --ckpt-format torch_dist.")
         self._folder, self._vocabulary, self.version = folder, vocabulary, folder.name
         self._metadata = read_records(folder / ".metadata")
         self._places = {
@@ -94,7 +95,7 @@ class Megatron(WeightSource):
         }
         for place in self._places.values():
             if (file := folder / place.relative_path).stat().st_size < place.offset + place.length:
-                raise ModelRefused(f"{file} is torn; copy it again")
+                raise ModelRefused(f"{file} is truncated. Copy it again.")
         self.shapes, self._keys = {}, dict[str, tuple[str, tuple[int, ...]]]()
         for key, stored in self._metadata.state_dict_metadata.items():
             if not hasattr(stored, "size") or re.search(r"optimizer\.|_extra_state", key):
@@ -104,13 +105,13 @@ class Megatron(WeightSource):
                 name = name.replace(fused, ours)
             if re.match(rf"{_LAYERS}\D", name):
                 for layer in range(size[0]):
-                    each = name.replace(_LAYERS, f"{_LAYERS}{layer}.")
-                    self.shapes[each], self._keys[each] = size[1:], (key, (layer,))
+                    own = name.replace(_LAYERS, f"{_LAYERS}{layer}.")
+                    self.shapes[own], self._keys[own] = size[1:], (key, (layer,))
             else:
                 self.shapes[name], self._keys[name] = size, (key, ())
 
     def cuts(self, spec: TensorSpec, whole: Tensor) -> Iterable[Cut]:
-        """See `WeightSource.cuts`. The vocabulary may be padded in another way."""
+        """Return cuts as `WeightSource.cuts` does, allowing for a different vocabulary padding."""
         cut = as_megatron(spec, whole)
         rows = self.shapes.get(cut.name, (0,))[0]
         is_padded = spec.axis == VOCAB_ROW and rows >= self._vocabulary
@@ -145,14 +146,14 @@ def write_torch_dist(
     *,
     optimizer: bool = False,
 ) -> None:
-    """Write the weights as a release, which is what Megatron-LM's --load begins a run from.
+    """Write the weights as a release checkpoint, from which Megatron-LM's --load starts a new run.
 
-    Raises ModelRefused.
+    Raises ModelRefused if Megatron could not load the model.
     """
     if why := why_not_megatron(config, specs):
         raise ModelRefused(
-            f"the model cannot be written for Megatron-LM: {why}; export it --to hf, or read the "
-            "run's checkpoint with torch.distributed.checkpoint"
+            f"The model cannot be exported for Megatron-LM, because {why}. Use --to hf, or read "
+            "the run's checkpoint with torch.distributed.checkpoint."
         )
     (folder := out / "release").mkdir()
     fields, writer = _fields(config), _Writer(folder / "__0_0.distcp")
@@ -179,16 +180,19 @@ def write_torch_dist(
     (folder / "metadata.json").write_text(json.dumps(backends | versions))
     (out / TRACKER).write_text("release")
     if not config.model.provider:
-        # Megatron's softmax has all rows that it loads, and it loads as many as it is told.
+        # Megatron's softmax covers all rows that it loads, and the flags tell it how many to load.
         rows = {"vocab_size": config.softmax_rows}
         _write_flags(flags_of(fields | rows, config.train.seq_length), out)
 
 
 def why_not_megatron(config: RunConfig, specs: Sequence[TensorSpec]) -> str | None:
-    """Why Megatron could not load this model, or would take it for another; None if it can."""
+    """Return why Megatron could not load this model correctly, or None if it can."""
     fields = _fields(config)
     if fields.get("hybrid_layer_pattern") or any("#" in spec.name for spec in specs):
-        return "everstep does not know Megatron's keys for hybrids and for tensors of unlike blocks"
+        return (
+            "everstep does not know Megatron's keys for hybrid models and for tensors with "
+            "unequal blocks"
+        )
     if fields.get("mtp_num_layers"):
         return "everstep does not know Megatron's keys for multi-token prediction"
     if config.model.provider:
@@ -203,10 +207,10 @@ def why_not_megatron(config: RunConfig, specs: Sequence[TensorSpec]) -> str | No
 
 
 def megatron_names(name: str, names: Container[str]) -> list[str]:
-    """The name of a tensor with Transformer Engine's layers and, if that is another, its key with
-    the local ones. They differ in the norms that are part of the next linear layer.
+    """Return a tensor's name with Transformer Engine's layers and, if different, with local layers.
 
-    `names` are those of all our tensors.
+    The names differ for the norms that are fused into the next linear layer. `names` has the names
+    of all tensors of the model.
     """
     if not (found := re.fullmatch(rf"({_LAYERS}\d+\.)(.*)", name)):
         return [name]
@@ -220,11 +224,11 @@ def megatron_names(name: str, names: Container[str]) -> list[str]:
             engine = engine.replace(ours, theirs)
         if local.startswith(ours) and not is_latent:
             local = local.replace(ours, theirs)
-    return [layer + each for each in dict.fromkeys((engine, local))]
+    return [layer + name_in_layer for name_in_layer in dict.fromkeys((engine, local))]
 
 
 def _fields(config: RunConfig) -> dict[str, Any]:
-    """Those of the model's TransformerConfig that may not have their defaults."""
+    """Return the fields of the model's TransformerConfig that may differ from their defaults."""
     if config.model.provider:
         return model_metadata(config).settings
     fields = config.model.as_megatron() | config.model.megatron
@@ -239,12 +243,12 @@ def _write_flags(flags: Flags, out: Path) -> None:
     if flags.lacking:
         said = (
             f"WARNING: Megatron-LM has no flags for {', '.join(flags.lacking)}, so its "
-            "pretrain_gpt.py would compute another model from these weights; build the model in "
-            "your own script, or export it --to hf"
+            "pretrain_gpt.py would compute a different model from these weights. Build the model "
+            "in your own script, or export with --to hf."
         )
     else:
         (out / FLAGS).write_text("".join(f"{line}\n" for line in flags.lines))
-        said = f"the export's {FLAGS} has the flags with which Megatron-LM builds this model"
+        said = f"The export's {FLAGS} has the flags with which Megatron-LM builds this model."
     print(said, file=sys.stderr)
 
 
@@ -252,9 +256,9 @@ _Index = tuple[int, ...]
 
 
 def _stacked(names: list[str], fields: Mapping[str, Any]) -> tuple[list[str], _Index, _Index]:
-    """The keys of a tensor; if Megatron stacks the layers, also its layer, and of how many."""
+    """Return a tensor's keys and, if Megatron stacks the layers, its layer and the layer count."""
     layer = re.match(rf"{_LAYERS}(\d+)\.", names[0])
-    is_alike = all(str(fields.get(each) or 1) == "1" for each in _UNSTACKING)
+    is_alike = all(str(fields.get(field) or 1) == "1" for field in _UNSTACKING)
     if not layer or not is_alike or any(map(fields.get, _NEVER_STACKED)):
         return names, (), ()
     keys = [name.replace(layer[0], _LAYERS) for name in names]
@@ -262,14 +266,14 @@ def _stacked(names: list[str], fields: Mapping[str, Any]) -> tuple[list[str], _I
 
 
 class _Writer:
-    """Appends to a file, and keeps its `metadata`."""
+    """A writer that appends entries to one .distcp file and records them in `metadata`."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self.metadata: Any = records.Metadata({}, planner_data={}, storage_data={})
 
     def tensor(self, keys: Sequence[str], at: _Index, among: _Index, values: Tensor) -> None:
-        """All `keys` refer to the same bytes."""
+        """Write a tensor once, and register it under all `keys`."""
         size, offsets = torch.Size(among + values.shape), torch.Size(at + (0,) * values.dim())
         values = values[(None,) * len(at)]
         place = self._append(values)
@@ -280,8 +284,8 @@ class _Writer:
             self.metadata.storage_data[records.MetadataIndex(key, offsets)] = place
 
     def no_extra_state(self, module: str, at: _Index, among: _Index) -> None:
-        """Say that a module has no scales of FP8."""
-        shard = "_".join(".".join(map(str, each)) for each in (at or (0,), among or (1,)))
+        """Write an empty `_extra_state` entry, which says that a module has no FP8 scales."""
+        shard = "_".join(".".join(map(str, index)) for index in (at or (0,), among or (1,)))
         key = f"{module}._extra_state/shard_{shard}"
         self.metadata.state_dict_metadata[key] = records.BytesStorageMetadata()
         self.metadata.storage_data[records.MetadataIndex(key)] = self._append([None])

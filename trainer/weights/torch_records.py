@@ -1,7 +1,7 @@
-"""Reads the `.metadata` of somebody else's checkpoint, a pickle, and runs none of its code.
+"""Reads the pickles in an untrusted checkpoint, such as `.metadata`, without running their code.
 
-A pickle runs code by naming it. Here it gets a tuple for a size, and for every other name a new
-class that does nothing.
+A pickle runs code by naming a class or function. This unpickler resolves torch.Size to a tuple, and
+every other name to a new class that does nothing.
 """
 
 from __future__ import annotations
@@ -16,7 +16,8 @@ from everstep.ntp.layout.model_metadata import ModelRefused
 
 
 class _Inert:
-    """Keeps the fields that it is given, and drops all else."""
+    """A stand-in for any pickled class. It keeps the object's attributes and drops everything
+    else."""
 
     def __init__(self, *_given: object) -> None:
         pass
@@ -33,26 +34,30 @@ class _Records(pickle.Unpickler):
         return tuple if name == "Size" else type("Record", (_Inert,), {})
 
     def persistent_load(self, _storage: object, /) -> None:
-        """The values of a tensor are left where they are."""
+        """Skip a tensor's storage instead of loading it."""
 
 
 def read_saved(content: bytes, path: Path) -> Any:
-    """The plain values of what `torch.save` wrote into `path`. Raises ModelRefused."""
+    """Read the non-tensor values in `content`, which `torch.save` wrote. Raises ModelRefused."""
     try:
         with zipfile.ZipFile(io.BytesIO(content)) as archive:
-            name = next(each for each in archive.namelist() if each.endswith("/data.pkl"))
+            name = next(entry for entry in archive.namelist() if entry.endswith("/data.pkl"))
             return _Records(io.BytesIO(archive.read(name))).load()
     except Exception as error:  # a damaged pickle raises anything
-        raise ModelRefused(f"{path} is damaged ({error}); copy it again") from None
+        raise ModelRefused(f"{path} is damaged ({error}). Copy it again.") from None
 
 
 def read_records(path: Path) -> Any:
-    """An object with the fields of PyTorch's Metadata. Raises ModelRefused."""
+    """Read `.metadata` as an object with the fields of PyTorch's Metadata. Raises ModelRefused."""
     with path.open("rb") as file:
         try:
             found = _Records(file).load()
         except Exception as error:  # a damaged pickle raises anything
-            raise ModelRefused(f"{path} is torn ({error}); copy it again") from None
+            raise ModelRefused(
+                f"{path} is truncated or damaged ({error}). Copy it again."
+            ) from None
     if not hasattr(found, "storage_data"):
-        raise ModelRefused(f"{path} describes no checkpoint; save with --ckpt-format torch_dist")
+        raise ModelRefused(
+            f"{path} does not describe a checkpoint. Save with --ckpt-format torch_dist."
+        )
     return found

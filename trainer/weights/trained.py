@@ -43,27 +43,31 @@ _OF_TENSORS: Final = re.compile("mtp_num_layers|columns_per_atom|moe_.*(aux_loss
 
 @dataclass(frozen=True, slots=True)
 class Weights:
-    """The tensors `specs` in `source`, of the model in `config`. `arguments` are those of a
-    Megatron script, and `hf` is the config.json, without token ids, if that was asked for."""
+    """The weights of a checkpoint, with the configuration of the job that trained them."""
 
     source: WeightSource
     specs: Sequence[TensorSpec]
     config: RunConfig
     arguments: Arguments
+    """The arguments of the job's Megatron script, if it had one."""
     hf: dict[str, Any]
+    """The model's config.json without token ids, if it was requested."""
 
 
 def open_weights(place: FoundCheckpoint, *, as_hf: bool = False) -> Weights:
-    """Raises ValueError or OSError, and ModelRefused if the model is of no family although that is
-    needed: for `as_hf`, and where there is no run to describe it."""
-    print(f"reading {place.folder}", file=sys.stderr)
+    """Open the weights of a checkpoint. Raises ValueError or OSError.
+
+    Raises ModelRefused if the model matches no family but needs one: with `as_hf`, or if no run
+    directory describes the model.
+    """
+    print(f"Reading {place.folder}", file=sys.stderr)
     if place.is_megatrons:
         return _of_megatron(Path(place.folder))
     manifest = read_manifest(place.folder)
     if absent := len(manifest.shares()) - len(manifest.present_shares):
         raise ModelRefused(
-            f"{absent} of the shares of {place.folder} are on other nodes; give a checkpoint at "
-            "the run's checkpoint.location"
+            f"{absent} of the shards of {place.folder} are on other nodes. Use a checkpoint in the "
+            "run's checkpoint.location."
         )
     source, job = Saved(place.folder), _job_of(place, manifest)
     config, named = _in_stage(job or _bare_job(manifest), manifest), {}
@@ -87,13 +91,13 @@ def open_weights(place: FoundCheckpoint, *, as_hf: bool = False) -> Weights:
 
 
 def _job_of(place: FoundCheckpoint, manifest: Manifest) -> RunConfig | None:
-    """The configuration of the run, unless the checkpoint is of another job or model."""
+    """Return the run's configuration, or None if the checkpoint is of another job or model."""
     if place.run is None:
         return None
     config = load(place.run / CONFIG)
     is_its_own = place.folder.startswith(f"{config.checkpoint.under(place.run).location}/")
     own = config.model.model_dump(mode="json", exclude_none=True)
-    # A training stage may change the one, and padding the other.
+    # A training stage may change rotary_base, and padding may change vocab_size.
     names = own.keys() - {"rotary_base", "vocab_size"}
     is_same = all(manifest.settings.get(f"model.{name}") in (None, own[name]) for name in names)
     if not (is_its_own or (is_same and config.job == manifest.job)):
@@ -103,7 +107,7 @@ def _job_of(place: FoundCheckpoint, manifest: Manifest) -> RunConfig | None:
 
 
 def _bare_job(manifest: Manifest) -> RunConfig:
-    """What a checkpoint says of its data and its precision. The job has no model yet."""
+    """Return a job with the data and the precision that a checkpoint records, but with no model."""
     settings = manifest.settings
     trained = of_checkpoint(settings).trained
     data = {name: trained.get(f"data.{name}") for name in ("kind", "path", "blend")}
@@ -118,7 +122,8 @@ def _bare_job(manifest: Manifest) -> RunConfig:
 
 
 def _in_stage(config: RunConfig, manifest: Manifest) -> RunConfig:
-    """The job with the rotary base and the sequence length that a checkpoint was trained with."""
+    """Return the job with the rotary base and sequence length of the checkpoint's training
+    stage."""
     stage = stage_of(manifest, config)
     model = with_staged(config, of_checkpoint(manifest.settings).trained).model
     if stage.rotary_base is not None:
@@ -128,12 +133,12 @@ def _in_stage(config: RunConfig, manifest: Manifest) -> RunConfig:
     train = config.train.model_copy(update={"seq_length": stage.train.seq_length})
     staged = config.model_copy(update={"model": model, "train": train})
     # A table of learned positions keeps the length of the first stage.
-    has_table = any("position_embeddings" in each.name for each in manifest.tensors)
+    has_table = any("position_embeddings" in tensor.name for tensor in manifest.tensors)
     return config.model_copy(update={"model": model}) if has_table else staged
 
 
 def _stored_fields(manifest: Manifest) -> dict[str, Any]:
-    """The fields of megatron-core for the model of a checkpoint."""
+    """Return the megatron-core fields of the model that a checkpoint's manifest records."""
     settings = manifest.settings
     if settings.get("model.num_layers"):
         own: dict[str, Any] = {
@@ -142,9 +147,9 @@ def _stored_fields(manifest: Manifest) -> dict[str, Any]:
             if (value := settings.get(f"model.{name}")) is not None
         }
         # The width of the dense layers of a model with experts is not among the settings.
-        for each in manifest.tensors:
-            if each.name.endswith("mlp.linear_fc2.weight"):
-                own.setdefault("ffn_hidden_size", prod(each.shape) // own["hidden_size"])
+        for tensor in manifest.tensors:
+            if tensor.name.endswith("mlp.linear_fc2.weight"):
+                own.setdefault("ffn_hidden_size", prod(tensor.shape) // own["hidden_size"])
         fields = ModelConfig(**own).as_megatron()
     else:
         # A provider's sizes are stored only where they differ from those of the smallest model.
@@ -170,7 +175,7 @@ def _hf_config(
     *,
     has_run: bool,
 ) -> dict[str, Any]:
-    """Padding rows that took part in the softmax are a part of the model."""
+    """Return the model's config.json. Its vocabulary includes padding rows used in the softmax."""
     source = json.loads(config.model.hf_config or "{}")
     if str(positions := arguments.get("max_position_embeddings")).isdecimal():
         source["max_position_embeddings"] = int(str(positions))
@@ -178,12 +183,12 @@ def _hf_config(
     try:
         return hf_config({**fields, **rows}, config.train.seq_length, source)
     except ModelRefused as error:
-        remedy = "Export it" if has_run else "Name the directory of its run, and export it"
-        raise ModelRefused(f"{error}. {remedy} --to torch_dist") from None
+        remedy = "Export it" if has_run else "Give its run directory, and export it"
+        raise ModelRefused(f"{error} {remedy} with --to torch_dist.") from None
 
 
 def _check_modules(run: Path | None, manifest: Manifest) -> None:
-    """A layer spec may compute anything with the tensors of a known family."""
+    """Reject a model with custom modules, which may compute anything from familiar tensors."""
     if manifest.settings.get("model.num_layers"):
         return
     own = None
@@ -191,13 +196,13 @@ def _check_modules(run: Path | None, manifest: Manifest) -> None:
         own = run and json.loads((run / "model.json").read_bytes()).get("own_modules")
     if own:
         raise ModelRefused(
-            f"the model has modules of its own, which no config.json can describe: "
-            f"{', '.join(own)}. Export it --to torch_dist"
+            f"The model has custom modules, which no config.json can describe: {', '.join(own)}. "
+            "Export it with --to torch_dist."
         )
     if own is None:
         print(
-            "WARNING: nothing records the layer spec of this script or provider; the result is "
-            "right only if that had no modules of its own",
+            "WARNING: The layer spec of this script or provider was not recorded. The result is "
+            "correct only if that spec had no custom modules.",
             file=sys.stderr,
         )
 
@@ -225,6 +230,6 @@ def _fitting(config: RunConfig, source: WeightSource, folder: str) -> Sequence[T
     specs = model_metadata(config).tensors
     for name, how in source.validation_errors(specs):
         raise ModelRefused(
-            f"{folder} does not have the model that its settings describe: {name} {how}"
+            f"{folder} does not contain the model that its settings describe: {name} {how}."
         )
     return specs

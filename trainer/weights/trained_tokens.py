@@ -1,8 +1,8 @@
-"""Which tokenizer a model was trained with, and the ids that begin, end and pad its sequences.
+"""Determines the tokenizer that a model was trained with, and its BOS, EOS and padding ids.
 
-The data know best: `everstep data build` records their tokenizer and their end of a document. Next
-are the arguments of a Megatron script, and then the source, which is the Hugging Face model that
-gave the run its weights or its architecture.
+The data set is consulted first, because `everstep data build` records its tokenizer and its
+end-of-document id. Next are the arguments of a Megatron script. Last is the source model, the
+Hugging Face model from which the run took its weights or its architecture.
 """
 
 from __future__ import annotations
@@ -31,19 +31,20 @@ from everstep.trainer.weights.megatron_tokenizer import Arguments
 
 BOS, EOS, PAD = "bos_token_id", "eos_token_id", "pad_token_id"
 _OF_WRITER: Final = ("_from_model_config", "transformers_version")
-_WHERE: Final = "if that is a relative path, run this command where the job was started"
+_WHERE: Final = "If that is a relative path, run this command where the job was started."
 
 
 @dataclass(frozen=True, slots=True)
 class Tokens:
-    """The `tokenizer`, if it is known, and the content of generation_config.json."""
+    """A trained model's tokenizer, if it is known, and the content of its
+    generation_config.json."""
 
     tokenizer: HfTokenizer | None
     generation: dict[str, Any]
 
     @property
     def ids(self) -> dict[str, Any]:
-        """The ids for config.json. A null keeps transformers from using its class's default."""
+        """The special token ids for config.json. A null stops transformers from using a default."""
         return {key: self.generation.get(key) for key in (BOS, EOS, PAD)}
 
     @property
@@ -54,8 +55,11 @@ class Tokens:
 
 @dataclass(frozen=True, slots=True)
 class _Source:
-    """`generation` has the ids of both of its configurations. `gave_weights`: the run began from
-    its weights, with data that were taken to be of its tokenizer."""
+    """The tokenizer and the special token ids of a run's source model.
+
+    `generation` merges the ids of config.json and generation_config.json. `gave_weights` is true if
+    the run started from the source's weights, with data that was assumed to use its tokenizer.
+    """
 
     tokenizer: HfTokenizer | None
     generation: dict[str, Any]
@@ -63,35 +67,42 @@ class _Source:
 
 
 def tokens_of(config: RunConfig, arguments: Arguments, size: int, name: str | None) -> Tokens:
-    """Those of a run whose model has `size` ids. `name` is a tokenizer in the place of its own.
-    Raises ValueError or OSError."""
+    """Return the tokenizer and the special token ids of a run whose model has `size` ids.
+
+    `name` overrides the run's tokenizer. Raises ValueError or OSError.
+    """
     own = [*data_sets(config.data, config.train)]
     prefixes = [*own, *megatron_tokenizer.data_prefixes(arguments)]
     records = {prefix: record for prefix in prefixes if (record := read_record(prefix))}
     if own and not records and not located(f"{own[0]}.idx").exists():
         _warn(
-            f"the data set {own[0]} is not found here, so its tokenizer and the id that ends its "
-            f"documents are not known; {_WHERE}"
+            f"The data set {own[0]} was not found, so its tokenizer and its end-of-document id are "
+            f"unknown. {_WHERE}"
         )
     record, source = next(iter(records.values()), None), _source_of(config)
     if name:
         tokenizer: HfTokenizer | None = _given(name, size, record, source)
     else:
         tokenizer = _found(_candidates(config, arguments, size, record, source), record)
-    ends = _listed([each.end_of_document for each in records.values()])
+    ends = _listed([entry.end_of_document for entry in records.values()])
     if (end := arguments.get("null_tokenizer_eod_id")) is not None:
         ends.append(int(end))
     if tokenizer is None:
         return Tokens(None, _generation(None, source, ends, size))
     if tokenizer.size > size:
-        _warn(f"{tokenizer.name} has {tokenizer.size} ids, and the model only the first {size}")
-    chats = [prefix for prefix, each in records.items() if each.marked_tokens is not None]
+        _warn(
+            f"{tokenizer.name} has {tokenizer.size} ids, but the model has only the first {size}."
+        )
+    chats = [prefix for prefix, entry in records.items() if entry.marked_tokens is not None]
     ends += _listed([_end_of_answer(prefix, tokenizer) for prefix in chats])
     tokenizer = _completed(tokenizer, source, ends)
-    # Megatron's preprocessing ends a document with the tokenizer's own end.
+    # Megatron's preprocessing ends each document with the tokenizer's own end-of-document token.
     if chats or (not ends and arguments.get("tokenizer_type")):
         ends += _listed(tokenizer.end)
-    templates = [arguments.get("chat_template"), *(each.chat_template for each in records.values())]
+    templates = [
+        arguments.get("chat_template"),
+        *(entry.chat_template for entry in records.values()),
+    ]
     if template := next(filter(None, reversed(templates)), None):
         tokenizer = tokenizer.with_template(template)
     # transformers truncates to this length, which a longer context has outgrown.
@@ -109,23 +120,23 @@ def _source_of(config: RunConfig) -> _Source:
     initial, model = config.checkpoint.initial or "", config.model
     if not (name := hf_initial(config) or model.hf):
         return _Source(None, {}, initial.startswith("megatron:"))
-    tokenizer, described, generation = None, json.loads(model.hf_config or "{}"), {}
-    # A run outlives its source.
+    tokenizer, model_json, generation = None, json.loads(model.hf_config or "{}"), {}
+    # The source model may have been moved or deleted since the run.
     with suppress(ValueError, OSError):
         if name != model.hf:
-            described = read_object(optional_file(name, "config.json"))
+            model_json = read_object(optional_file(name, "config.json"))
         generation = read_object(optional_file(name, "generation_config.json"))
         tokenizer = read_tokenizer(f"hf:{name}")
     if initial and tokenizer is None and not optional_file(name, "config.json"):
         _warn(
-            f"{name} cannot be read from here, so its generation_config.json is left out, which "
-            f"may have further end-of-sequence ids; {_WHERE}"
+            f"{name} cannot be read, so the export lacks its generation_config.json, which may "
+            f"have more end-of-sequence ids. {_WHERE}"
         )
-    sections = (generation, described, described.get("text_config") or {})
+    sections = (generation, model_json, model_json.get("text_config") or {})
     ids = {
-        k: v for each in sections[::-1] for k, v in each.items() if k in (BOS, PAD) and _listed(v)
+        k: v for part in sections[::-1] for k, v in part.items() if k in (BOS, PAD) and _listed(v)
     }
-    ends = [id for each in sections for id in _listed(each.get(EOS))]
+    ends = [id for part in sections for id in _listed(part.get(EOS))]
     gave_weights = bool(initial) and "tokenizer" not in config.checkpoint.initial_may_differ
     return _Source(tokenizer, generation | ids | {EOS: ends}, gave_weights)
 
@@ -136,11 +147,13 @@ def _given(name: str, size: int, record: SetRecord | None, source: _Source) -> H
     is_of_source = source.tokenizer is not None and source.tokenizer.digest == tokenizer.digest
     if tokenizer.size > size and not (is_of_data or is_of_source):
         raise ModelRefused(
-            f"the tokenizer needs {tokenizer.size} ids, and the model has {size}; give that of its "
-            "data with --tokenizer"
+            f"The tokenizer needs {tokenizer.size} ids, but the model has {size}. Give the "
+            "tokenizer of the training data with --tokenizer."
         )
     if record is not None and not is_of_data:
-        _warn(f"{name} has other tokens than {record.tokenizer}, with which the data were built")
+        _warn(
+            f"{name} has different tokens than {record.tokenizer}, with which the data was built."
+        )
     return tokenizer
 
 
@@ -152,7 +165,7 @@ def _candidates(
         yield partial(read_tokenizer, record.tokenizer, size)
     yield partial(megatron_tokenizer.tokenizer_of, arguments)
     if kind == "mock" and source.generation:
-        # Random bytes teach no tokenizer, so the source's stays.
+        # Mock data has no tokenizer, so the source model's tokenizer is kept.
         yield lambda: source.tokenizer
     elif kind not in ("megatron", "script"):
         yield partial(read_tokenizer, "byte", 256)
@@ -165,7 +178,7 @@ def _candidates(
 def _found(
     candidates: Iterator[Callable[[], HfTokenizer | None]], record: SetRecord | None
 ) -> HfTokenizer | None:
-    """The first candidate that can be read and that fits the data."""
+    """Return the first candidate tokenizer that is readable and matches the data."""
     problems = []
     for read in candidates:
         try:
@@ -176,9 +189,9 @@ def _found(
         if tokenizer and (record is None or _made(tokenizer, record)):
             return tokenizer
         if tokenizer:
-            problems.append(f"{tokenizer.name} has other tokens than the data were built with")
+            problems.append(f"{tokenizer.name} has different tokens than the data was built with.")
     if problems:
-        _warn(f"the run's tokenizer cannot be used, so give it with --tokenizer: {problems[0]}")
+        _warn(f"The run's tokenizer cannot be used, so give it with --tokenizer. {problems[0]}")
     return None
 
 
@@ -187,7 +200,8 @@ def _made(tokenizer: HfTokenizer, record: SetRecord) -> bool:
 
 
 def _completed(tokenizer: HfTokenizer, source: _Source, ends: list[int]) -> HfTokenizer:
-    """A bare tokenizer.json gets the roles of its tokens from the source or from the data."""
+    """Fill in the special token roles of a bare tokenizer.json, from the source model or the
+    data."""
     theirs = source.tokenizer
     if theirs and theirs.digest == tokenizer.digest and tokenizer.id_of("eos_token") is None:
         tokenizer = replace(
@@ -196,21 +210,23 @@ def _completed(tokenizer: HfTokenizer, source: _Source, ends: list[int]) -> HfTo
             templates=tokenizer.templates or theirs.templates,
         )
     # As eos_token, an ordinary token would be cut out of every word that contains it.
-    special = [each for each in ends if each in tokenizer.special]
+    special = [end for end in ends if end in tokenizer.special]
     if (own := tokenizer.id_of("eos_token")) is not None:
         return replace(tokenizer, end=own)
     return replace(tokenizer, end=special[0]) if special else tokenizer
 
 
 def _end_of_answer(prefix: str, tokenizer: HfTokenizer) -> int | None:
-    """The special token that ends the first answer in chat data. It need not be the tokenizer's
-    end of a sequence if the data were built with another template."""
+    """Return the special token that ends the first answer in a chat data set.
+
+    It may differ from the tokenizer's EOS token if the data was built with another chat template.
+    """
     with suppress(ValueError, OSError):
         if marks := open_marks(file := open_tokens(prefix)):
             length = int(file.lengths[0])
-            both = zip(*(each.read(0, 0, length).tolist() for each in (file, marks)), strict=True)
+            both = zip(*(data.read(0, 0, length).tolist() for data in (file, marks)), strict=True)
             answer = takewhile(lambda pair: pair[1], dropwhile(lambda pair: not pair[1], both))
-            # A line break may follow it.
+            # A line break may follow the special token.
             return next((id for id, _ in [*answer][:-3:-1] if id in tokenizer.special), None)
     return None
 
@@ -218,32 +234,35 @@ def _end_of_answer(prefix: str, tokenizer: HfTokenizer) -> int | None:
 def _generation(
     tokenizer: HfTokenizer | None, source: _Source, ends: list[int], size: int
 ) -> dict[str, Any]:
-    """The source's generation_config.json as far as it still holds, with the `ends` of the data."""
+    """Return the still valid part of the source's generation_config.json, with the data's
+    `ends`."""
     holds = partial(_holds, tokenizer, source, ends)
     ids = {
-        key: _listed(each) for key, each in source.generation.items() if key.endswith("_token_id")
+        key: _listed(value) for key, value in source.generation.items() if key.endswith("_token_id")
     }
-    stale = [key for key, each in ids.items() if not all(map(holds, each))]
-    # Its other settings may name tokens too.
+    stale = [key for key, value in ids.items() if not all(map(holds, value))]
+    # If an id is stale, drop the other settings too, because they may also name tokens.
     kept = ids.keys() - stale if stale else source.generation.keys()
     own = tokenizer.generation if tokenizer else {}
-    found = own | {key: each for key, each in source.generation.items() if key in kept}
+    found = own | {key: value for key, value in source.generation.items() if key in kept}
     ends = [*filter(holds, ids.get(EOS, ())), *_listed(own.get(EOS)), *ends]
     if tokenizer is not None:
         ends = ends or _listed(tokenizer.end)
         for key in (BOS, PAD):
             if found.get(key) is None:
                 found[key] = tokenizer.id_of(key.removesuffix("_id"))
-    ends = [each for each in dict.fromkeys(ends) if 0 <= each < size]
+    ends = [value for value in dict.fromkeys(ends) if 0 <= value < size]
     found[EOS] = ends[0] if len(ends) == 1 else ends or None
     for key in (BOS, PAD):
-        if not all(0 <= each < size for each in _listed(found.get(key))):
+        if not all(0 <= value < size for value in _listed(found.get(key))):
             found[key] = None
-    return {key: each for key, each in found.items() if each is not None and key not in _OF_WRITER}
+    return {
+        key: value for key, value in found.items() if value is not None and key not in _OF_WRITER
+    }
 
 
 def _holds(tokenizer: HfTokenizer | None, source: _Source, ends: list[int], id: int) -> bool:
-    """Whether an id of the source means the same token in the trained model."""
+    """Return whether an id of the source model means the same token in the trained model."""
     if tokenizer is not None and source.tokenizer is not None:
         return tokenizer.token(id) == source.tokenizer.token(id)
     # Without both tokenizers, the data tell whether they were made for the source.
@@ -253,8 +272,8 @@ def _holds(tokenizer: HfTokenizer | None, source: _Source, ends: list[int], id: 
 
 
 def _listed(ids: object) -> list[int]:
-    """An id or a list of ids, as the configurations have either."""
-    return [each for each in (ids if isinstance(ids, list) else [ids]) if isinstance(each, int)]
+    """Return a list of ids, from a configuration value that is one id or a list of ids."""
+    return [id for id in (ids if isinstance(ids, list) else [ids]) if isinstance(id, int)]
 
 
 def _warn(text: str) -> None:

@@ -1,8 +1,9 @@
-"""Conversations to token ids, with a mark on each token of the assistant's answers.
+"""Tokenizes conversations, with a loss mask that selects the tokens of the assistant's answers.
 
-transformers renders the chat template. One with ``{% generation %}`` blocks marks the answers
-itself. With any other, an answer is the text that its message adds to the prompt for it. That is
-only right if later messages leave the earlier text as it is, which is checked for each answer.
+transformers renders the chat template. A template with ``{% generation %}`` blocks marks the
+answers itself. With any other template, an answer is the text that its message adds to the
+generation prompt. That is only correct if later messages leave the earlier text unchanged, which is
+checked for each answer.
 """
 
 from __future__ import annotations
@@ -18,20 +19,21 @@ import numpy.typing as npt
 from everstep.elastic.config.limits import MOST_INDEX_BYTES, read_json, read_limited
 from everstep.elastic.config.paths import located
 from everstep.trainer.data.builder.readers import Broken, Conversation
-from everstep.trainer.data.builder.tokenizers import HuggingFace, file_beside
+from everstep.trainer.data.builder.tokenizers import HuggingFace, tokenizer_file
 from everstep.trainer.data.errors import DataError
 
 GENERATION: Final = re.compile(r"\{%[-+]?\s*generation\s*[-+]?%\}")
 OTHER_TEMPLATE: Final = (
-    "give --chat-template FILE with a template that has {% generation %} and {% endgeneration %} "
-    "around each answer and its end-of-turn token"
+    "Use --chat-template FILE with a template that has {% generation %} and {% endgeneration %} "
+    "around each answer and its end-of-turn token."
 )
 
 Marks = npt.NDArray[np.bool_]
 
 
 class Template(msgspec.Struct, frozen=True):
-    """A chat template, the one for conversations with tools, and the special tokens they name."""
+    """A chat template, its variant for conversations with tools, and the special tokens they
+    use."""
 
     text: str
     with_tools: str
@@ -39,23 +41,23 @@ class Template(msgspec.Struct, frozen=True):
 
 
 def read_template(tokenizer: str, file: str | None) -> Template:
-    """The template in `file`, or else that of the `tokenizer` hf:NAME. Raises DataError."""
+    """Read the chat template in `file`, or else that of the tokenizer hf:NAME. Raises DataError."""
     name, settings = tokenizer.removeprefix("hf:"), dict[str, Any]()
     try:
-        for each in ("special_tokens_map.json", "tokenizer_config.json"):
-            if found := file_beside(name, each):
+        for file_name in ("special_tokens_map.json", "tokenizer_config.json"):
+            if found := tokenizer_file(name, file_name):
                 settings |= read_json(found, MOST_INDEX_BYTES)
-        path: Path | None = located(file) if file else file_beside(name, "chat_template.jinja")
+        path: Path | None = located(file) if file else tokenizer_file(name, "chat_template.jinja")
         own = read_limited(path).decode("utf-8-sig") if path else settings.get("chat_template")
-        named = {e["name"]: e["template"] for e in own} if isinstance(own, list) else {}
+        named = {entry["name"]: entry["template"] for entry in own} if isinstance(own, list) else {}
     except (OSError, ValueError, TypeError, KeyError) as error:
         raise DataError(
-            f"the chat template of {file or tokenizer} is unreadable: {error}"
+            f"The chat template of {file or tokenizer} cannot be read: {error}"
         ) from None
     if not isinstance(text := named.get("default", own), str):
         raise DataError(
-            f"{tokenizer} has no chat template; use the tokenizer of an instruction-tuned model, "
-            "or give a template with --chat-template FILE"
+            f"{tokenizer} has no chat template. Use the tokenizer of an instruction-tuned model, "
+            "or give a template with --chat-template FILE."
         )
     tokens = {
         key: value.get("content") if isinstance(value, dict) else value
@@ -67,20 +69,24 @@ def read_template(tokenizer: str, file: str | None) -> Template:
 
 
 class Chat:
-    """Applies a `template` with a `tokenizer`. Raises DataError without transformers."""
+    """An encoder that applies a chat template. Raises DataError if transformers is not
+    installed."""
 
     def __init__(self, template: Template, tokenizer: HuggingFace) -> None:
         try:
             from transformers import PreTrainedTokenizerFast
         except ImportError as error:
-            raise DataError(f"chat data: {error}; pip install 'everstep[chat]'") from None
+            raise DataError(
+                f"Chat data needs transformers ({error}). Run `pip install 'everstep[chat]'`."
+            ) from None
         self._template = template
         self._tokenizer: Any = PreTrainedTokenizerFast(tokenizer_object=tokenizer.backend)
         added = self._tokenizer.get_added_vocab()
-        self._control_tokens = tuple(each for each in added if not each.isspace())
+        self._control_tokens = tuple(token for token in added if not token.isspace())
 
     def encode(self, conversation: Conversation) -> tuple[list[int], Marks] | Broken:
-        """The ids of a conversation, and which of them have a loss."""
+        """Return the token ids and the loss mask of a conversation, or `Broken` if it is
+        invalid."""
         from jinja2 import TemplateSyntaxError
 
         if problem := _problem_of(conversation.messages):
@@ -88,20 +94,20 @@ class Chat:
         try:
             ids, marks = self._encode(conversation)
         except _Unmarked as error:
-            problem = f"the chat template cannot mark the answers, as {error}"
+            problem = f"the chat template cannot mark the answers, because {error}"
             return conversation.broken(problem, OTHER_TEMPLATE)
         except TemplateSyntaxError as error:
             raise DataError(
-                f"line {error.lineno} of the chat template: {error.message} Correct it, and give "
-                "it with --chat-template FILE"
+                f"The chat template has a syntax error in line {error.lineno}: {error.message} "
+                "Correct the template, and give it with --chat-template FILE."
             ) from None
         except Exception as error:
             # A template is a program, which may raise anything.
-            return conversation.broken(f"the chat template fails on it: {error}")
+            return conversation.broken(f"the chat template fails on this conversation: {error}")
         return ids, marks
 
     def _encode(self, conversation: Conversation) -> tuple[list[int], Marks]:
-        # Tables have every field in every message.
+        # In a Parquet table, every message has every field.
         messages = [{k: v for k, v in e.items() if v is not None} for e in conversation.messages]
         text = self._template.with_tools if conversation.tools else self._template.text
         options = {"tools": conversation.tools or None, "chat_template": text}
@@ -127,7 +133,7 @@ class Chat:
     def _answers(
         self, messages: list[dict[str, Any]], options: dict[str, Any]
     ) -> tuple[str, list[tuple[int, int]]]:
-        """The text of a conversation, and where each answer starts and stops in it."""
+        """Return the rendered conversation, and the character range of each answer in it."""
 
         def rendered(count: int, prompts: bool = False) -> str:
             text: str = self._tokenizer.apply_chat_template(
@@ -142,9 +148,11 @@ class Chat:
             prompt = rendered(number - 1, prompts=True)
             answered = whole if number == len(messages) else rendered(number)
             if not answered.startswith(prompt) or answered == prompt:
-                raise _Unmarked(f"message {number} does not continue the prompt for it")
+                raise _Unmarked(f"message {number} does not continue its generation prompt")
             if not whole.startswith(answered):
-                raise _Unmarked(f"it renders message {number} differently once others follow")
+                raise _Unmarked(
+                    f"it renders message {number} differently when more messages follow"
+                )
             # Generation ends with the end-of-turn token, so the line break after that has no loss.
             if answered.rstrip().endswith(self._control_tokens):
                 answered = answered.rstrip()
@@ -153,7 +161,7 @@ class Chat:
 
 
 class _Unmarked(Exception):
-    """The template does not show where the answers are."""
+    """The chat template does not show which tokens belong to the answers."""
 
 
 def _problem_of(messages: list[Any]) -> str | None:
@@ -164,11 +172,12 @@ def _problem_of(messages: list[Any]) -> str | None:
         if not isinstance(content, str) and not (content is None and message.get("tool_calls")):
             return f"the 'content' of message {number} must be a string, but is {content!r:.80}"
     if not any(
-        each["role"] == "assistant" and (each.get("tool_calls") or each["content"].strip())
-        for each in messages[1:]
+        message["role"] == "assistant" and (message.get("tool_calls") or message["content"].strip())
+        for message in messages[1:]
     ):
+        roles = [message["role"] for message in messages]
         return (
-            "the conversation has no answer, which is a message of role 'assistant' that follows "
-            f"another and is not empty (its roles are {[each['role'] for each in messages]!s:.200})"
+            "the conversation has no answer, that is, no non-empty 'assistant' message "
+            f"after the first message (its roles are {roles!s:.200})"
         )
     return None

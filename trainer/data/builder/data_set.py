@@ -1,10 +1,10 @@
-"""Makes a data set from text: in parts, by several processes, and then as a whole.
+"""Builds a tokenized data set from text files, in parallel and resumably.
 
-Theory of operation. The text is cut into parts, whose files are in the folder PREFIX.parts
-(`trainer.data.builder.part`). When all are there, their tokens are joined to PREFIX.bin, with the
-index and a record beside it, under other names until they are complete. Then the folder is removed.
-So whoever calls this again after an end at any moment goes on from the parts that are whole, and
-the result is the same bytes for any number of processes.
+The input is split into parts, which several processes tokenize into the directory PREFIX.parts
+(`trainer.data.builder.part`). When all parts are done, their tokens are joined into PREFIX.bin, and
+the index and the metadata are written. These files have temporary names until they are complete.
+Then the directory is removed. A build that is interrupted at any moment resumes from its complete
+parts, and the output is the same for any number of processes.
 """
 
 from __future__ import annotations
@@ -54,13 +54,15 @@ SUFFIXES: Final = (
     *(f"{MARKS}.sums", f"{MARKS}.bin", f"{MARKS}.idx"),
     *(".sums", ".bin", ".idx", ".json"),
 )
-"""In the order in which the files appear: conversations are never there without their marks."""
+"""The output files in the order in which they appear, so that conversations never lack their mask.
+"""
 JOINING: Final = "joining"
-"""A file in the folder of parts that says that they are being joined, and what they are made of."""
+"""A file in PREFIX.parts that shows that the parts are being joined. It has a digest of the inputs.
+"""
 
 
 class Built(msgspec.Struct, frozen=True):
-    """A data set that was built, and the sums of what its parts left out (see `PartRecord`)."""
+    """A finished data set, with the totals of skipped and truncated records (see `PartRecord`)."""
 
     record: SetRecord
     broken: int
@@ -76,63 +78,64 @@ def build_set(
     workers: int,
     advanced: Callable[[int, int], None] = lambda done, parts: None,
 ) -> Built:
-    """Make PREFIX.bin, PREFIX.idx, PREFIX.sums and PREFIX.json of text files, and of
-    conversations also PREFIX.marks.*.
+    """Build PREFIX.bin, PREFIX.idx, PREFIX.sums and PREFIX.json, and for chat data PREFIX.marks.*.
 
-    `advanced` is told how many parts are done, of how many. Raises DataError for what cannot be
-    read, and where another build writes the same; what is done by then is kept for the next call.
+    `advanced` is called with the number of finished parts and the total number of parts. Raises
+    DataError if an input cannot be read, or if another build is writing the same output. Finished
+    parts are then kept for the next call.
     """
     for path in paths:
         if not path.is_file():
-            kind = "is a folder; name the files in it" if path.is_dir() else "does not exist"
-            raise DataError(f"{path} {kind}")
+            kind = "is a directory. Name the files in it" if path.is_dir() else "does not exist"
+            raise DataError(f"{path} {kind}.")
     rules = msgspec.structs.replace(rules, tokenizer=tokenizer_name(rules.tokenizer))
     name, tokenizer = absolute_name(rules.tokenizer), open_tokenizer(rules.tokenizer, rules.end)
     if rules.append_end and tokenizer.end_of_document is None:
-        raise DataError(
-            f"{rules.tokenizer} has no token for the end of a document; name one with --eod"
-        )
+        raise DataError(f"{rules.tokenizer} has no end-of-document token. Name one with --eod.")
     if texts := {path.resolve() for path in paths} & {path.resolve() for path in _files(prefix)}:
-        raise DataError(f"{texts.pop()} is a text, and would be overwritten; choose another --out")
+        raise DataError(
+            f"{texts.pop()} is an input file, and would be overwritten. Choose another --out."
+        )
     rules, folder = _resolved(rules, paths), Path(f"{prefix}.parts")
     parts = plan_parts(paths, rules.kind)
     tokenizer_digest = f"{digest_of(rules.tokenizer)} {tokenizer.end_of_document}"
     made_of = [_made_of(part, rules, tokenizer_digest) for part in parts]
     whole = hashlib.blake2b("".join(made_of).encode(), digest_size=16).hexdigest()
-    # Files that are there may be those that this very build was joining when it ended.
+    # Existing output files may be from this same build, if it was interrupted while joining.
     joining = folder / JOINING
     is_ours = joining.exists() and joining.read_text() == whole
     # Checksums without the other files are of no use, and may be replaced.
     kept = (file for file in _files(prefix) if file.suffix != ".sums")
     if not is_ours and (there := next(filter(Path.exists, kept), None)):
-        raise DataError(f"{there} exists already; remove it, or choose another --out")
+        raise DataError(f"{there} already exists. Remove it, or choose another --out.")
     with _locked(folder):
         records = _build(parts, rules, folder, made_of, workers, advanced)
         record = SetRecord(
             tokenizer=name,
             vocabulary=tokenizer.vocabulary,
             end_of_document=tokenizer.end_of_document if rules.append_end else None,
-            documents=sum(each.documents for each in records),
-            tokens=sum(each.tokens for each in records),
-            largest_token=max((each.largest_token for each in records), default=0),
+            documents=sum(part.documents for part in records),
+            tokens=sum(part.tokens for part in records),
+            largest_token=max((part.largest_token for part in records), default=0),
             vocabulary_digest=tokenizer.vocabulary_digest(),
-            marked_tokens=sum(each.marked_tokens for each in records) if rules.template else None,
+            marked_tokens=sum(part.marked_tokens for part in records) if rules.template else None,
             chat_template=rules.template.text if rules.template and rules.template_file else None,
         )
         built = Built(
             record,
-            broken=sum(each.broken for each in records),
-            dropped=sum(each.dropped for each in records),
-            cut=sum(each.cut for each in records),
-            cut_tokens=sum(each.cut_tokens for each in records),
+            broken=sum(part.broken for part in records),
+            dropped=sum(part.dropped for part in records),
+            cut=sum(part.cut for part in records),
+            cut_tokens=sum(part.cut_tokens for part in records),
         )
         if record.documents == 0 and rules.template:
             raise DataError(
-                f"no conversation is left: {built.broken:,} lines are broken, and "
-                f"{built.dropped:,} too long; build without --skip-broken and --too-long to see why"
+                f"No conversation is left: {built.broken:,} records are invalid, and "
+                f"{built.dropped:,} are too long. Build without --skip-broken and --too-long to "
+                "see why."
             )
         if record.documents == 0:
-            raise DataError("there is no text in these files")
+            raise DataError("The input files contain no text.")
         joining.write_text(whole)
         _join(prefix, folder, len(parts), record)
         shutil.rmtree(folder)
@@ -140,24 +143,27 @@ def build_set(
 
 
 def _resolved(rules: Rules, paths: Sequence[Path]) -> Rules:
-    """The rules with the tokenizer's file, and with the key and the template of conversations. So
-    all processes use the same, and none asks the hub."""
+    """Return the rules with the tokenizer's local file, and with the key and template of chat data.
+
+    Resolving these once means that all processes use the same, and that none contacts the hub.
+    """
     first = next((path for path in paths if path.stat().st_size), paths[0])
     field = field_of(first, rules.kind, rules.key)
     kind, _, name = rules.tokenizer.partition(":")
     if field.is_chat:
         if kind != "hf":
             raise DataError(
-                f"{first} has conversations under {field.key!r}, which need a tokenizer with a "
-                f"chat template, and {rules.tokenizer} has none; give that of the model, with "
-                "--tokenizer hf:OWNER/NAME or hf:FOLDER"
+                f"{first} has conversations under {field.key!r}, but the tokenizer "
+                f"{rules.tokenizer} has no chat template. Give the model's tokenizer with "
+                "--tokenizer hf:OWNER/NAME or hf:FOLDER."
             )
         template = read_template(rules.tokenizer, rules.template_file)
         rules = msgspec.structs.replace(rules, key=field.key, template=template)
     elif rules.template_file or rules.seq_length:
         raise DataError(
-            f"--chat-template and --seq-length are for conversations, and {first} does not begin "
-            f"with one; leave them out, or name the list of messages, as in --key {MESSAGES}"
+            f"--chat-template and --seq-length apply only to conversations, but {first} does not "
+            "begin with one. Remove these options, or name the list of messages, as in --key "
+            f"{MESSAGES}."
         )
     return (
         msgspec.structs.replace(rules, tokenizer=f"hf:{hf_file(name)}") if kind == "hf" else rules
@@ -170,29 +176,29 @@ def _files(prefix: Path) -> list[Path]:
 
 @contextmanager
 def _locked(folder: Path) -> Iterator[None]:
-    """Keep others from writing the same parts."""
+    """Lock the directory of parts against other builds."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
         descriptor = os.open(folder, os.O_RDONLY)
     except OSError as error:
-        raise DataError(f"{folder} cannot be made: {error.strerror}") from None
+        raise DataError(f"{folder} cannot be created: {error.strerror}.") from None
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         yield
     except BlockingIOError:
-        raise DataError(f"another process writes {folder}; wait for it") from None
+        raise DataError(f"Another process is writing {folder}. Wait until it ends.") from None
     finally:
         os.close(descriptor)
 
 
 def _made_of(part: Sequence[Slice], rules: Rules, tokenizer: str) -> str:
-    """A digest of all that a part follows from; the files themselves by size and time.
+    """Return a digest of all inputs of a part. Files are represented by their size and mtime.
 
-    A part without broken lines is the same whether they are skipped or not.
+    The digest ignores --skip-broken, because a part without invalid records does not depend on it.
     """
     rules = msgspec.structs.replace(rules, skip_broken=False)
     found = hashlib.blake2b(msgspec.json.encode((part, rules, tokenizer)), digest_size=16)
-    for path in dict.fromkeys(each.path for each in part):
+    for path in dict.fromkeys(span.path for span in part):
         stat = Path(path).stat()
         found.update(f"{stat.st_size} {stat.st_mtime_ns}".encode())
     return found.hexdigest()
@@ -206,14 +212,14 @@ def _build(
     workers: int,
     advanced: Callable[[int, int], None],
 ) -> list[PartRecord]:
-    """The records of all parts; those that are not there are built."""
+    """Build the parts that are missing, and return the records of all parts."""
     records = {
         place: built_part(_target(folder, place), made_of[place], rules)
         for place in range(len(parts))
     }
     missing = [place for place, record in records.items() if record is None]
     advanced(len(parts) - len(missing), len(parts))
-    # Forked processes would have this one's threads and terminal.
+    # Forked processes would inherit this process's threads and terminal.
     context = multiprocessing.get_context("spawn")
     pool = ProcessPoolExecutor(min(workers, len(missing)) or 1, context, _begin, (os.getpid(),))
     try:
@@ -228,8 +234,9 @@ def _build(
             advanced(done, len(parts))
     except BrokenProcessPool:
         raise DataError(
-            "a process of the build was killed, mostly for want of memory: a part may need many "
-            "times its text; give fewer --workers, and the same command goes on with what is done"
+            "A build process was killed, probably because it ran out of memory. Tokenizing can "
+            "take many times the size of the text. Rerun the command with fewer --workers to "
+            "resume."
         ) from None
     except BaseException:
         pool.shutdown(wait=False, cancel_futures=True)
@@ -241,7 +248,7 @@ def _build(
 
 
 def _begin(parent: int) -> None:
-    """In a new process: end with its parent, which alone hears of Ctrl-C."""
+    """Make a pool process end with its parent, and leave Ctrl-C to the parent."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     if not end_with(parent):
         os._exit(1)

@@ -1,8 +1,9 @@
-"""Documents to token ids in bounded memory: short ones together, a long one in pieces.
+"""Tokenizes documents in bounded memory: short documents in batches, and long ones in pieces.
 
-A tokenizer takes hundreds of bytes for a character. So a long text is cut at the end of a word,
-where what follows changes no token before. The next piece is encoded behind the end of the last
-one, whose ids are dropped: so it gets nothing that a tokenizer puts before a text.
+A tokenizer needs hundreds of bytes of memory per character. A long text is therefore cut at the end
+of a word, where the following text changes no earlier token. The next piece is encoded together
+with the end of the previous piece, whose ids are then dropped. This keeps the tokenizer from adding
+what it puts at the start of a text.
 """
 
 from __future__ import annotations
@@ -16,13 +17,13 @@ from everstep.trainer.data.builder.readers import PIECE, Document
 from everstep.trainer.data.builder.tokenizers import Bytes, Tokenizer
 
 CONTEXT: Final = 256
-"""Characters on either side of a cut that are taken to have a bearing on it."""
+"""The number of characters on each side of a cut that are assumed to affect its tokens."""
 TRIED_CUTS: Final = 16
 WORD_END: Final = re.compile(r"(?<=\w)\W")
 
 
 def encoded(texts: Iterable[Document], tokenizer: Tokenizer) -> Iterator[Iterable[Sequence[int]]]:
-    """For each document its ids, in pieces."""
+    """Yield the token ids of each document, as an iterable of pieces."""
     waiting: list[str] = []
     size = 0
     for text in texts:

@@ -1,8 +1,8 @@
-"""One part of a data set that is being built: some text to the tokens of its documents.
+"""Tokenizes one part of a data set that is being built.
 
-What a part has follows from the files that are read, so it is the same whoever builds it, and
-whenever. Its files are in a folder beside the data set. The last one is its record, with checksums
-of the others: a part without a record, or with other checksums, is built again.
+The content of a part depends only on its inputs, not on the process that builds it. Its files are
+in the directory PREFIX.parts. The file that is written last is the part's record, which has a
+checksum of the other files. A part without a record, or with a wrong checksum, is built again.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from everstep.trainer.data.formats import source_of
 
 PART_BYTES: Final = 16 << 20
 MOST_TOKENS: Final = 2**31 - 1
-"""Of a document, in Megatron's index."""
+"""The limit on a document's length in Megatron's index."""
 
 
 class Slice(msgspec.Struct, frozen=True, array_like=True):
@@ -37,28 +37,31 @@ class Slice(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Rules(msgspec.Struct, frozen=True):
-    """How text becomes tokens: `key` names the text in JSON and in tables. `end` is the token
-    behind a document and `kind` the format of all files; None: they are found out.
-
-    The rest is for conversations. One that does not fit a sequence of `seq_length` is treated as
-    `too_long` says. `build_set` finds the `template`, in `template_file` if that is given.
-    """
+    """The options of a data set build."""
 
     tokenizer: str
     key: str
+    """The JSON key or table column that has the text or the messages."""
     append_end: bool
     skip_broken: bool
     end: str | None = None
+    """The end-of-document token, or None for the tokenizer's own."""
     kind: str | None = None
+    """The format of all input files, or None to detect it."""
     template_file: str | None = None
     seq_length: int | None = None
     too_long: str = "refuse"
+    """The treatment of a conversation that does not fit in `seq_length`: refuse, drop or cut."""
     template: Template | None = None
+    """The chat template, which `build_set` reads from `template_file` or from the tokenizer."""
 
 
 class PartRecord(msgspec.Struct, frozen=True):
-    """What a part has. `made_of` is a digest of all that it follows from. So many conversations
-    were `dropped` or `cut` for their length, and the cut ones lost `cut_tokens`."""
+    """The metadata of a finished part.
+
+    `made_of` is a digest of the part's inputs. `dropped` and `cut` count the conversations that
+    were too long, and `cut_tokens` counts the tokens that truncation removed.
+    """
 
     made_of: str
     documents: int
@@ -73,7 +76,7 @@ class PartRecord(msgspec.Struct, frozen=True):
 
 
 def plan_parts(paths: Sequence[Path], kind: str | None = None) -> list[tuple[Slice, ...]]:
-    """Cut the text of these files into parts of about the same size, in order."""
+    """Split the input files, in order, into parts of about the same size."""
     parts: list[tuple[Slice, ...]] = []
     waiting: list[Slice] = []
     size = 0
@@ -91,22 +94,22 @@ def plan_parts(paths: Sequence[Path], kind: str | None = None) -> list[tuple[Sli
 
 
 def token_type(vocabulary: int) -> np.dtype[Any]:
-    """The type of tokens that Megatron chooses for a vocabulary."""
+    """Return the dtype in which Megatron stores the tokens of a vocabulary of this size."""
     return np.dtype("<u2" if vocabulary < 65_500 else "<i4")
 
 
 class Texts:
-    """The documents of a part, and counts of what was left out of them so far."""
+    """The documents of a part, with running counts of skipped and truncated records."""
 
     def __init__(self, slices: Sequence[Slice], rules: Rules) -> None:
         self.broken = self.dropped = self.cut = self.cut_tokens = 0
         self._slices, self._rules = slices, rules
 
     def __iter__(self) -> Iterator[Document]:
-        return (each for _, each in self._records() if not isinstance(each, Conversation))
+        return (record for _, record in self._records() if not isinstance(record, Conversation))
 
     def conversations(self, chat: Chat, end: Sequence[int]) -> Iterator[tuple[list[int], Marks]]:
-        """The ids and marks of each conversation, with the ids of `end` appended."""
+        """Yield the token ids and the loss mask of each conversation, with `end` appended."""
         rules = self._rules
         for path, conversation in self._records():
             if not isinstance(conversation, Conversation):
@@ -116,19 +119,20 @@ class Texts:
                 continue
             ids, marks = [*found[0], *end], np.append(found[1], found[1][-1:].repeat(len(end)))
             # The last token of a sample is only a label.
-            room = len(ids) if rules.seq_length is None else rules.seq_length + 1
-            if len(ids) <= room:
+            capacity = len(ids) if rules.seq_length is None else rules.seq_length + 1
+            if len(ids) <= capacity:
                 yield ids, marks
             elif rules.too_long == "refuse":
                 problem = (
-                    f"the conversation has {len(ids):,} tokens, and --seq-length "
-                    f"{rules.seq_length} holds {room:,}"
+                    f"the conversation has {len(ids):,} tokens, but --seq-length "
+                    f"{rules.seq_length} "
+                    f"allows {capacity:,}"
                 )
-                remedy = "raise that, or give --too-long drop or --too-long cut"
+                remedy = "Raise --seq-length, or use --too-long drop or --too-long cut."
                 self._skip(conversation.broken(problem, remedy), path)
-            elif rules.too_long == "cut" and marks[:room].any():
-                self.cut, self.cut_tokens = self.cut + 1, self.cut_tokens + len(ids) - room
-                yield ids[:room], marks[:room]
+            elif rules.too_long == "cut" and marks[:capacity].any():
+                self.cut, self.cut_tokens = self.cut + 1, self.cut_tokens + len(ids) - capacity
+                yield ids[:capacity], marks[:capacity]
             else:
                 self.dropped += 1
 
@@ -145,7 +149,9 @@ class Texts:
                         yield path, found
             except Unreadable as error:
                 if not rules.skip_broken:
-                    raise DataError(f"{error}, or leave its rest out with --skip-broken") from None
+                    raise DataError(
+                        f"{error} To skip the rest of the file, use --skip-broken."
+                    ) from None
                 self.broken += 1
 
     def _skip(self, found: Broken, path: Path) -> None:
@@ -159,7 +165,7 @@ def build_part(
 ) -> PartRecord:
     """Write the files of a part: TARGET.bin, TARGET.lengths, TARGET.marks and TARGET.json.
 
-    Raises DataError for what is no document, unless that is skipped.
+    Raises DataError for an invalid record, unless such records are skipped.
     """
     dtype = token_type(tokenizer.vocabulary)
     end = [e for e in [tokenizer.end_of_document] if rules.append_end and e is not None]
@@ -186,8 +192,8 @@ def build_part(
                 lengths.append(length + write(end))
             if length >= MOST_TOKENS:
                 raise DataError(
-                    f"a document in {slices[-1].path} has {length:,} tokens, and an index holds "
-                    f"fewer than {MOST_TOKENS:,}; cut it into several files"
+                    f"A document in {slices[-1].path} has {length:,} tokens, but the index allows "
+                    f"fewer than {MOST_TOKENS:,}. Split the document into several files."
                 )
     _file(target, ".lengths").write_bytes(np.array(lengths, "<i4").tobytes())
     record = PartRecord(
@@ -199,7 +205,7 @@ def build_part(
 
 
 def built_part(target: Path, made_of: str, rules: Rules) -> PartRecord | None:
-    """The record of a part that is there and whole; None: it has to be built."""
+    """Return the record of a part that is complete and up to date, or None if it must be built."""
     try:
         record = msgspec.json.decode(_file(target, ".json").read_bytes(), type=PartRecord)
         if record.made_of != made_of or (record.broken and not rules.skip_broken):

@@ -1,4 +1,4 @@
-"""The documents in a file, of whichever format, without all of it in memory."""
+"""Streams the documents of an input file in any supported format, in bounded memory."""
 
 from __future__ import annotations
 
@@ -26,22 +26,22 @@ from everstep.trainer.data.errors import DataError
 from everstep.trainer.data.formats import HEAD_BYTES, KINDS, InputFile, source_of
 
 PIECE: Final = 1 << 18
-"""Characters that are read, and tokenised, at once."""
+"""The number of characters that are read and tokenized at once."""
 NO_TEXT: Final = re.compile("[\0\udc80-\udcff]")
-MARK: Final = "\ufeff"
-"""Files that were joined have it in their middle."""
+BOM: Final = "\ufeff"
+"""The byte-order mark, which concatenated files also have in the middle."""
 TOO_LONG: Final = f"the record is longer than the limit of {MOST_RECORD_BYTES // MIB} MiB"
 MESSAGES: Final = "messages"
 CHAT_KINDS: Final = ("jsonl", "json", "parquet")
 FIRST_RECORDS: Final = 20
-"""So many records are searched for one that shows whether a file has texts or conversations."""
+"""The number of records that are read to detect whether a file has texts or conversations."""
 
 
 @dataclass(frozen=True, slots=True)
 class Broken:
-    """What is no document, and why. Of a line only the `byte` at which it begins may be known.
+    """An invalid record and its `problem`. For a line, only the offset `byte` may be known.
 
-    With a `remedy`, the fault is not the record's, and --skip-broken does not leave it out.
+    If there is a `remedy`, the record itself is not at fault, and --skip-broken does not skip it.
     """
 
     problem: str
@@ -49,15 +49,16 @@ class Broken:
     remedy: str | None = None
 
     def message(self, path: Path) -> str:
-        """The same with file, line and remedy."""
+        """Return the full error message, with the file, the line and the remedy."""
         line = "" if self.byte is None else f"line {_lines_before(path, self.byte) + 1}, "
-        remedy = self.remedy or "mend it, or leave such out with --skip-broken"
-        return f"{path}, {line}{self.problem}; {remedy}"
+        remedy = self.remedy or "Fix the input, or skip invalid records with --skip-broken."
+        return f"{path}, {line}{self.problem.rstrip('.')}. {remedy}"
 
 
 @dataclass(frozen=True, slots=True)
 class Conversation:
-    """The unchecked `messages` and `tools` of a record, and where that is in its file."""
+    """The unvalidated `messages` and `tools` of a record, with the record's position in its
+    file."""
 
     messages: list[Any]
     tools: Any
@@ -65,30 +66,33 @@ class Conversation:
     byte: int | None = None
 
     def broken(self, problem: str, remedy: str | None = None) -> Broken:
-        """A problem with this conversation."""
+        """Return a `Broken` that reports `problem` at the position of this conversation."""
         return Broken(f"{self.place}: {problem}", self.byte, remedy)
 
 
 @dataclass(frozen=True, slots=True)
 class Field:
-    """The `key` of each record that has its text, or its list of messages."""
+    """The JSON key or table column that has each record's text or list of messages."""
 
     key: str
     is_chat: bool = False
 
 
 Document = str | Iterator[str]
-"""A text, or the pieces of a long one."""
+"""The text of a document, or an iterator over the pieces of a long text."""
 Record = str | Conversation | Broken
 
 
 def documents(
     source: InputFile, field: Field, start: int, stop: int
 ) -> Iterator[Document | Record]:
-    """What the records have in `field`; of a file that can be cut, in the lines that begin at byte
-    `start` or later, and before `stop`. Raises DataError if the file cannot be read at all."""
+    """Yield the content of `field` in each record of a file. Raises DataError if it is unreadable.
+
+    If the file can be split, only the lines that begin in the byte range from `start` to `stop` are
+    read.
+    """
     if field.is_chat and source.kind not in CHAT_KINDS:
-        return iter([Broken(f"which is {KINDS[source.kind]}, and has no conversations")])
+        return iter([Broken(f"which is {KINDS[source.kind]}, has no conversations")])
     if source.can_be_cut:
         return _some_lines(source, field, start, stop)
     if source.kind in ("csv", "tsv", "plain-tsv"):
@@ -98,8 +102,10 @@ def documents(
 
 
 def field_of(path: Path, kind: str | None, key: str) -> Field:
-    """Whether the first usable record of a file has a text or a conversation under `key`. With the
-    default key, conversations are also found under MESSAGES."""
+    """Detect whether the first valid record of a file has a text or a conversation under `key`.
+
+    With the default key, conversations are also found under MESSAGES.
+    """
     best, records = Field(key), FIRST_RECORDS
     for field in (best, Field(key, True), Field(MESSAGES if key == "text" else key, True)):
         # The build reports what is wrong with the file.
@@ -107,8 +113,8 @@ def field_of(path: Path, kind: str | None, key: str) -> Field:
             if not records or (source := source_of(path, kind)).kind not in CHAT_KINDS:
                 break
             found = islice(documents(source, field, 0, path.stat().st_size), records)
-            for number, each in enumerate(found):
-                if each and not isinstance(each, Broken):
+            for number, record in enumerate(found):
+                if record and not isinstance(record, Broken):
                     best, records = field, number
                     break
     return best
@@ -116,7 +122,7 @@ def field_of(path: Path, kind: str | None, key: str) -> Field:
 
 def _whole(source: InputFile) -> Document | Broken:
     if source.kind != "text":
-        return Broken(f"which is {KINDS[source.kind]}, and no text")
+        return Broken(f"which is {KINDS[source.kind]}, is not text")
     lines, count, piece = 1, 0, ""
     for piece in _pieces(source):
         if found := NO_TEXT.search(piece):
@@ -132,13 +138,13 @@ def _pieces(source: InputFile) -> Iterator[str]:
 
 
 def _no_text(line: int, character: str) -> Broken:
-    return Broken(f"line {line}: byte {ord(character) & 0xFF:#04x} is no text in UTF-8")
+    return Broken(f"line {line}: byte {ord(character) & 0xFF:#04x} is not valid in UTF-8 text")
 
 
 def _some_lines(source: InputFile, field: Field, start: int, stop: int) -> Iterator[Record]:
     with source.unpacked() as file:
         if start:
-            # The line that the byte before belongs to is in an earlier part.
+            # The line that contains the previous byte belongs to an earlier part.
             file.seek(start - 1)
             _skip_line(file, stop)
         while (begin := file.tell()) < stop and (line := file.readline(MOST_RECORD_BYTES + 1)):
@@ -155,7 +161,7 @@ def _skip_line(file: BinaryIO, stop: int) -> None:
 
 
 def _bounded_lines(file: TextIO) -> Iterator[str]:
-    """The lines of a file. One that is too long is cut off after MOST_RECORD_BYTES + 1."""
+    """Yield the lines of a file, each truncated to MOST_RECORD_BYTES + 1 characters."""
     while line := file.readline(MOST_RECORD_BYTES + 1):
         yield line
         while line and not line.endswith("\n"):
@@ -172,32 +178,36 @@ def _line(line: bytes, field: Field, place: str) -> Record:
     if len(line) > MOST_RECORD_BYTES:
         return Broken(f"{place}column 1: {TOO_LONG}")
     try:
-        text = line.decode(errors="surrogatepass").lstrip(MARK).rstrip()
+        text = line.decode(errors="surrogatepass").lstrip(BOM).rstrip()
         return text and _content(parse_json(text, MOST_RECORD_NESTING), field, f"{place}column 1")
     except json.JSONDecodeError as error:
         there = error.doc[error.pos : error.pos + 10]
         return Broken(f"{place}column {error.colno}: {error.msg}, at {there!r}")
     except UnicodeDecodeError as error:
-        return Broken(f"{place}column {error.start + 1}: no text in UTF-8 ({error.reason})")
+        return Broken(
+            f"{place}column {error.start + 1}: the line is not valid UTF-8 ({error.reason})"
+        )
     except ValueError as error:
         return Broken(f"{place}column 1: {error}")
 
 
 def _content(record: object, field: Field, place: str) -> Record:
     if not isinstance(record, dict):
-        return Broken(f"{place}: it is no JSON object")
+        return Broken(f"{place}: the record is not a JSON object")
     key, wanted = field.key, "list of messages" if field.is_chat else "text"
     if key not in record:
         return Broken(
-            f"{place}: there is no {wanted} under {key!r} (--key) among {[*record]!s:.200}"
+            f"{place}: the record has no key {key!r} (--key) for its {wanted}, only "
+            f"{[*record]!s:.200}"
         )
     text = record[key]
     if field.is_chat and isinstance(text, list) and (key == MESSAGES or dict in map(type, text)):
         return Conversation(text, record.get("tools"), place)
     if field.is_chat or not isinstance(text, str):
-        return Broken(f"{place}: {key!r} (--key) is no {wanted}, but {text!r:.80}")
-    # JSON may have halves of a surrogate pair, which are no text.
-    return text if text.isascii() else text.encode(errors="replace").decode().lstrip(MARK)
+        expected = "a list of messages" if field.is_chat else "a string"
+        return Broken(f"{place}: {key!r} (--key) must be {expected}, but is {text!r:.80}")
+    # JSON may contain unpaired surrogates, which are not valid text.
+    return text if text.isascii() else text.encode(errors="replace").decode().lstrip(BOM)
 
 
 def _values(source: InputFile, field: Field) -> Iterator[Record]:
@@ -213,7 +223,7 @@ def _values(source: InputFile, field: Field) -> Iterator[Record]:
 
 
 class _LimitedJson:
-    """Parses a stream of JSON whose items are at `item_depth`, and holds each within the limits."""
+    """A streaming JSON parser that enforces the size limits on each item at `item_depth`."""
 
     def __init__(self, text: TextIO, item_depth: int) -> None:
         self._text = text
@@ -221,7 +231,7 @@ class _LimitedJson:
         self._bytes_of_item = self._bytes_without_event = 0
 
     def events(self, use_float: bool) -> Iterator[tuple[str, Any]]:
-        """The events of ijson, with floats or with decimals. Raises LimitExceeded."""
+        """Yield ijson's events, with numbers as floats or decimals. Raises LimitExceeded."""
         import ijson
 
         depth = values = 0
@@ -243,7 +253,7 @@ class _LimitedJson:
             yield event
 
     def read(self, size: int) -> bytes:
-        """For ijson, which must get at most `size` bytes; a character has up to four."""
+        """Return at most `size` bytes for ijson. One character takes up to four bytes."""
         if self._bytes_of_item > MOST_RECORD_BYTES:
             raise LimitExceeded(TOO_LONG)
         # ijson scans an unfinished string again after each read, so the reads grow with it.
@@ -259,15 +269,15 @@ def _rows(source: InputFile, key: str) -> Iterator[str | Broken]:
     with source.text() as text:
         file = map(_whole_line, _bounded_lines(text))
         # Excel may name the separator in a line before the header.
-        headers = (each for each in enumerate(file) if not re.match(r"(sep=.|[\s,;]*)$", each[1]))
+        headers = (pair for pair in enumerate(file) if not re.match(r"(sep=.|[\s,;]*)$", pair[1]))
         before, header = next(headers, (0, key))
         separator = max(
             "\t,;|" if source.kind != "csv" else ",;\t|",
-            key=lambda each: len(next(csv.reader([header], delimiter=each))),
+            key=lambda delimiter: len(next(csv.reader([header], delimiter=delimiter))),
         )
         is_spaced = f"{separator} " in header
         rows = csv.reader(
-            (line.lstrip(MARK) for line in chain([header], file)),
+            (line.lstrip(BOM) for line in chain([header], file)),
             delimiter=separator,
             skipinitialspace=is_spaced,
             strict=True,
@@ -280,23 +290,26 @@ def _rows(source: InputFile, key: str) -> Iterator[str | Broken]:
                 line = before + rows.line_num
                 if not "".join(row).strip() or (row == names and len(row) > 1):
                     continue
-                tabs = {each.count("\t") for cell in row for each in cell.split("\n")[1:]}
+                tabs = {rest.count("\t") for cell in row for rest in cell.split("\n")[1:]}
                 if separator == "\t" and source.kind == "tsv" and len(names) - 1 in tabs - {0}:
-                    raise csv.Error("a quoted cell seems to have whole rows (if not: --format csv)")
+                    raise csv.Error(
+                        "a quoted cell seems to contain whole rows (if that is intended, use "
+                        "--format csv)"
+                    )
                 if len(row) <= column or any(row[len(names) :]):
                     yield Broken(
-                        f"line {line}: {len(row)} cells between {separator!r}, but the header has "
-                        f"{len(names)}"
+                        f"line {line}: the row has {len(row)} cells separated by {separator!r}, "
+                        f"but the header has {len(names)}"
                     )
                 elif found := NO_TEXT.search(row[column]):
                     yield _no_text(line, found[0])
                 else:
-                    yield row[column].lstrip(MARK)
+                    yield row[column].lstrip(BOM)
         except csv.Error as error:
             raise DataError(
-                f"{source.path}, line {before + rows.line_num}: {error}; put a cell that has "
-                'quotes into quotes, and write those in it as ""; with --format plain-tsv '
-                "quotes are text"
+                f"{source.path}, line {before + rows.line_num}: {error}. Enclose a cell that "
+                'contains quotes in quotes, and write each quote inside it as "". To read quotes '
+                "as ordinary text, use --format plain-tsv."
             ) from None
 
 
@@ -314,20 +327,20 @@ def _parquet(source: InputFile, field: Field) -> Iterator[Record]:
         names = table.schema_arrow.names
         field = replace(field, key=names[_column(source, names, field.key)])
         columns = [field.key, "tools"] if field.is_chat and "tools" in names else [field.key]
-        batches = (each.to_pylist() for each in table.iter_batches(256, columns=columns))
+        batches = (batch.to_pylist() for batch in table.iter_batches(256, columns=columns))
         for number, row in enumerate(chain.from_iterable(batches), start=1):
             yield _content(row, field, f"row {number}")
 
 
 def _column(source: InputFile, names: Sequence[str], key: str) -> int:
-    """The place of the column `key`; failing that, of the one that differs by case and spaces."""
+    """Return the index of the column `key`, ignoring case and spaces if no name matches exactly."""
     if key not in names:
         key = next((name for name in names if name.strip().lower() == key.lower()), key)
     if names.count(key) != 1:
         raise DataError(
-            f"{source.path} is {KINDS[source.kind]} with {names.count(key)} columns named {key!r}: "
-            f"its header is {names!s:.200}; name the column of the text with --key, remove "
-            "what is above the header, or read the file as one document with --format text"
+            f"{source.path} is {KINDS[source.kind]} with {names.count(key)} columns named {key!r}. "
+            f"Its header is {names!s:.200}. Name the text column with --key, remove any lines "
+            "above the header, or read the file as one document with --format text."
         )
     return names.index(key)
 

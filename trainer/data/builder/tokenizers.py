@@ -1,4 +1,4 @@
-"""Tokenizers, from local files or the Hugging Face hub: text to token ids and back."""
+"""Byte, tiktoken and Hugging Face tokenizers, loaded from local files or from the hub."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ if TYPE_CHECKING:
 
 END_OF_TEXT: Final = "<|endoftext|>"
 ENDS: Final = (END_OF_TEXT, "<|end_of_text|>", "</s>", "<eos>", "<|im_end|>", "[SEP]")
-"""What tokenizers call the end of a document; of one that does not say, the first that it has."""
+"""Common end-of-document tokens. A tokenizer that declares none uses the first one that it has."""
 
 WORDS: Final = (
     r"'(?i:[sdmt]|ll|ve|re)|[^\r\n\p{L}\p{N}]?+\p{L}+|\p{N}{1,3}| ?[^\s\p{L}\p{N}]++[\r\n]*"
     r"|\s*[\r\n]|\s+(?!\S)|\s+"
 )
-"""How text is cut before it is encoded, for files with ranks: as OpenAI's cl100k_base and Llama 3
-do. The files do not say it."""
+"""The pre-tokenization pattern of cl100k_base and Llama 3. It is the default for tiktoken files,
+which do not store their pattern."""
 GPT2_WORDS: Final = (
     r"'(?:[sdmt]|ll|ve|re)| ?\p{L}++| ?\p{N}++| ?[^\s\p{L}\p{N}]++|\s++$|\s+(?!\S)|\s"
 )
@@ -46,41 +46,45 @@ PUBLISHED: Final = {
     128_000: (128_001, WORDS),  # Llama 3
     199_998: (199_999, O200K_WORDS),  # o200k_base
 }
-"""By the number of ranks in a file: the end of a document, and how text is cut."""
+"""The end-of-document id and pattern of each published tiktoken file, by its number of ranks."""
 
 
 class Tokenizer(Protocol):
-    """Text to token ids and back.
-
-    `vocabulary`: ids are below this. `end_of_document` may be put
-    behind a document; None: there is no such id. `named` has the ids of tokens with a name.
-    """
+    """A tokenizer, which converts text to token ids and back."""
 
     vocabulary: int
+    """The vocabulary size. All ids are smaller."""
     end_of_document: int | None
+    """The id that may be appended to each document, or None if there is none."""
     named: Mapping[str, int]
+    """The ids of the tokens that can be looked up by their text."""
 
     def encode(self, texts: Sequence[str]) -> Sequence[Sequence[int]]:
-        """The ids of each text, without any at its begin or end."""
+        """Return the token ids of each text, without BOS or EOS tokens."""
 
     def decode(self, ids: Sequence[int]) -> str:
-        """The text of these ids."""
+        """Return the text of a sequence of token ids."""
 
     def vocabulary_digest(self, below: int | None = None) -> str:
-        """A digest of the tokens with their ids, of all or those `below` an id, however the file is
-        named or formatted."""
+        """Return a digest of all tokens and their ids, or only of those with an id `below` a limit.
+
+        The digest does not depend on the name or the formatting of the tokenizer's file.
+        """
 
 
 def open_tokenizer(name: str, end: str | None = None) -> Tokenizer:
-    """``byte``, ``tiktoken:FILE``, or ``hf:`` and what `hf_file` takes. Raises DataError.
+    """Open the tokenizer ``byte``, ``tiktoken:FILE`` or ``hf:NAME`` (see `hf_file`).
 
-    `end` is the id or the text of the token that ends a document; None: the tokenizer's own.
+    `end` is the id or the text of the end-of-document token, or None for the tokenizer's own.
+    Raises DataError.
     """
     tokenizer = _open(tokenizer_name(name))
     if end is not None:
         chosen = int(end) if end.isdecimal() else tokenizer.named.get(end)
         if chosen is None or chosen >= 2**31:
-            raise DataError(f"--eod {end}: {name} has no such token; give its id, below 2^31")
+            raise DataError(
+                f"--eod {end}: {name} has no such token. Give the token's id, below 2^31."
+            )
         tokenizer.end_of_document = chosen
         tokenizer.vocabulary = max(tokenizer.vocabulary, chosen + 1)
     return tokenizer
@@ -92,8 +96,8 @@ def _open(name: str) -> Tokenizer:
         return Bytes()
     if kind not in ("tiktoken", "hf") or not path:
         raise DataError(
-            f"tokenizer {name!r}: write byte, tiktoken:FILE, hf:OWNER/NAME, hf:FOLDER or "
-            "hf:tokenizer.json"
+            f"The tokenizer {name!r} is unknown. Use byte, tiktoken:FILE, hf:OWNER/NAME, hf:FOLDER "
+            "or hf:tokenizer.json."
         )
     file = hf_file(path) if kind == "hf" else located(path)
     try:
@@ -101,44 +105,52 @@ def _open(name: str) -> Tokenizer:
     except LimitExceeded as error:
         raise DataError(str(error)) from None
     except ImportError as error:
-        raise DataError(f"tokenizer {name!r}: {error}; pip install 'everstep[data]'") from None
+        raise DataError(
+            f"The tokenizer {name!r} needs a missing package ({error}). Run `pip install "
+            "'everstep[data]'`."
+        ) from None
     except Exception as error:
         # The libraries raise errors of their own, down to bare exceptions.
-        raise DataError(f"{path} is no file of a tokenizer of kind {kind}: {error}") from None
+        expected = "tiktoken file" if kind == "tiktoken" else "tokenizer.json"
+        raise DataError(
+            f"{path} cannot be read as a tokenizer ({error}). Give the path of a {expected}."
+        ) from None
 
 
 def tokenizer_name(name: str) -> str:
-    """The name with its kind: a folder, a file or OWNER/NAME without one is Hugging Face's."""
+    """Return a tokenizer's name with its prefix. A bare path or OWNER/NAME gets ``hf:``."""
     has_kind = name == "byte" or name.startswith(("hf:", "tiktoken:"))
     return name if has_kind or not ("/" in name or (name and local_path(name))) else f"hf:{name}"
 
 
 def absolute_name(name: str) -> str:
-    """A name that means the same tokenizer in any working directory."""
+    """Return a name that refers to the same tokenizer from any working directory."""
     kind, _, place = tokenizer_name(name).partition(":")
     path = local_path(place) if place else None
     return f"{kind}:{path.absolute()}" if path else tokenizer_name(name)
 
 
 def hf_file(name: str) -> Path:
-    """The tokenizer.json that a file, a folder or a name on the hub stands for, downloaded if need
-    be. Raises DataError."""
+    """Return the tokenizer.json of a file, a directory or a hub model, downloading it if needed.
+
+    Raises DataError.
+    """
     try:
         file = main_file(name, "tokenizer.json")
     except ModelRefused as error:
         raise DataError(str(error)) from None
     if file is None:
         raise DataError(
-            f"there is no tokenizer.json at {name}; give hf: with that file, its folder, or "
-            "OWNER/NAME of a model on the hub that has one"
+            f"There is no tokenizer.json at {name}. After hf:, give that file, its directory, or "
+            "the OWNER/NAME of a hub model that has one."
         )
-    # It names the end of a document, and is read from the same folder of the cache.
-    file_beside(name, "tokenizer_config.json")
+    # This file names the end-of-document token, and is later read from the same cache directory.
+    tokenizer_file(name, "tokenizer_config.json")
     return file
 
 
-def file_beside(name: str, file: str) -> Path | None:
-    """Another file of the tokenizer that `hf_file` finds; None if it has none."""
+def tokenizer_file(name: str, file: str) -> Path | None:
+    """Return another file of the Hugging Face tokenizer `name`, or None if it has no such file."""
     return optional_file(name, file)
 
 
@@ -148,7 +160,7 @@ def _digest(ids: Mapping[Any, int], below: int | None) -> str:
 
 
 def digest_of(name: str) -> str:
-    """A digest of a tokenizer's name and file."""
+    """Return a digest of a tokenizer's kind and of the content of its file."""
     found = hashlib.blake2b(name.partition(":")[0].encode(), digest_size=8)
     if path := name.partition(":")[2]:
         found.update(read_limited(located(path), MOST_INDEX_BYTES))
@@ -156,7 +168,7 @@ def digest_of(name: str) -> str:
 
 
 class Bytes:
-    """Each byte of UTF-8 is a token."""
+    """The byte tokenizer, in which each byte of UTF-8 is one token."""
 
     vocabulary = 257
     end_of_document: int | None = 256
@@ -168,16 +180,19 @@ class Bytes:
 
     def decode(self, ids: Sequence[int]) -> str:
         """See `Tokenizer.decode`."""
-        return bytes(each for each in ids if each < 256).decode(errors="replace")
+        return bytes(byte for byte in ids if byte < 256).decode(errors="replace")
 
     def vocabulary_digest(self, below: int | None = None) -> str:
         """See `Tokenizer.vocabulary_digest`."""
-        return _digest({bytes([each]): each for each in range(256)}, below)
+        return _digest({bytes([byte]): byte for byte in range(256)}, below)
 
 
 class Ranks:
-    """Pairs of bytes joined in the order of a file with ranks, as tiktoken has them. The end of a
-    document has the id that was published with them, or else a new one behind the last rank."""
+    """A BPE tokenizer from a tiktoken file of ranks.
+
+    The end-of-document token has the id that was published with the file, or else a new id after
+    the last rank.
+    """
 
     def __init__(self, path: Path) -> None:
         import tiktoken
@@ -214,12 +229,12 @@ class Ranks:
 
 
 class HuggingFace:
-    """A tokenizer.json of Hugging Face."""
+    """A tokenizer from a Hugging Face tokenizer.json."""
 
     def __init__(self, path: Path) -> None:
         import tokenizers
 
-        # What it was last used with would cut documents, pad them, or draw their tokens.
+        # The file's saved settings would truncate or pad documents, or apply BPE dropout.
         saved = read_json(path, MOST_INDEX_BYTES) | {"truncation": None, "padding": None}
         if "dropout" in saved["model"]:
             saved["model"]["dropout"] = None
@@ -229,15 +244,15 @@ class HuggingFace:
         ids: dict[str, int] = self.backend.get_vocab(with_added_tokens=True)
         self.vocabulary = max(ids.values()) + 1
         self.named: Mapping[str, int] = ids
-        beside = path.with_name("tokenizer_config.json")
-        own: Any = read_json(beside, MOST_INDEX_BYTES).get("eos_token") if beside.exists() else None
+        config = path.with_name("tokenizer_config.json")
+        own: Any = read_json(config, MOST_INDEX_BYTES).get("eos_token") if config.exists() else None
         ends = (own["content"] if isinstance(own, dict) else own, *ENDS)
         self.end_of_document: int | None = next((ids[end] for end in ends if end in ids), None)
 
     def encode(self, texts: Sequence[str]) -> Sequence[Sequence[int]]:
         """See `Tokenizer.encode`."""
         found = self.backend.encode_batch(list(texts), add_special_tokens=False)
-        return [each.ids for each in found]
+        return [encoding.ids for encoding in found]
 
     def decode(self, ids: Sequence[int]) -> str:
         """See `Tokenizer.decode`."""

@@ -21,7 +21,7 @@ from everstep.trainer.data.builder.part import Rules, Texts, build_part, plan_pa
 from everstep.trainer.data.builder.tokenizers import open_tokenizer
 from everstep.trainer.data.corpus import ByteCorpus, load_corpus
 from everstep.trainer.data.errors import DataError
-from everstep.trainer.data.formats import PACKERS
+from everstep.trainer.data.formats import DECOMPRESSORS
 from everstep.trainer.data.samples import open_samples
 from everstep.trainer.launch.stored_text import as_trained
 
@@ -63,10 +63,10 @@ def test_records_are_documents_and_no_text(tmp_path: Path, name: str, codec: str
         corpus(path)
 
 
-@pytest.mark.parametrize("packer", PACKERS.values())
-def test_packed_text_with_a_mark(tmp_path: Path, packer: str) -> None:
+@pytest.mark.parametrize("decompressor", DECOMPRESSORS.values())
+def test_packed_text_with_a_mark(tmp_path: Path, decompressor: str) -> None:
     path = tmp_path / "packed"
-    path.write_bytes(importlib.import_module(packer).compress("né".encode("utf-8-sig")))
+    path.write_bytes(importlib.import_module(decompressor).compress("né".encode("utf-8-sig")))
     assert (read(path), corpus(path)) == (["né"], "né".encode())
     path.write_bytes(path.read_bytes()[:-3])
     with pytest.raises(DataError, match="packed cannot be read"):
