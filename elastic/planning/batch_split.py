@@ -1,14 +1,15 @@
-"""How many samples a step has, and how many of them each replica takes.
+"""The size of a step's batch, and its split into the local batches of the replicas. Pure.
 
-Pure. A step takes as long as its slowest replica (`elastic.planning.pace`). `apportion` gives the
-samples out one by one, each to the replica that would finish it first, which makes the step as
-short as it can be. A replica takes at least one sample, as it takes part in every step. Only the
-rest of an interrupted step may leave nothing for a replica (`elastic.planning.kept_gradients`).
-Measured speeds (`elastic.planning.replica_speed`) replace the paces where the job splits by speed.
+A step takes as long as its slowest replica (`elastic.planning.pace`). `apportion` assigns the
+samples one by one, each to the replica that would finish it first, which minimizes the step time.
+Every replica gets at least one sample, because it takes part in every step. Only the remainder of
+an interrupted step may leave a replica without samples (`elastic.planning.kept_gradients`). If the
+job splits by speed, measured speeds (`elastic.planning.replica_speed`) replace the estimated times.
 
-Shares are whole samples: whole microbatches could leave a replica at degree 3 of 4 with half or all
-of a full share. So if one of 128 replicas can do 10 of its 32 samples less, ten others take 33, and
-all wait for them. A job with a *tolerance* leaves such samples to the next step (`best_step`).
+Local batches are counted in samples, because whole microbatches could leave a replica at TP3 of TP4
+with either half or all of a full local batch. Even so, if one of 128 replicas must give up 10 of
+its 32 samples, ten others take 33, and all replicas wait for those ten. A job with a batch
+tolerance defers such samples to the next step (`best_step`).
 """
 
 from __future__ import annotations
@@ -23,57 +24,57 @@ from everstep.elastic.planning.ep_group_pace import by_replica, group_costs
 from everstep.elastic.planning.job_shape import JobShape, SplitBatchBy
 from everstep.elastic.planning.pace import NO_PIPELINE, Pipeline, paces
 from everstep.elastic.planning.replica_speed import ReplicaSpeed
+from everstep.health.formatting import counted
 from everstep.ntp.layout.geometry import ParallelLayout
 
 
 class Step(NamedTuple):
-    """So many `samples` are done in that `time`."""
+    """The number of samples in a step, and the time that the step takes."""
 
     samples: int
     time: float
 
     @property
     def rate(self) -> float:
-        """Samples in a unit of time."""
+        """The samples per unit of time."""
         return self.samples / self.time
 
 
 def split_batch(
     shape: JobShape, layout: ParallelLayout, speeds: Mapping[int, ReplicaSpeed]
 ) -> tuple[int, ...]:
-    """Samples per replica, in the order of `layout`, such that most are done in a second.
+    """Return the local batch sizes that maximize throughput, in the order of `layout`.
 
-    `speeds` are those of the replicas that have been measured. Raises ValueError as `apportion`.
+    `speeds` covers the replicas that have been measured. Raises ValueError like `apportion`.
     """
     costs, pipeline = sample_costs(shape, layout, speeds), Pipeline.of(shape)
     samples = shape.global_batch_size
-    fewest = shape.fewest_samples(sum(each.degree for each in layout.replicas))
+    fewest = shape.fewest_samples(sum(replica.degree for replica in layout.replicas))
     if fewest < samples and (step := best_step(fewest, samples, Counter(costs), pipeline)):
         samples = step.samples
     count, rest = divmod(samples, size := shape.micro_batch_size)
     if shape.fixed_microbatches and not rest and count >= len(costs):
-        return by_replica(shape, layout, tuple(size * each for each in apportion(count, costs)))
+        return by_replica(shape, layout, tuple(size * part for part in apportion(count, costs)))
     return by_replica(shape, layout, apportion(samples, costs, pipeline=pipeline))
 
 
 def apportion(
     total: int, costs: Sequence[float], least: int = 1, pipeline: Pipeline = NO_PIPELINE
 ) -> tuple[int, ...]:
-    """Shares of `total` samples that minimise the largest ``cost * pipeline.span(share)``; each at
-    least `least`.
+    """Split `total` samples into local batches of at least `least`, minimizing the step time.
 
-    `costs` are the paces of the replicas, in any unit; with equal costs the shares differ by at
-    most one. Ties go to the earlier replica. Shares add up to `total`; the time of the computation
-    does not depend on it. Raises ValueError if there are no replicas, fewer samples than they take
-    at least, or a cost that is not positive.
+    The step time is the largest ``cost * pipeline.span(local_batch)``. `costs` has each replica's
+    time per sample, in any unit. With equal costs, the local batches differ by at most one, and
+    ties go to the earlier replica. The running time of this function does not depend on `total`.
+    Raises ValueError if there are no replicas, too few samples, or a cost that is not positive.
     """
     if not costs or len(costs) * least > total:
         raise ValueError(
-            f"{total} samples cannot give each of {len(costs)} replicas {least} or more; use 1 to "
-            f"{total // max(1, least)} replicas, or raise the global batch size"
+            f"A batch of {total} samples cannot give each of {len(costs)} replicas at least "
+            f"{least}. Use 1 to {total // max(1, least)} replicas, or raise the global batch size."
         )
     if not all(cost > 0 for cost in costs):
-        raise ValueError(f"costs {tuple(costs)} must all be above 0")
+        raise ValueError(f"All costs must be above 0, but they are {tuple(costs)}.")
     step, by_cost, last = next(_handed_out(total, Counter(costs), least, pipeline))
     shares = [by_cost[cost] for cost in costs]
     tied = [replica for replica, cost in enumerate(costs) if cost in last]
@@ -85,9 +86,10 @@ def apportion(
 def best_step(
     fewest: int, most: int, costs: Mapping[float, int], pipeline: Pipeline = NO_PIPELINE
 ) -> Step | None:
-    """The step of `fewest` to `most` samples with the highest rate, and the largest of several.
+    """Return the step of `fewest` to `most` samples that has the highest throughput.
 
-    `costs` counts the replicas of each pace. None if there are none, or more than samples.
+    Ties go to the largest step. `costs` maps each time per sample to its number of replicas.
+    Returns None if there are no replicas, or more replicas than samples.
     """
     replicas = sum(costs.values())
     if not 0 < replicas <= most:
@@ -103,10 +105,13 @@ def best_step(
 def _handed_out(
     first: int, costs: Mapping[float, int], least: int, pipeline: Pipeline
 ) -> Iterator[tuple[Step, Mapping[float, int], Collection[float]]]:
-    """Each moment at which replicas finish a sample, once `first` samples are done: the step that
-    ends then, the share of a replica of each cost, and the costs of those that finish."""
-    # Whatever is done by some moment comes first in any order of giving out. At this moment it is
-    # never more than `first`, as max(least, floor(x)) <= least + x, and most of it.
+    """Yield each moment at which replicas finish a sample, once `first` samples are done.
+
+    Each item has the step that would end then, the local batch size for each cost, and the costs of
+    the replicas that finish at that moment.
+    """
+    # Skip ahead, as the samples that are done by a given moment are always assigned first. By this
+    # moment most of `first` are done, but never more, because max(least, floor(x)) <= least + x.
     moment = (first - least * sum(costs.values())) / sum(n / cost for cost, n in costs.items())
     shares = {cost: max(least, pipeline.within(moment / cost)) for cost in costs}
     done = sum(shares[cost] * count for cost, count in costs.items())
@@ -126,7 +131,7 @@ def _handed_out(
 
 
 def step_of(shares: Sequence[int], costs: Sequence[float], pipeline: Pipeline) -> Step:
-    """The step in which replicas of these paces take these shares."""
+    """Return the step in which replicas with these times per sample run these local batches."""
     pairs = set(zip(shares, costs, strict=True))
     return Step(sum(shares), max(cost * pipeline.span(share) for share, cost in pairs))
 
@@ -134,32 +139,32 @@ def step_of(shares: Sequence[int], costs: Sequence[float], pipeline: Pipeline) -
 def split_reason(
     shape: JobShape, split: Collection[int], speeds: Mapping[int, ReplicaSpeed]
 ) -> str:
-    """The split in words, for a plan's reason."""
+    """Describe the batch split, as a clause of a plan's reason."""
     fewest, most, left = min(split), max(split), shape.global_batch_size - sum(split)
-    waiting = f"; a step leaves {left} of {shape.global_batch_size} to the next" if left else ""
+    deferred = f"; each step defers {left} of {shape.global_batch_size} samples" if left else ""
     if fewest == most:
-        return f"{most} samples a replica{waiting}"
+        return f"{counted(most, 'sample')} per replica{deferred}"
     match shape.split_batch_by:
         case SplitBatchBy.EQUAL:
-            why = "as even as they divide"
+            why = "as evenly as possible"
         case SplitBatchBy.DEGREE:
-            why = "by degree, as measured" if shape.calibration else "by degree"
+            why = "by the measured speed of each TP degree" if shape.calibration else "by TP degree"
         case SplitBatchBy.SPEED:
-            why = "by speed" if speeds else "by degree, as no speed is measured yet"
-    return f"{fewest} to {most} samples a replica, {why}{waiting}"
+            why = "by speed" if speeds else "by TP degree until speeds are measured"
+    return f"{fewest} to {most} samples per replica, split {why}{deferred}"
 
 
 def sample_costs(
     shape: JobShape, layout: ParallelLayout, speeds: Mapping[int, ReplicaSpeed]
 ) -> tuple[float, ...]:
-    """The pace by which each replica of `layout`, or context group, gets samples; the unit depends
-    on `split_batch_by`.
+    """Return the time per sample by which the batch is split, for each replica or CP group.
 
-    By speed: the measured seconds, scaled to the present degree. A replica without a measurement
-    has the median speed of the others; if there is none, the degree decides.
+    The unit depends on `split_batch_by`. If the job splits by speed, the time is the measured
+    seconds, scaled to the current TP degree. A replica without a measurement gets the median speed
+    of the others. If no replica has a measurement, the TP degree decides.
     """
     if shape.ep_groups is not None:
-        costs = group_costs(shape, ((each.replica, each.degree, 1) for each in layout.replicas))
+        costs = group_costs(shape, ((r.replica, r.degree, 1) for r in layout.replicas))
         return (1,) * len(costs) if shape.split_batch_by is SplitBatchBy.EQUAL else tuple(costs)
     if shape.split_batch_by is SplitBatchBy.EQUAL:
         return (1,) * len(layout.replicas)
@@ -169,10 +174,13 @@ def sample_costs(
 
 
 def seconds_per_work(shape: JobShape, speeds: Mapping[int, ReplicaSpeed]) -> dict[int, float]:
-    """What each measured replica takes for a unit of pace; empty unless the job splits by speed."""
+    """Return the seconds that each measured replica takes per unit of estimated work.
+
+    The result is empty unless the job splits its batch by speed.
+    """
     if shape.split_batch_by is not SplitBatchBy.SPEED:
         return {}
     by_degree = paces(shape)
     return {
-        r: each.seconds_per_sample / by_degree[each.layout.degree] for r, each in speeds.items()
+        r: speed.seconds_per_sample / by_degree[speed.layout.degree] for r, speed in speeds.items()
     }

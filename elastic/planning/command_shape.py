@@ -1,4 +1,4 @@
-"""The part of a job's shape that an update of its command may change. Pure."""
+"""The fields of a job's shape that an update of its Megatron command may change. Pure."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class _Part:
 
 
 def command_shape(shape: JobShape) -> bytes:
-    """That part of a shape, for `Update.shape`."""
+    """Encode the fields of a shape that follow from the command, for `Update.shape`."""
     rules = replace(rules_of(shape), update=None)
     batch = shape.global_batch_size, shape.micro_batch_size, shape.ramp
     part = _Part(shape.steps, *batch, rules, shape.scaling)
@@ -29,9 +29,9 @@ def command_shape(shape: JobShape) -> bytes:
 
 
 def with_command(shape: JobShape, encoded: bytes) -> JobShape:
-    """The shape with the part that `command_shape` has taken of another."""
+    """Return `shape` with the fields that `command_shape` encoded from another shape."""
     part, own = msgspec.msgpack.decode(encoded, type=_Part), rules_of(shape)
-    # These are facts of this start of the job, and follow from no command.
+    # These fields describe this start of the job, and do not follow from the command.
     rules = replace(
         part.rules,
         first_step=own.first_step,

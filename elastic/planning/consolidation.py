@@ -1,17 +1,17 @@
-"""The damage of several replicas, gathered in few of them. Pure.
+"""Consolidation of the failed GPUs of several replicas into as few replicas as possible. Pure.
 
-A replica has the degree of its weakest stage. So two replicas that lost a device each, in different
-stages, are both reduced, and in all other stages a worker idles. If their tensor-parallel groups of
-one stage trade places, one replica has both losses and the degree that it had, and the other is
-whole again. Groups of one stage have the same parameters, bit for bit: their workers keep most of
-what they hold.
+A replica runs at the TP degree of its weakest pipeline stage. If two replicas each lose a GPU in
+different stages, both run at reduced TP, and a worker is idle in each of their other stages. If the
+two swap their TP groups of one stage, one replica has both failures at the same degree as before,
+and the other is full again. The TP groups of one stage have bitwise identical parameters, so their
+workers keep most of their state.
 
-A group is as *strong* as the workers that it has, with those that idle on its nodes. The best that
-can be had is the weakest group of each stage in one replica, the second weakest ones in the next,
-and so on. That gives each replica its degree, none a lower one than it has; a group moves only
-where it is too weak for that, or makes room for one that is.
+The *strength* of a TP group is its number of workers, including the idle ones on its nodes. The
+best arrangement puts the weakest group of each stage into one replica, the second weakest into the
+next, and so on. This determines each replica's degree, which is never lower than before. A group
+moves only if it is too weak for its replica's degree, or to make way for a group that is.
 
-When this is worth a generation, `elastic.controller.tuning` decides.
+`elastic.controller.tuning` decides when a consolidation is worth a new generation.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ from everstep.ntp.layout.groups import Coordinate
 
 
 class Consolidation(NamedTuple):
-    """The places afterwards, and by which share the job is faster with them."""
+    """The placement after a consolidation, and the fraction by which the job gets faster."""
 
     choice: Choice
     gain: float
 
 
 class _Group(NamedTuple):
-    """The workers of one stage of a replica, and those that idle beside them."""
+    """The workers of one TP group, and the idle workers on their nodes."""
 
     holders: Row
     idle: tuple[Member, ...]
@@ -52,18 +52,21 @@ class _Group(NamedTuple):
 def consolidate(
     shape: JobShape, available: AvailableWorkers, slowness: Mapping[int, int]
 ) -> Consolidation | None:
-    """What trades of groups make of replicas that have all the workers of their plan.
+    """Consolidate the failures by swapping TP groups between reduced-TP replicas.
 
-    None if they gain less than `least_gain` of a replica, or memory does not allow them; and in
-    teams, whose experts would have to move too.
+    The replicas must have all the workers of their plan. Returns None if the swaps gain less than
+    `least_gain` of one replica's throughput or do not fit into memory. Also returns None for a job
+    with EP groups, whose experts would have to move too.
     """
     held = {r: left.held_slots for r, left in available.incomplete.items() if left.row}
     if shape.stages == 1 or len(held) < 2 or shape.ep_groups:
         return None
     stages = _groups(shape, available, held)
-    # The replica with most damage takes more: so the fewest groups move.
-    order = sorted(held, key=lambda r: (len(held[r]), sum(each[r].strength for each in stages), -r))
-    ranked = (sorted(group.strength for group in each.values()) for each in stages)
+    # The replica with the most failures takes the others, so that the fewest groups move.
+    order = sorted(
+        held, key=lambda r: (len(held[r]), sum(groups[r].strength for groups in stages), -r)
+    )
+    ranked = (sorted(group.strength for group in groups.values()) for groups in stages)
     degrees = dict(zip(order, map(min, zip(*ranked, strict=True)), strict=True))
     model = throughput_model(shape, slowness)
     whole = model.count(dict.fromkeys(available.whole, shape.tensor))
@@ -73,10 +76,10 @@ def consolidate(
         return None
     active = {r: _with_more(held[r], degrees[r], shape.tensor) for r in held}
     seated = sorted(
-        each
+        assignment
         for stage, groups in enumerate(stages)
         for replica, group in _traded(groups, degrees).items()
-        for each in _seated(group, replica, stage, active[replica])
+        for assignment in _seated(group, replica, stage, active[replica])
     )
     placement = _placement(available, active, seated)
     has_shards = shard_count(len(available.whole), shape.optimizer_copies) > 0
@@ -86,16 +89,15 @@ def consolidate(
         degree = degrees[now[member].replica] if member in now else 0
         if not memory.fits_both(len(held[place.replica]), degree):
             return None
-    rejected = Alternative(Action.CONTINUE, before, "leaves the damage where it is")
-    return Consolidation(
-        Choice(placement, (rejected,), "the damage is gathered"), after / before - 1
-    )
+    rejected = Alternative(Action.CONTINUE, before, "it does not consolidate the failed GPUs")
+    remark = "failed GPUs are consolidated into fewer replicas"
+    return Consolidation(Choice(placement, (rejected,), remark), after / before - 1)
 
 
 def _groups(
     shape: JobShape, available: AvailableWorkers, replicas: Iterable[int]
 ) -> list[dict[int, _Group]]:
-    """For each stage, that of each replica. No idle worker is in two."""
+    """Return each replica's TP group, for each stage. An idle worker is in at most one group."""
     idle: defaultdict[int, list[Member]] = defaultdict(list)
     returned = (member for left in available.incomplete.values() for _, member in left.returned)
     for member in sorted((*available.idle, *returned)):
@@ -105,33 +107,35 @@ def _groups(
         row = available.incomplete[replica].row
         degree = len(row) // shape.stages
         for stage, groups in enumerate(stages):
-            holders, beside = row[stage * degree : (stage + 1) * degree], list[Member]()
+            holders, nearby = row[stage * degree : (stage + 1) * degree], list[Member]()
             for node in sorted({member.device.node for _, member in holders}):
-                while idle[node] and degree + len(beside) < shape.tensor:
-                    beside.append(idle[node].pop(0))
-            groups[replica] = _Group(holders, tuple(beside))
+                while idle[node] and degree + len(nearby) < shape.tensor:
+                    nearby.append(idle[node].pop(0))
+            groups[replica] = _Group(holders, tuple(nearby))
     return stages
 
 
 def _with_more(slots: Sequence[int], degree: int, tensor: int) -> tuple[int, ...]:
-    """`slots`, and the first others up to `degree`."""
+    """Return `slots`, extended with the lowest other slots to a total of `degree`."""
     return tuple(sorted(sorted(range(tensor), key=lambda slot: slot not in slots)[:degree]))
 
 
 def _traded(groups: Mapping[int, _Group], degrees: Mapping[int, int]) -> dict[int, _Group]:
-    """The groups of a stage, each in a replica for whose degree it is strong enough. `degrees`
-    ascend."""
+    """Swap the TP groups of one stage until each is strong enough for its replica's degree.
+
+    `degrees` must be in ascending order.
+    """
     traded, order = dict(groups), list(degrees)
     for replica in reversed(order):
         if traded[replica].strength < degrees[replica]:
-            # One that comes earlier has such a group, as the degrees are ranks of the strengths.
-            other = next(each for each in order if traded[each].strength >= degrees[replica])
+            # An earlier replica has such a group, as the degrees come from the sorted strengths.
+            other = next(number for number in order if traded[number].strength >= degrees[replica])
             traded[replica], traded[other] = traded[other], traded[replica]
     return traded
 
 
 def _seated(group: _Group, replica: int, stage: int, slots: Sequence[int]) -> Iterator[Assignment]:
-    """A worker of the group for each slot: in the slot that it has, if that is one of them."""
+    """Assign a worker of the TP group to each slot. A worker keeps its slot if possible."""
     own = {place.slot: member for place, member in group.holders}
     others = iter((*(member for slot, member in own.items() if slot not in slots), *group.idle))
     for slot in slots:
@@ -142,12 +146,12 @@ def _placement(
     available: AvailableWorkers, active: Mapping[int, tuple[int, ...]], seated: Sequence[Assignment]
 ) -> Placement:
     rows: defaultdict[int, list[Assignment]] = defaultdict(list)
-    for each in seated:
-        rows[each.coordinate.replica].append(each)
-    before = {each for replica in active for each in available.incomplete[replica].row}
+    for assignment in seated:
+        rows[assignment.coordinate.replica].append(assignment)
+    before = {assignment for replica in active for assignment in available.incomplete[replica].row}
     return Placement(
         {**available.whole, **{replica: tuple(row) for replica, row in rows.items()}},
         active,
-        arrivals=[each for each in seated if each not in before],
+        arrivals=[assignment for assignment in seated if assignment not in before],
         departures=sorted(before.difference(seated)),
     )

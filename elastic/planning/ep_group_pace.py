@@ -1,10 +1,10 @@
-"""The pace (`elastic.planning.pace`) of replicas that work in teams (`ntp.layout.expert_parallel`).
-Pure.
+"""The time per sample of replicas in EP or CP groups (`ntp.layout.expert_parallel`). Pure.
 
-The batch is split among context groups. The replicas of one get positions by their speeds, so these
-add up. Where a team owns experts, its groups wait for each other in every layer: a sample of each
-takes as long as the slowest one does, and then the fullest team slot computes for all of them.
-Routing is taken to be even, and messages take no time.
+The batch is split among CP groups. The replicas of a CP group divide each sequence in proportion to
+their speeds, so their speeds add up. If an EP group owns experts, its CP groups wait for each other
+in every layer. One sample of each CP group then takes as long as the slowest CP group needs, plus
+the time in which the fullest EP rank runs its experts for all of them. The estimate assumes even
+routing and free communication. See also `elastic.planning.pace`.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from everstep.ntp.layout.geometry import ParallelLayout
 from everstep.ntp.layout.ranges import EvenParts
 
 Worker = tuple[int, int, float]
-"""A replica, its degree, and how many times as long as usual it takes for its work."""
+"""A replica's number, its TP degree, and the factor by which it is slower than usual."""
 
 
 def group_costs(shape: JobShape, replicas: Iterable[Worker]) -> list[float]:
-    """The time of a sample in each context group, in their order."""
+    """Return the time per sample of each CP group, in order."""
     ep_groups = shape.ep_groups
     assert ep_groups is not None
     members: defaultdict[int, list[Worker]] = defaultdict(list)
@@ -63,7 +63,7 @@ def _ep_group_costs(
 
 
 def by_replica(shape: JobShape, layout: ParallelLayout, shares: Sequence[int]) -> tuple[int, ...]:
-    """The `shares` of context groups as a plan has them: each divided among its replicas."""
+    """Divide the local batch of each CP group among its replicas, as a plan records it."""
     if shape.ep_groups is None:
         return tuple(shares)
     groups = together(layout.replicas, shape.ep_groups.context).values()
@@ -72,7 +72,7 @@ def by_replica(shape: JobShape, layout: ParallelLayout, shares: Sequence[int]) -
 
 
 def by_group(shape: JobShape, layout: ParallelLayout, shares: Sequence[int]) -> Iterator[int]:
-    """The reverse of `by_replica`."""
+    """Sum the local batches of each CP group's replicas. This is the inverse of `by_replica`."""
     left = iter(shares)
     for group in together(
         layout.replicas, shape.ep_groups.context if shape.ep_groups else 1

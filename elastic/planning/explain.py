@@ -1,8 +1,8 @@
-"""What a plan changes, as an action and in words: the first part of its reason.
+"""The action of a plan, and the description of its changes that starts its reason. Pure.
 
-Pure. The rows of the new plan are compared with those of the plan before it, replica by replica;
-only replicas that changed are looked at. Why these changes and no others, the plan's alternatives
-say (`elastic.planning.plan_choice`).
+The workers of the new plan are compared with those of the previous plan, and only the replicas that
+changed are inspected. The plan's alternatives say why other changes were rejected
+(`elastic.planning.plan_choice`).
 """
 
 from __future__ import annotations
@@ -14,16 +14,17 @@ from everstep.elastic.planning.placement import Row
 from everstep.elastic.protocol.plan import Action, changed_places
 from everstep.elastic.protocol.topology import Assignment
 from everstep.health.events import DeviceId
+from everstep.health.formatting import counted
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.roles import Holders, Roles
 
 FEW = 8
-"""How many things of a kind are named one by one."""
+"""The most items that a message lists by name."""
 
 
 def explain_first_plan(layout: ParallelLayout, ready: int, needed: int) -> str:
-    """The first plan of a run, in words. `needed`: workers that fill all places."""
+    """Describe the first plan of a run. `needed` is the job's full number of workers."""
     degrees = [replica.degree for replica in layout.replicas]
     if len(degrees) <= FEW:
         shown = "+".join(f"TP{degree}" for degree in degrees)
@@ -38,11 +39,14 @@ def explain_first_plan(layout: ParallelLayout, ready: int, needed: int) -> str:
 
 
 def explain_roles(layout: ParallelLayout, copies: int, holders: Holders, before: Holders) -> str:
-    """The roles in words, for a plan's reason. `before` are the holders so far."""
+    """Describe the optimizer shards and the guests, as a clause of a plan's reason.
+
+    `before` has the replicas that held each shard until now.
+    """
     if not holders:
         return (
-            "every replica holds all of the optimizer state, as sharding it takes "
-            f"{2 * copies} replicas of one layout"
+            "every replica holds the full optimizer state, because sharding needs "
+            f"{2 * copies} replicas with the same layout"
         )
     words = f"the optimizer state has {len(holders)} shards"
     if before and len(before) != len(holders):
@@ -65,12 +69,13 @@ def explain_change(
     stages: int,
     idle: int,
 ) -> tuple[Action, str]:
-    """The action that turns the rows `before` into `rows`, and what happens, in words.
+    """Return the action that turns the placement `before` into `rows`, and a description.
 
-    `movers` are named with their old places; `idle` workers have no place.
+    `movers` has the workers that change position, with their old positions. `idle` is the number of
+    workers without a position.
     """
     old, new = changed_places(before, rows)
-    # A slot is active in all stages or in none, so a place of it stands for all.
+    # A slot is active in all stages or in none, so one of its positions represents all of them.
     lost = sorted({place.slot_ref for place in old if place not in new})
     gained = sorted({place.slot_ref for place in new if place not in old})
     dropped = sorted(before.keys() - rows.keys())
@@ -85,7 +90,7 @@ def explain_change(
         action = Action.SWAP_SPARE
     else:
         return Action.CONTINUE, (
-            f"{len(new)} workers replaced in place" if new else "nobody was lost"
+            f"{counted(len(new), 'worker')} replaced in place" if new else "no worker was lost"
         )
     came_from = {member: place for place, member in movers}
     home = {place.slot_ref for place, member in new.items() if member.device == homes.get(place)}
@@ -95,11 +100,11 @@ def explain_change(
         *few(f"{slot_name(ref)} is vacant" for ref in lost if ref.replica not in dropped),
         *few(f"{slot_name(ref)} returned" for ref in gained if ref in home),
         *few(_arrival(place, new[place].device, came_from.get(new[place])) for place in away),
-        *few(f"replica {r} goes to TP{len(rows[r]) // stages}" for r in resized),
+        *few(f"replica {r} changes to TP{len(rows[r]) // stages}" for r in resized),
         *few(f"replica {replica} is dropped" for replica in dropped),
     ]
     if idle:
-        parts.append("1 worker idles" if idle == 1 else f"{idle} workers idle")
+        parts.append("1 worker is idle" if idle == 1 else f"{idle} workers are idle")
     return action, ", ".join(parts)
 
 
@@ -110,7 +115,7 @@ def _arrival(place: Coordinate, device: DeviceId, old: Coordinate | None) -> str
 
 
 def few(parts: Iterable[str]) -> Iterator[str]:
-    """The first FEW, and how many more there are."""
+    """Yield the first `FEW` items of a list in a message, and then the number of the others."""
     every = list(parts)
     yield from every[:FEW]
     if more := every[FEW:]:
@@ -118,5 +123,5 @@ def few(parts: Iterable[str]) -> Iterator[str]:
 
 
 def slot_name(ref: SlotRef) -> str:
-    """A slot of a replica."""
+    """Return the name of a slot in messages, such as "replica 1 slot 2"."""
     return f"replica {ref.replica} slot {ref.slot}"

@@ -1,9 +1,9 @@
-"""What a failure would do, in numbers, before it happens.
+"""A forecast of the effects of a failure, as `everstep plan` prints it. Pure.
 
-Pure. The planner makes the plan of the job at full strength, the one that follows when the workers
-of the failed places are gone and all others stopped after a step, and one that gathers the damage
-(`plans_after`). `forecast` computes everything else from these. Throughput is that of
-`elastic.planning.pace`, with all devices equally fast.
+The planner makes three plans (`plans_after`): one for the full job, one for when the failed workers
+are gone and all others have stopped after a step, and one that consolidates the failures.
+`forecast` computes everything else from these plans. Throughput is estimated by
+`elastic.planning.pace`, assuming that all GPUs are equally fast.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from everstep.elastic.planning.job_shape import ElementBytes, JobShape, home_dev
 from everstep.elastic.planning.memory import fullest_stage
 from everstep.elastic.planning.pace import slot_work
 from everstep.elastic.planning.planner import gain_of_consolidation, plan_generation
+from everstep.elastic.planning.recoverable_state import find_state
 from everstep.elastic.planning.recut_traffic import recut_transfers
 from everstep.elastic.planning.situation import Answers, Situation
 from everstep.elastic.planning.throughput import throughput_model
@@ -44,7 +45,7 @@ from everstep.ntp.reshard.plan import Move
 
 @dataclass(frozen=True, slots=True)
 class Transfer:
-    """What a slot sends to another, in elements of the model, over all pipeline stages."""
+    """The model elements that one slot sends to another, summed over all pipeline stages."""
 
     source: SlotRef
     target: SlotRef
@@ -53,9 +54,10 @@ class Transfer:
 
 @dataclass(frozen=True, slots=True)
 class ReplicasAlike:
-    """Replicas with the same layout after the failure; `samples` are their shares of the batch.
+    """Replicas that have the same layout after the failure.
 
-    `shards` is None, and `samples` empty, where no slot is left.
+    `samples` has their local batch sizes. For dropped replicas, `shards` is None and `samples` is
+    empty.
     """
 
     replicas: tuple[int, ...]
@@ -66,8 +68,12 @@ class ReplicasAlike:
 
 @dataclass(frozen=True, slots=True)
 class Throughput:
-    """Samples a second relative to full strength: as planned; with an equal split; with the
-    replicas of reduced degree left out (0 if that leaves none)."""
+    """Throughputs after a failure, relative to the full job.
+
+    `planned` is the plan's throughput, and `equal_split` assumes equal local batches.
+    `without_reduced` assumes that the reduced-TP replicas are dropped, and is 0 if no replica would
+    be left.
+    """
 
     planned: float
     equal_split: float
@@ -75,8 +81,10 @@ class Throughput:
 
 
 class Plans(NamedTuple):
-    """At full strength, right after a failure, and with the damage gathered; that is `after` itself
-    where it gains nothing."""
+    """The plans of the full job, right after a failure, and after consolidating the failures.
+
+    The third plan is `after` itself if consolidation gains nothing.
+    """
 
     before: Plan
     after: Plan
@@ -85,10 +93,11 @@ class Plans(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Forecast:
-    """The plans and what follows from them; amounts in elements of the model.
+    """The plans before and after a failure, and their costs, in elements of the model.
 
-    `transfers` are the moves by pair, the largest first. `least` is the lower bound of what must
-    move if no slot changes its replica: what the lost places owned, in replicas that go on.
+    `transfers` has the traffic between each pair of slots, the largest first. `least` is a lower
+    bound on the traffic if no slot changes its replica: the elements that the failed workers owned
+    in the replicas that continue.
     """
 
     shape: JobShape
@@ -103,13 +112,16 @@ class Forecast:
 
     @property
     def moved(self) -> int:
-        """Elements moved in all."""
+        """The total number of elements that move."""
         return sum(transfer.elements for transfer in self.transfers)
 
     @property
     def activations(self) -> tuple[float, float, float]:
-        """Of how many samples a stage keeps the activations at once: at full strength, after, and
-        at most, whatever fails and whenever."""
+        """The number of samples whose activations a pipeline stage holds at once.
+
+        The three values are for the full job, after this failure, and after the worst possible
+        failure.
+        """
         shape = self.shape
         grid, most = (shape.stages, shape.chunks), shape.micro_batch_size
 
@@ -118,7 +130,7 @@ class Forecast:
             return min(samples, sizes[0] * in_flight(len(sizes), *grid))
 
         def fullest(plan: Plan) -> float:
-            """A replica has its part of each sample of its context group."""
+            """Return the peak of a plan, in which a CP rank holds only its part of each sample."""
             groups = [
                 group for ep_group in plan.by_ep_group for group in plan.context_groups(ep_group)
             ]
@@ -130,27 +142,28 @@ class Forecast:
         return fullest(self.before), fullest(self.after), worst
 
     def memory(self, element: ElementBytes) -> tuple[int, int]:
-        """Bytes of the fullest slot: at full strength, and after."""
+        """Return the bytes of the fullest slot, before and after the failure."""
         before, after = (
             slot_bytes(self.shape, plan, element) for plan in (self.before, self.after)
         )
         return max(before.values()), max(after.values())
 
     def sent(self) -> dict[SlotRef, int]:
-        """Elements that each sending slot sends."""
-        return _totals((each.source, each.elements) for each in self.transfers)
+        """Return the number of elements that each sending slot sends."""
+        return _totals((transfer.source, transfer.elements) for transfer in self.transfers)
 
     def received(self) -> dict[SlotRef, int]:
-        """Elements that each receiving slot receives."""
-        return _totals((each.target, each.elements) for each in self.transfers)
+        """Return the number of elements that each receiving slot receives."""
+        return _totals((transfer.target, transfer.elements) for transfer in self.transfers)
 
 
 def failed_places(
     names: Sequence[str], shape: JobShape, devices: Sequence[DeviceId]
 ) -> tuple[Coordinate, ...]:
-    """The places that `names` mean, in order: REPLICA.SLOT (in all stages), or a device's name.
+    """Return the sorted positions that `names` refer to.
 
-    Raises ValueError for a place that does not exist, and for what is no such name.
+    A name is either REPLICA.SLOT, which means that slot in all stages, or a device such as node0/3.
+    Raises ValueError for a malformed name and for a position that does not exist.
     """
     homes = {device: place for place, device in home_devices(shape, devices).items()}
     found: set[Coordinate] = set()
@@ -160,22 +173,23 @@ def failed_places(
             places = {p for p in homes.values() if (p.replica, p.slot) == (replica, slot)}
             if not places:
                 raise ValueError(
-                    f"{name}: there is no such slot; replicas are 0..{shape.replicas - 1}, and "
-                    f"each has slots 0..{shape.tensor - 1}"
+                    f"{name}: There is no such slot. The replicas are 0..{shape.replicas - 1}, and "
+                    f"each has the slots (TP ranks) 0..{shape.tensor - 1}."
                 )
             found |= places
         elif match := re.fullmatch(r"node(\d+)/(\d+)", name):
             device = DeviceId(int(match[1]), int(match[2]))
             if device not in homes:
-                what = "is a spare, which holds no slot" if device in devices else "does not exist"
+                what = "is a spare, which has no rank" if device in devices else "does not exist"
                 raise ValueError(
-                    f"{name}: the device {what}; those of slots are {next(iter(homes))} to "
-                    f"{list(homes)[-1]}"
+                    f"{name}: This device {what}. The job's ranks are on {next(iter(homes))} to "
+                    f"{list(homes)[-1]}."
                 )
             found.add(homes[device])
         else:
             raise ValueError(
-                f"{name}: write it as REPLICA.SLOT, such as 1.2, or as a device, such as node0/3"
+                f"{name}: Write the failure as REPLICA.SLOT, such as 1.2, or as a device, such as "
+                "node0/3."
             )
     return tuple(sorted(found))
 
@@ -183,9 +197,9 @@ def failed_places(
 def forecast(
     shape: JobShape, devices: Sequence[DeviceId], failed: Sequence[Coordinate]
 ) -> Forecast | NoPlan:
-    """What happens when the workers in all places of `failed` are lost at once.
+    """Forecast what happens if the workers in all `failed` positions are lost at once.
 
-    NoPlan if the job would halt. `devices` are those of the cluster, in order.
+    Returns NoPlan if the job would halt. `devices` lists the cluster's devices in order.
     """
     plans = plans_after(shape, devices, failed)
     if isinstance(plans, NoPlan):
@@ -207,7 +221,7 @@ def forecast(
 def plans_after(
     shape: JobShape, devices: Sequence[DeviceId], failed: Sequence[Coordinate]
 ) -> Plans | NoPlan:
-    """The plans of `forecast`."""
+    """Return the plans before and after the workers in the `failed` positions are lost."""
     shape = dataclasses.replace(shape, ramp=(0, 0))
     homes = home_devices(shape, devices)
     workers = {device: Member(device, 1) for device in devices}
@@ -223,14 +237,14 @@ def plans_after(
     if not gain_of_consolidation(shape, later, after):
         return Plans(before, after, after)
     gathered = _next_plan(shape, dataclasses.replace(later, gathers=True))
-    assert isinstance(gathered, Plan), "nobody was lost"
+    assert isinstance(gathered, Plan), "no worker was lost"
     return Plans(before, after, gathered)
 
 
 def stopped(
     plan: Plan, workers: Mapping[DeviceId, Member], homes: Mapping[Coordinate, DeviceId]
 ) -> Situation:
-    """Those of `workers` that `plan` places have stopped after its first step."""
+    """Return the situation in which the `workers` of `plan` have stopped after its first step."""
     now, session = plan.generation, Session(plan.resume_step)
     answers = Answers(
         Quiesced(now + 1, member, step_progress(place.slot_ref, session, now, 0), True, 0.0)
@@ -244,12 +258,15 @@ def _next_plan(shape: JobShape, situation: Situation) -> Plan | NoPlan:
     plan = plan_generation(shape, situation)
     if isinstance(plan, NoPlan):
         return plan
-    # The step at which all stopped is invented, so the reason must not mention it.
-    return replace(plan, reason=plan.reason.replace(f"step {plan.resume_step} follows; ", ""))
+    state = find_state(situation)
+    if isinstance(state, NoPlan):
+        return plan
+    # The step at which the workers stopped is made up, so the reason must not mention it.
+    return replace(plan, reason=plan.reason.replace(f"{state.resume.reason}; ", ""))
 
 
 def absorbing_batch(shape: JobShape, plan: Plan) -> int:
-    """The largest batch that the replicas of `plan` do in the time of a step at full strength."""
+    """Return the largest batch that `plan` can run within the step time of the full job."""
     model = throughput_model(shape, {})
     time = shape.global_batch_size / model.full_rate * (1 + 1e-12)
     costs = model.costs_in_order(model.kind(e.replica, e.degree) for e in plan.layout.replicas)
@@ -257,18 +274,18 @@ def absorbing_batch(shape: JobShape, plan: Plan) -> int:
 
 
 def imbalance(loads: Sequence[int]) -> float:
-    """The largest load over the mean; 1 is perfect balance."""
+    """Return the largest load divided by the mean load. A perfect balance gives 1."""
     return max(loads) * len(loads) / sum(loads)
 
 
 def stage_moves(plan: Plan) -> tuple[tuple[Move, ...], ...]:
-    """The moves of each pipeline stage."""
+    """Return the resharding moves of each pipeline stage."""
     return tuple(plan.moves_of(stage).moves for stage in range(plan.stages))
 
 
 def _most_positions(plan: Plan, group: Sequence[ReplicaLayout]) -> float:
-    """The largest share of a sequence that a replica of a context group has."""
-    speeds = [plan.ep_groups.speeds[each.degree] for each in group] if plan.ep_groups else [1]
+    """Return the largest fraction of a sequence that one replica of a CP group holds."""
+    speeds = [plan.ep_groups.speeds[replica.degree] for replica in group] if plan.ep_groups else [1]
     return max(speeds) / sum(speeds)
 
 
@@ -281,25 +298,29 @@ def _totals(amounts: Iterable[tuple[SlotRef, int]]) -> dict[SlotRef, int]:
 
 def _transfers(sizes: Sequence[AtomSizes], plan: Plan) -> tuple[Transfer, ...]:
     amounts: defaultdict[tuple[SlotRef, SlotRef], int] = defaultdict(int)
-    for stage, (each, moves) in enumerate(zip(sizes, stage_moves(plan), strict=True)):
+    for stage, (stage_sizes, moves) in enumerate(zip(sizes, stage_moves(plan), strict=True)):
         ranks = plan.meeting_ranks(stage)
         for move in moves:
-            # A worker that changes its place keeps what it needs in the new one.
+            # A worker that changes position keeps the state that it needs in the new one.
             if ranks[move.source] != ranks[move.target]:
                 atoms = len(move.atoms) if move.atoms else 1
-                amounts[move.source, move.target] += each.of(move.axis) * atoms
-        for sender, receiver, elements in recut_transfers(plan, stage, each):
+                amounts[move.source, move.target] += stage_sizes.of(move.axis) * atoms
+        for sender, receiver, elements in recut_transfers(plan, stage, stage_sizes):
             amounts[sender, receiver] += elements
         places = [place.slot_ref for place, _ in plan.participants] if plan.ep_groups else []
         for source, target, atoms in moved_atoms(plan, stage):
             assert plan.ep_groups is not None
-            amounts[places[source], places[target]] += each.of(plan.ep_groups.axis) * atoms
+            amounts[places[source], places[target]] += stage_sizes.of(plan.ep_groups.axis) * atoms
     transfers = (Transfer(source, target, amount) for (source, target), amount in amounts.items())
-    return tuple(sorted(transfers, key=lambda each: (-each.elements, each.target, each.source)))
+    return tuple(
+        sorted(
+            transfers, key=lambda transfer: (-transfer.elements, transfer.target, transfer.source)
+        )
+    )
 
 
 def _alike(before: Plan, after: Plan) -> tuple[ReplicasAlike, ...]:
-    """Replicas grouped by layout, ordered by the first of each group."""
+    """Group the replicas by layout, ordered by the first replica of each group."""
     members: defaultdict[tuple[tuple[int, ...], ShardMap | None], list[int]] = defaultdict(list)
     layouts = {replica.replica: replica for replica in after.layout.replicas}
     samples = dict(zip(layouts, after.batch_split, strict=True))
@@ -324,19 +345,19 @@ def _least(sizes: Sequence[AtomSizes], before: Plan, after: Plan) -> int:
             now.get(place) != member and before.ep_group_of(place.replica) in after.by_ep_group
         )
         if is_left and (experts := before.experts) is not None:
-            atoms = sum(count(experts.atoms(each)) for each in experts.held[place.slot_ref])
+            atoms = sum(count(experts.atoms(index)) for index in experts.held[place.slot_ref])
             least += atoms * sizes[place.stage].of(experts.axis)
         if place.replica in kept and now.get(place) != member:
             own = sizes[place.stage]
             work = slot_work(before.layout.replica(place.replica).shards, place.slot, own)
             least += int(work * share_of(before.part_of(place.replica)))
-            # A new worker in the place also needs what every slot holds.
+            # A replacement worker also needs the tensors that are replicated across TP ranks.
             least += own.replicated if place in now else 0
     return least
 
 
 def slot_bytes(shape: JobShape, plan: Plan, element: ElementBytes) -> dict[SlotRef, int]:
-    """What each slot holds in its fullest stage."""
+    """Return the bytes of state that each slot holds in its fullest pipeline stage."""
     parts, experts, found = parts_by_replica(plan.layout, plan.holders), plan.experts, {}
     known: dict[tuple[int, int, int, float | None], int] = {}
 
@@ -355,7 +376,7 @@ def slot_bytes(shape: JobShape, plan: Plan, element: ElementBytes) -> dict[SlotR
         share = None if (part := parts[replica.replica]) is None else share_of(part)
         for slot in replica.active:
             ref = SlotRef(replica.replica, slot)
-            # A mirror is counted as large as the slot's own experts, or it as large as the mirror.
+            # The slot's own experts and its mirrors are all counted at the size of the largest.
             atoms = max(count(experts.atoms(e)) for e in experts.held[ref]) if experts else 0
             if (key := (id(replica.shards), slot, atoms, share)) not in known:
                 of_slot = partial(held, replica.shards, slot, atoms, share)
@@ -369,6 +390,6 @@ def _throughput(shape: JobShape, after: Plan) -> Throughput:
     groups = sum(len(after.context_groups(ep_group)) for ep_group in after.by_ep_group)
     equal = by_replica(shape, after.layout, apportion(shape.global_batch_size, (1,) * groups))
     whole = model.count(
-        {each.replica: shape.tensor for each in replicas if each.degree == shape.tensor}
+        {replica.replica: shape.tensor for replica in replicas if replica.degree == shape.tensor}
     )
     return Throughput(after.throughput, model.planned(after.layout, equal), model.throughput(whole))

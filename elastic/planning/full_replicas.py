@@ -1,8 +1,8 @@
-"""Which replicas are whole under Megatron's own loop, and which worker gets which of their ranks.
+"""The choice of full replicas on Megatron's loop, and the assignment of their ranks. Pure.
 
-Pure. Ranks stay on their devices, and free workers take the places that were lost
-(`elastic.planning.placement`). If there are too few, fewer groups of
-`MegatronRules.replicas_together` replicas stay whole, and the survivors of the others are spares.
+Ranks stay on their GPUs, and free workers take over the lost ranks (`elastic.planning.placement`).
+Replicas run in groups of `MegatronRules.replicas_together`. If there are too few workers, fewer
+groups stay full, and the survivors of the other groups become spares.
 """
 
 from __future__ import annotations
@@ -24,23 +24,24 @@ Devices = Mapping[Coordinate, DeviceId]
 
 
 def rules_of(shape: JobShape) -> MegatronRules:
-    """The rules of a job that is known to run Megatron's own loop."""
+    """Return the `MegatronRules` of a job that is known to run Megatron's loop."""
     assert shape.megatron is not None
     return shape.megatron
 
 
 def fewest_replicas(shape: JobShape) -> int:
-    """The smallest number of replicas that the job can run with."""
+    """Return the smallest number of replicas that the job can run with."""
     rules = rules_of(shape)
     groups = max(1, -(-rules.fewest_replicas // rules.replicas_together))
     return min(shape.replicas, groups * rules.replicas_together)
 
 
 class Regrouping:
-    """The whole groups that `workers` can make. `before` are the rows of the newest plan.
+    """The full groups of replicas that the available workers can form.
 
-    Groups that run are kept first, and of those the ones that lost the fewest workers. With
-    `intact_first`, a group that lacks nobody counts as running. `intact` is the number of these.
+    `before` is the placement of the latest plan. Running groups are kept first, starting with those
+    that lost the fewest workers. With `intact_first`, a group that lacks no worker counts as
+    running. The attribute `intact` is the number of groups that lack no worker.
     """
 
     def __init__(
@@ -70,31 +71,36 @@ class Regrouping:
         self._groups = sorted(range(shape.replicas // together), key=order)
 
     def place_most(self) -> Mapping[int, Row] | None:
-        """The rows of as many whole groups as possible; None if these are too few for the job."""
+        """Place as many full groups as possible. Return None if the job needs more groups."""
         most = self._most_tensor_groups() // (self._together * self._shape.stages)
         fewest = fewest_replicas(self._shape) // self._together
         counts = range(min(most, len(self._groups)), fewest - 1, -1)
         return next(filter(None, map(self.place, counts)), None)
 
     def place(self, count: int) -> Mapping[int, Row] | None:
-        """The rows of so many whole groups; None if the rules leave a place without a worker."""
+        """Place `count` full groups. Return None if the rules leave a rank without a worker."""
         shape, together, homes = self._shape, self._together, self._homes
-        kept = {g * together + each for g in self._groups[:count] for each in range(together)}
+        kept = {g * together + offset for g in self._groups[:count] for offset in range(together)}
         size = shape.tensor * shape.stages
-        # Nearly all replicas of a large job are complete, and their workers need not be looked at.
+        # Nearly all replicas of a large job are complete, so their workers need no inspection.
         rows = {
             replica: self._rows[replica] for replica in kept if len(self._rows[replica]) == size
         }
         others = [
-            each for replica, row in self._rows.items() if replica not in rows for each in row
+            assignment
+            for replica, row in self._rows.items()
+            if replica not in rows
+            for assignment in row
         ]
         loose = self._spares.union(member for _, member in others)
         staying = {place: member for place, member in others if place.replica in kept}
         if not shape.rules.tensor_across_nodes:
-            # A group that has to leave its node must not be drawn back to its home there.
+            # A TP group that must leave its node must not return to its preferred GPUs there.
             staying, homes = _without_stranded_groups(shape, staying, loose), {}
         for replica in kept - rows.keys():
-            rows[replica] = tuple(each for each in self._rows[replica] if each[0] in staying)
+            rows[replica] = tuple(
+                assignment for assignment in self._rows[replica] if assignment[0] in staying
+            )
         free = sorted(loose.difference(staying.values()))
         available = available_workers(shape, rows, {}, free, homes)
         degrees = {replica: shape.tensor * (replica in kept) for replica in available.incomplete}
@@ -103,15 +109,18 @@ class Regrouping:
         return placement.rows if placement else None
 
     def left_by(self, whole: Mapping[int, Row]) -> tuple[set[Member], list[Assignment]]:
-        """The workers without a place in `whole`, and those of them that had one elsewhere."""
+        """Return the workers that `whole` does not use, and their positions in other replicas."""
         changed = [replica for replica, row in self._rows.items() if whole.get(replica) != row]
         free = self._spares.union(m for replica in changed for _, m in self._rows[replica])
         free.difference_update(m for replica in changed for _, m in whole.get(replica, ()))
-        others = (each for r in changed if r not in whole for each in self._rows[r])
-        return free, [each for each in others if each.member in free]
+        others = (assignment for r in changed if r not in whole for assignment in self._rows[r])
+        return free, [assignment for assignment in others if assignment.member in free]
 
     def _most_tensor_groups(self) -> int:
-        """An upper bound. A close one spares a large job many placements that fail."""
+        """Return an upper bound on the number of full TP groups that the workers can form.
+
+        A tight bound saves a large job many failed placement attempts.
+        """
         shape = self._shape
         if not shape.rules.tensor_across_nodes:
             spots = {(p[:2], m.device.node) for row in self._rows.values() for p, m in row}
@@ -125,9 +134,9 @@ class Regrouping:
 def _survivors(
     shape: JobShape, before: Mapping[int, Row], workers: Workers, homes: Devices
 ) -> Iterator[tuple[int, Row]]:
-    """For each replica, the worker on the device that each place had, or else on its home."""
+    """Yield each replica with the workers on its previous GPUs, or else on its preferred ones."""
     ready = set(workers.values())
-    # A job may have a hundred thousand places, so the loops over all of them are left to C.
+    # A job may have a hundred thousand ranks, so the loops over all of them run in C.
     taken = set(map(attrgetter("member.device"), chain.from_iterable(before.values())))
     for replica in range(shape.replicas):
         row = before.get(replica, ())
@@ -145,8 +154,10 @@ def _survivors(
 def _vacant_homes(
     shape: JobShape, replica: int, devices: Devices, homes: Devices
 ) -> Iterator[tuple[Coordinate, DeviceId]]:
-    """The homes of the places of a replica that had no device, unless their tensor-parallel group
-    has moved to another node and must stay on one."""
+    """Yield the preferred GPU of each position of a replica that had no GPU.
+
+    A TP group is skipped if it has moved to another node and must stay on a single node.
+    """
     for stage in range(shape.stages):
         places = [Coordinate(replica, stage, slot) for slot in range(shape.tensor)]
         own = {place: homes[place] for place in places if place in homes}
@@ -158,7 +169,7 @@ def _vacant_homes(
 def _without_stranded_groups(
     shape: JobShape, staying: Mapping[Coordinate, Member], workers: Iterable[Member]
 ) -> dict[Coordinate, Member]:
-    """Free the tensor-parallel groups that their own node cannot complete: they move as a whole."""
+    """Release the TP groups that their own node cannot complete, so that they move whole."""
     free = Counter(member.device.node for member in workers)
     groups: defaultdict[tuple[int, int], dict[Coordinate, Member]] = defaultdict(dict)
     for place, member in staying.items():
@@ -176,7 +187,7 @@ def _without_stranded_groups(
 
 
 def shortage(shape: JobShape, replicas: int, usable: int) -> str:
-    """Why so many `usable` GPUs do not make so many whole `replicas`."""
+    """Explain why `usable` GPUs cannot form this number of full replicas."""
     needed = replicas * shape.tensor * shape.stages
     text = f"the job needs {needed} GPU{'s' * (needed != 1)} and has {usable}"
     if usable < needed:

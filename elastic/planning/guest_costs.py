@@ -1,9 +1,9 @@
-"""What guests cost under Megatron's own loop: their pace, their transfers, and memory.
+"""The compute time, transfer time and memory of guests on Megatron's loop. Pure.
 
-Pure. Times are in microbatches of a whole replica's pipeline stage. Memory is that of weights,
-gradients and optimizer state on the fullest GPU, without activations, as in
-`elastic.planning.memory`. If the job file lacks the model's sizes, a guest's pace follows from its
-degree alone, and transfers and memory count as nothing. Both times include
+The unit of time is one microbatch in one pipeline stage of a full replica. Memory covers the
+weights, gradients and optimizer state on the fullest GPU, without activations, as in
+`elastic.planning.memory`. If the job file lacks the model's sizes, a guest's compute time follows
+from its TP degree alone, and transfers and memory count as zero. Both times include
 `MegatronRules.guest_slowdown`, which the controller measures.
 """
 
@@ -18,29 +18,30 @@ from everstep.elastic.planning.megatron_model import MegatronModel, Parameters
 from everstep.ntp.layout.padding import padded
 
 SENT_GRADIENT_BYTES = 4
-"""A guest's gradients are sent, and received, in float32."""
+"""The bytes per gradient element that a guest sends. Gradients travel in float32."""
 STAGING_BYTES = 256 * 2**20
-"""What a rank of a guest needs for the messages that are under way."""
+"""The memory that a guest's rank needs for messages in flight."""
 LARGEST_UNCHECKED = 2.0
-"""Without cluster.device_memory_bytes, the planner chooses no guest whose ranks hold more than so
-many times the state of a whole rank. A guest that runs out of memory costs a restart, and the job
-has no guests after that."""
+"""The most state that a guest's rank may hold, as a multiple of a full replica's rank.
+
+This limit applies only without cluster.device_memory_bytes. A guest that runs out of memory costs a
+restart, after which the job has no guests."""
 
 
 class GuestSize(NamedTuple):
-    """How many `replicas` a guest has, and their tensor-parallel `degree`."""
+    """The number of replicas in a guest, and their TP degree."""
 
     replicas: int
     degree: int
 
     @property
     def ranks(self) -> int:
-        """Those of one pipeline stage."""
+        """The number of the guest's ranks in one pipeline stage."""
         return self.replicas * self.degree
 
 
 def pace(shape: JobShape, size: GuestSize) -> float:
-    """The time of a guest's microbatch. It is at least 1."""
+    """Return the time of a guest's microbatch relative to a full replica's. It is at least 1."""
     rules = rules_of(shape)
     if rules.model is None:
         return rules.guest_slowdown * shape.tensor / size.degree
@@ -48,8 +49,11 @@ def pace(shape: JobShape, size: GuestSize) -> float:
 
 
 def transfer_time(shape: JobShape, size: GuestSize, whole: int, guests: int) -> float:
-    """How long one of so many `guests` beside `whole` replicas takes to receive the weights and to
-    send its gradients. The busier end decides: its own ranks, or the whole ones that serve all."""
+    """Return the time that a guest takes to receive the weights and send its gradients.
+
+    `whole` and `guests` are the numbers of full replicas and of guests. The busier side determines
+    the time: either the guest's ranks, or the full replicas' ranks, which serve all guests.
+    """
     rules = rules_of(shape)
     if (model := rules.model) is None:
         return 0.0
@@ -64,7 +68,7 @@ def transfer_time(shape: JobShape, size: GuestSize, whole: int, guests: int) -> 
 
 
 def whole_bytes(shape: JobShape, whole: int, guests: int = 0) -> int:
-    """What a rank of so many `whole` replicas holds, with its buffers for so many `guests`."""
+    """Return the bytes per rank in a job of `whole` full replicas, with buffers for `guests`."""
     if (model := rules_of(shape).model) is None:
         return 0
     parameters = sum(model.parameters(model.sizes, shape.stages))
@@ -74,7 +78,7 @@ def whole_bytes(shape: JobShape, whole: int, guests: int = 0) -> int:
 
 
 def guest_bytes(shape: JobShape, size: GuestSize) -> int:
-    """What a rank of a guest holds: weights, gradients, and no optimizer state."""
+    """Return the bytes per rank of a guest, which has weights and gradients but no optimizer."""
     if (model := rules_of(shape).model) is None:
         return 0
     parameters = sum(_guest(model, shape.stages, size)[1])
@@ -82,16 +86,19 @@ def guest_bytes(shape: JobShape, size: GuestSize) -> int:
 
 
 def whole_memory_problem(shape: JobShape, whole: int, guests: int = 0) -> str:
-    """Why so many `whole` replicas have no memory, with so many `guests`; empty if they have."""
+    """Explain why the full replicas do not fit into memory, or return "" if they fit.
+
+    `whole` and `guests` are the numbers of full replicas and of guests.
+    """
     limit = shape.rules.device_memory_bytes
     if not limit or (needed := whole_bytes(shape, whole, guests)) <= limit:
         return ""
     what = "buffers for guests" if guests else "larger optimizer shards"
-    return f"with {what}, the whole replicas need {_above(needed, limit)}"
+    return f"with {what}, the full replicas need {_above(needed, limit)}"
 
 
 def guest_memory_problem(shape: JobShape, size: GuestSize) -> str:
-    """Why a guest of this size has no memory; empty if it has."""
+    """Explain why a guest of this size does not fit into memory, or return "" if it fits."""
     rules, limit = rules_of(shape), shape.rules.device_memory_bytes
     needed, guest = guest_bytes(shape, size), f"a guest of {size.replicas} x TP{size.degree}"
     if limit:
@@ -100,36 +107,36 @@ def guest_memory_problem(shape: JobShape, size: GuestSize) -> str:
     if rules.keeps_every_guest or needed - STAGING_BYTES <= LARGEST_UNCHECKED * usual:
         return ""
     return (
-        f"{guest} needs {needed} bytes on each GPU, where a whole replica has {usual}; set "
-        "cluster.device_memory_bytes if that fits"
+        f"{guest} needs {needed} bytes per GPU, compared with {usual} for a full replica (set "
+        "cluster.device_memory_bytes if that fits)"
     )
 
 
 def _above(needed: int, limit: int) -> str:
-    return f"{needed} bytes on each GPU, above cluster.device_memory_bytes ({limit})"
+    return f"{needed} bytes per GPU, above cluster.device_memory_bytes ({limit})"
 
 
 @lru_cache(maxsize=4096)
 def _guest(model: MegatronModel, stages: int, size: GuestSize) -> tuple[float, Parameters]:
-    """The pace of a guest, and the parameters of its fullest rank."""
+    """Return a guest's relative microbatch time, and the parameters of its fullest rank."""
     sizes = padded(model.sizes, size.degree, size.replicas)
     return max(1.0, model.work(sizes) / model.work(model.sizes)), model.parameters(sizes, stages)
 
 
 def _copies(shape: JobShape, model: MegatronModel, whole: int) -> Parameters:
-    """How many ranks of so many whole replicas have each parameter."""
+    """Return the number of ranks that hold each parameter, among `whole` full replicas."""
     sizes = model.sizes
     return Parameters(whole, whole * shape.tensor / (sizes.expert_parallel * sizes.expert_tensor))
 
 
 def _owners(shape: JobShape, model: MegatronModel, whole: int) -> Parameters:
-    """How many of these ranks update it."""
+    """Return the number of ranks that update each parameter, among `whole` full replicas."""
     instances = model.optimizer_instances
     return Parameters(instances, instances) if instances else _copies(shape, model, whole)
 
 
 def _shard(shape: JobShape, model: MegatronModel, whole: int) -> float:
-    """The parameters that one whole rank updates."""
+    """Return the number of parameters that one rank of a full replica updates."""
     own = model.parameters(model.sizes, shape.stages)
     kinds = zip(own, _owners(shape, model, whole), _copies(shape, model, whole), strict=True)
     return sum(parameters * owners / copies for parameters, owners, copies in kinds)

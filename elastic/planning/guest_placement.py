@@ -1,9 +1,10 @@
-"""Which guests the workers make that the whole replicas leave, and which worker gets which rank.
+"""The forming of guests from the workers that the full replicas do not use. Pure.
 
-Pure. Each group that is not whole can become one guest. Guests hold no state, so any worker can
-take any place, but workers stay where they are if they can. A tensor-parallel group takes its
-workers from one *pool*: the whole cluster, or one node if `cluster.tensor_across_nodes` is off.
-`allot` only counts workers, so that many choices can be compared. `place` names those of one.
+Each group of replicas that is not full can become one guest. Guests hold no state, so any worker
+can take any position, but workers stay where they are if they can. A TP group takes its workers
+from one *pool*, which is the whole cluster, or one node if `cluster.tensor_across_nodes` is off.
+`allot` only counts workers, so that many choices can be compared. `place` assigns the workers for
+one choice.
 """
 
 from __future__ import annotations
@@ -23,18 +24,21 @@ from everstep.ntp.layout.groups import Coordinate
 
 
 class Sharing(Enum):
-    """How the workers are shared among several guests."""
+    """The strategies for dividing the free workers among several guests."""
 
     IN_PLACE = auto()
-    """Each leaves the later ones as many workers as survive in these."""
+    """Each guest leaves the later guests as many workers as survive in their replicas."""
     EVENLY = auto()
-    """Among as few guests as can take them all."""
+    """The workers are divided evenly among the fewest guests that can take them all."""
     BEST_FIRST = auto()
 
 
 @dataclass(frozen=True, slots=True)
 class Allotment:
-    """A guest whose workers are counted: its `replicas`, and the pool of each replica and stage."""
+    """A guest whose workers are counted but not yet assigned.
+
+    `pools` maps each replica and pipeline stage to the pool that provides its workers.
+    """
 
     size: GuestSize
     replicas: tuple[int, ...]
@@ -42,7 +46,10 @@ class Allotment:
 
 
 class Leftovers:
-    """The `free` workers. Some are `survivors`, with a place in a group that is not whole."""
+    """The workers that no full replica uses.
+
+    `survivors` has those of the `free` workers that have a position in a group that is not full.
+    """
 
     def __init__(
         self, shape: JobShape, free: Collection[Member], survivors: Collection[Assignment]
@@ -50,17 +57,17 @@ class Leftovers:
         self._shape, self._free = shape, free
         self._pools = Counter(map(self._pool, free))
         self._rows: defaultdict[int, list[Assignment]] = defaultdict(list)
-        for each in sorted(survivors):
-            self._rows[each.coordinate.replica].append(each)
+        for assignment in sorted(survivors):
+            self._rows[assignment.coordinate.replica].append(assignment)
 
     def can_make(self, size: GuestSize) -> bool:
-        """Whether there are workers for one guest of this size."""
+        """Return whether there are enough workers for one guest of this size."""
         return self._is_possible(size, Counter(self._pools.values()))
 
     def allot(
         self, groups: Collection[int], sizes: Sequence[GuestSize], sharing: Sharing
     ) -> list[Allotment]:
-        """Guests for these `groups`, each of the first of `sizes` for which there are workers."""
+        """Form a guest for each of `groups`, with the first of `sizes` that has enough workers."""
         shape, pools, result = self._shape, self._pools.copy(), list[Allotment]()
         own = {g: sum(len(self._rows[r]) for r in self._replicas(g)) for g in groups}
         reserved = sum(count // shape.stages for count in own.values())
@@ -80,7 +87,7 @@ class Leftovers:
         return result
 
     def place(self, guests: Sequence[Allotment], before: Mapping[int, Row]) -> dict[int, Row]:
-        """The workers of each replica of these guests. `before` are the rows of the newest plan."""
+        """Assign workers to the replicas of these guests. `before` is the latest placement."""
         pools = {
             Coordinate(replica, stage, slot): guest.pools[replica, stage]
             for guest in guests
@@ -89,7 +96,7 @@ class Leftovers:
                 range(self._shape.stages), self._slots(replica, guest.size.degree, before)
             )
         }
-        survivors = (each for row in self._rows.values() for each in row)
+        survivors = (assignment for row in self._rows.values() for assignment in row)
         placed = {place: m for place, m in survivors if pools.get(place) == self._pool(m)}
         placed |= dict(self._fill(pools, placed))
         rows: defaultdict[int, list[Assignment]] = defaultdict(list)
@@ -105,16 +112,18 @@ class Leftovers:
         return range(group * together, (group + 1) * together)
 
     def _is_possible(self, size: GuestSize, pools: Mapping[int, int]) -> bool:
-        """`pools` says how many pools have each number of workers."""
+        """Return whether a guest can be formed. `pools` counts the pools of each size."""
         groups = sum(workers // size.degree * count for workers, count in pools.items())
         return groups >= size.replicas * self._shape.stages
 
     def _take(self, group: int, size: GuestSize, pools: Counter[int]) -> Allotment:
-        """Take a guest's workers out of `pools`. It keeps the replicas with the most survivors."""
+        """Take a guest's workers out of `pools`, keeping the replicas with the most survivors."""
         fullest = sorted(self._replicas(group), key=lambda replica: -len(self._rows[replica]))
         replicas = tuple(sorted(fullest[: size.replicas]))
         taken: dict[tuple[int, int], int] = {}
-        for (replica, stage, _), member in (each for r in replicas for each in self._rows[r]):
+        for (replica, stage, _), member in (
+            assignment for r in replicas for assignment in self._rows[r]
+        ):
             if (replica, stage) not in taken and pools[self._pool(member)] >= size.degree:
                 taken[replica, stage] = self._pool(member)
                 pools[self._pool(member)] -= size.degree
@@ -125,7 +134,7 @@ class Leftovers:
         return Allotment(size, replicas, taken)
 
     def _slots(self, replica: int, degree: int, before: Mapping[int, Row]) -> list[int]:
-        """The slots with the most survivors; of equals, those that were active."""
+        """Return the slots with the most survivors. Ties go to slots that were active."""
         present = Counter(place.slot for place, _ in self._rows[replica])
         active = {place.slot for place, _ in before.get(replica, ())}
         ranked = sorted(range(self._shape.tensor), key=lambda s: (-present[s], s not in active))
@@ -134,7 +143,7 @@ class Leftovers:
     def _fill(
         self, pools: Mapping[Coordinate, int], placed: Mapping[Coordinate, Member]
     ) -> Iterator[tuple[Coordinate, Member]]:
-        """A worker for each vacant place, from a node of its tensor-parallel group if possible."""
+        """Yield a worker for each vacant position, from a node of its TP group if possible."""
         idle: defaultdict[int, list[Member]] = defaultdict(list)
         for member in sorted(set(self._free).difference(placed.values()), reverse=True):
             idle[member.device.node].append(member)

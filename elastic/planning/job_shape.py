@@ -1,6 +1,7 @@
-"""What a plan must know of the job and of its cluster: what stays the same for the whole run.
+"""The description of a job and its cluster that the planner works with. Pure.
 
-Pure. `JobShape` is the job, `home_devices` the device that each place prefers.
+`JobShape` describes the job, and `home_devices` gives the preferred GPU of each position. Failures
+change neither of them.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from everstep.ntp.layout.ranges import Range
 
 
 class SplitBatchBy(StrEnum):
-    """What decides how many samples a replica takes."""
+    """The criterion that decides how many samples each replica gets."""
 
     DEGREE = "degree"
     SPEED = "speed"
@@ -31,202 +32,222 @@ class SplitBatchBy(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ElementBytes:
-    """Bytes that one element of the model takes: in a move, and in all that a slot keeps of it.
-    That is `resident` for an element that is not sharded, and `guest` for one outside the
-    replica's optimizer shard. One of a team's experts takes `expert`, with its mirrors. `frozen`
-    has the same for an element of a frozen parameter."""
+    """The bytes that one element of the model takes, in transfers and in GPU memory."""
 
     parameter: int
+    """The bytes of the parameter in a transfer."""
     optimizer: int
+    """The bytes of the optimizer state in a transfer."""
     resident: int
+    """The memory of an element whose optimizer state is not sharded."""
     guest: int = 0
+    """The memory of an element outside the replica's optimizer shard."""
     expert: int = 0
+    """The memory of an element of an EP group's experts, including its mirrors."""
     frozen: ElementBytes | None = None
+    """The corresponding sizes for an element of a frozen parameter."""
 
     @property
     def moved(self) -> int:
-        """Bytes that travel: the parameter and its optimizer state."""
+        """The bytes of an element in a transfer: the parameter and its optimizer state."""
         return self.parameter + self.optimizer
 
     def held(self, share: float | None) -> float:
-        """Bytes that a slot keeps for an element of its atoms, on average, with this share of the
-        optimizer's state; None: that is not sharded."""
+        """Return the average memory per element of a slot's atoms.
+
+        `share` is the replica's fraction of the optimizer state, or None if that is not sharded.
+        """
         return self.resident if share is None else self.guest + self.moved * share
 
 
 @dataclass(frozen=True, slots=True)
 class PlacementRules:
-    """What the planner may do with devices.
-
-    `tensor_across_nodes`: a tensor-parallel group that has members may be completed by a worker of
-    another node. `least_gain`: share of a whole replica's throughput that a plan must gain before
-    it takes a worker from an active slot. `device_memory_bytes`: what the model's state may take
-    of each device (0: unlimited). An element takes `element_bytes` of that if its optimizer state
-    is not sharded. Otherwise it takes `guest_bytes`, and `part_bytes` more if it is in the
-    replica's shard. One of a team's experts takes `expert_bytes`, with its mirrors. A frozen
-    element takes `frozen_bytes`. `packs_ep_groups`: see `home_devices`.
-    """
+    """The constraints on how the planner may use GPUs."""
 
     tensor_across_nodes: bool = True
+    """Whether a worker on another node may complete a TP group that still has members."""
     least_gain: float = 0.02
+    """The fraction of a full replica's throughput that a plan must gain to take a worker from an
+    active slot."""
     device_memory_bytes: int = 0
+    """The memory of each GPU that the model's state may use. 0 means unlimited."""
     element_bytes: int = 1
+    """The memory of an element whose optimizer state is not sharded."""
     guest_bytes: int = 0
+    """The memory of an element outside the replica's optimizer shard."""
     part_bytes: int = 0
+    """The additional memory of an element inside the replica's optimizer shard."""
     expert_bytes: int = 0
+    """The memory of an element of an EP group's experts, including its mirrors."""
     packs_ep_groups: bool = False
+    """Whether each stage of an EP group is on adjacent GPUs (see `home_devices`)."""
     frozen_bytes: ElementBytes | None = None
+    """The memory of an element of a frozen parameter."""
 
     @property
     def element(self) -> ElementBytes:
-        """These bytes together; `part_bytes` are what is `moved`."""
+        """The sizes per element as one `ElementBytes`, whose `moved` equals `part_bytes`."""
         held = self.element_bytes, self.guest_bytes, self.expert_bytes
         return ElementBytes(0, self.part_bytes, *held, self.frozen_bytes)
 
 
 @dataclass(frozen=True, slots=True)
 class GuestRules:
-    """How the damaged replicas of a job on Megatron's own loop may run as guests."""
+    """The rules by which replicas that lost a GPU may run as guests on Megatron's loop."""
 
     degrees: tuple[int, ...]
     """The tensor-parallel degrees that a guest may have."""
     why_no_other_degrees: str = ""
     always: bool = False
-    """Every guest that can run does, even if the job is estimated to be faster without it."""
+    """Whether every possible guest runs, even if the job is estimated to be faster without it."""
 
 
 @dataclass(frozen=True, slots=True)
 class MegatronRules:
-    """What the planner must know of a job that runs Megatron's own loop."""
+    """The planner's additional inputs for a job that runs Megatron's loop."""
 
     replicas_together: int = 1
-    """The job shrinks and grows by so many replicas at a time: those that share sequences (context
-    parallelism) or experts."""
+    """The number of replicas by which the job shrinks and grows at a time. These replicas share
+    sequences (context parallelism) or experts."""
     fewest_replicas: int = 1
-    """The job cannot run with fewer, for the reason `why_not_fewer`."""
+    """The smallest number of replicas that the job can run with. `why_not_fewer` says why."""
     why_not_fewer: str = ""
     adjacent_replicas: int = 0
-    """As in `elastic.protocol.snapshots.SnapshotPlan`."""
+    """The rank order, as `elastic.protocol.snapshots.SnapshotPlan` describes it."""
     first_step: int = 0
-    """The step with which this start of the job begins, which is the iteration that it loads."""
+    """The first step of this start of the job, which equals the iteration that it loads."""
     saved: CheckpointId | None = None
-    """The checkpoint in the run's own --save from which it resumes; None: it starts as the script's
-    flags say. Its generation is the newest in the journal, so that only later ones take it back."""
+    """The checkpoint in the run's own --save directory from which the job resumes.
+
+    With None, the job starts as the script's flags say. The checkpoint's generation is the latest
+    one in the journal, so that only later generations can discard it."""
     snapshot_on_disk: SnapshotId | None = None
-    """What it loads instead, if agents wrote a snapshot that is newer than every checkpoint."""
+    """The snapshot that the job loads instead, if agents wrote one newer than every checkpoint."""
     context: int = 1
-    """The context-parallel size: so many replicas compute the same samples."""
+    """The context-parallel size, which is the number of replicas that compute the same samples."""
     microbatch_group: int = 0
     """The microbatches that a virtual pipeline stage runs in a row; 0 without virtual stages."""
     guests: GuestRules | None = None
-    """None: damaged replicas are dropped, for the reason `why_no_guests`."""
+    """The rules for guests. With None, replicas that lose a GPU are dropped (`why_no_guests`)."""
     why_no_guests: str = ""
     model: MegatronModel | None = None
-    """What pace and memory are estimated from, if it is known."""
+    """The model sizes from which times and memory are estimated, if they are known."""
     guest_slowdown: float = 1.0
-    """The measured time of guests over the estimated one, as `JobShape.calibration` is for
-    everstep's loop. It is one factor for all degrees: a step does not show which guest was late."""
+    """The ratio of the guests' measured time to their estimated time.
+
+    It corresponds to `JobShape.calibration` on everstep's loop. One factor covers all TP degrees,
+    because a step does not show which guest was late."""
     update: Update | None = None
-    """The update of an earlier start of the run, with which this one begins."""
+    """The update from an earlier start of the run that still applies to this start."""
     modules: tuple[ModuleGrid, ...] = ()
-    """Those of a MIMO model, if they have GPUs of their own (`elastic.planning.module_choice`)."""
+    """The modules of a MIMO model, if each has its own GPUs (`elastic.planning.module_choice`)."""
 
     @property
     def keeps_every_guest(self) -> bool:
-        """Whether `GuestRules.always` holds."""
+        """Whether every possible guest runs, even if the job is estimated to be faster without
+        it."""
         return self.guests is not None and self.guests.always
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicaRange:
-    """The sizes that a running job may be given (`elastic.planning.sizes`)."""
+    """The numbers of replicas that a running job may be scaled to (`elastic.planning.sizes`)."""
 
     first: int
     fewest: int
     most: int
     spares: int = 0
-    """The devices that it keeps beside its replicas."""
+    """The number of GPUs that the job keeps in addition to its replicas."""
     why_fixed: str = ""
-    """Why it can have no other size than its first, if so."""
+    """The reason why the job must keep its first size, or empty if it can be scaled."""
 
 
 @dataclass(frozen=True, slots=True)
 class JobShape:
-    """The model in atoms, the grid, the batch, the job's length, and the rules of placement.
-
-    `sizes` are those of each pipeline stage, whose number is `stages`; each has `chunks` chunks
-    of layers. `max_skipped_updates`: steps in a row without an update that end the
-    job. `each_replica_reads`: where a job goes back to a checkpoint, every replica reads all of its
-    state, instead of getting it from the first one. `left_out`: data steps that no step takes.
-    `unsettled`: what an earlier run of the job left for this one to find out. `start_seconds`: how
-    long a new job waits for all devices before it begins with fewer; None: it does not.
-    `optimizer_copies`: how many replicas hold each shard of the optimizer's state; 0: each replica
-    holds all of it. `return_seconds`: how long a job that cannot go on waits for nodes to come
-    back; None: it ends for one that drains. `draws_by_counters`, `keeps_kernels`: as in a plan.
-
-    `works` are the multiplications for a token in the place of `sizes`; (): one for each element of
-    an atom. `calibration` has degrees, each with its measured pace over the one that follows from
-    these. `batch_tolerance`: the share of its samples that a step may leave to the next one.
-    `ramp`: the steps with smaller batches that the job begins with, and all their samples.
-    Experts that `ep_groups` own are in `sizes` and `works`, and not in `counts`. `megatron` is set
-    if the job runs Megatron's own loop. `replicas` is its present size, which `scaling` may change.
-    With `fixed_microbatches`, workers round their shares to whole microbatches. `frozen` is the
-    part of each of the `sizes` that is frozen; (): nothing is.
-    """
+    """A job as the planner sees it: the model, parallelism, batch, length and placement rules."""
 
     counts: AtomCounts
     sizes: tuple[AtomSizes, ...]
+    """The number of elements in each kind of atom, for each pipeline stage."""
     tensor: int
     stages: int
     replicas: int
+    """The job's current size, which may change within `scaling`."""
     global_batch_size: int
     micro_batch_size: int
     steps: int
     split_batch_by: SplitBatchBy = SplitBatchBy.DEGREE
     chunks: int = 1
+    """The number of model chunks (virtual stages) in each pipeline stage."""
     max_skipped_updates: int = 20
+    """The number of consecutive steps without an update that ends the job."""
     each_replica_reads: bool = False
+    """Whether every replica reads a checkpoint itself, instead of receiving it from the first."""
     left_out: tuple[Range, ...] = ()
+    """The data steps that training skips."""
     unsettled: PendingRerunRecord | None = None
+    """The pending rerun that an earlier start of the job left to this one."""
     rules: PlacementRules = field(default_factory=PlacementRules)
     start_seconds: float | None = None
+    """The time that a new job waits for all GPUs before it starts with fewer. With None, it never
+    starts with fewer."""
     return_seconds: float | None = None
+    """The time that a job that cannot continue waits for nodes to return. With None, the job ends
+    when a node that it needs drains."""
     optimizer_copies: int = 0
+    """The number of replicas that hold each optimizer shard. With 0, the state is not sharded."""
     draws_by_counters: bool = True
+    """The value of `Plan.draws_by_counters` in the job's plans."""
     keeps_kernels: bool = False
+    """The value of `Plan.keeps_kernels` in the job's plans."""
     works: tuple[AtomSizes, ...] = ()
+    """The multiplications per token, structured like `sizes`. If empty, each element of an atom
+    counts as one multiplication."""
     calibration: tuple[tuple[int, float], ...] = ()
+    """Pairs of a TP degree and the ratio of its measured to its estimated time per sample."""
     batch_tolerance: float = 0.0
+    """The fraction of its samples that a step may defer to the next step."""
     ramp: tuple[int, int] = (0, 0)
+    """The number of steps in the batch size ramp-up, and their total number of samples."""
     ep_groups: EpGroups | None = None
+    """The EP and CP groups. Their experts count in `sizes` and `works`, but not in `counts`."""
     megatron: MegatronRules | None = None
+    """The additional rules of a job on Megatron's loop, or None on everstep's loop."""
     fixed_microbatches: bool = False
+    """Whether workers round their local batches to whole microbatches."""
     scaling: ReplicaRange | None = None
     frozen: tuple[AtomSizes, ...] = ()
+    """The frozen part of each of `sizes`. It is empty if nothing is frozen."""
 
     @property
     def most_replicas(self) -> int:
-        """Its largest size. Replicas have numbers below it."""
+        """The largest number of replicas that the job can have. All replica numbers are below
+        it."""
         return self.scaling.most if self.scaling else self.replicas
 
     @property
     def full_replicas(self) -> int:
-        """As in a plan."""
+        """The job's size as `Plan.full_replicas` records it: 0 if its first size is its largest and
+        its current one.
+        """
         first = self.scaling.first if self.scaling else self.replicas
         return 0 if first == self.replicas == self.most_replicas else self.replicas
 
     @property
     def workers(self) -> int:
-        """Workers at full strength."""
+        """The number of workers when no GPU is missing."""
         return self.tensor * self.stages * self.replicas
 
     @property
     def stage_works(self) -> tuple[AtomSizes, ...]:
-        """`works`, default resolved."""
-        return self.works or tuple(replace(each, replicated=0) for each in self.sizes)
+        """The multiplications per token in each pipeline stage: `works`, or its default."""
+        return self.works or tuple(replace(sizes, replicated=0) for sizes in self.sizes)
 
     def copies_in(self, replicas: Iterable[int]) -> int:
-        """How often these replicas hold the state, without mirrors: a team has its experts once."""
+        """Count the copies of the state in these replicas, without mirrors.
+
+        An EP group holds only one copy of its experts.
+        """
         ep_groups = self.ep_groups
         size = (
             ep_groups.size
@@ -236,24 +257,31 @@ class JobShape:
         return len({replica // size for replica in replicas})
 
     def fewest_samples(self, slots: int) -> int:
-        """The smallest step of a job with so many active slots. At full strength it is exact."""
+        """Return the smallest batch that a step may have with this number of active slots.
+
+        If all slots are active, a step always has the full global batch.
+        """
         is_reduced = slots < self.tensor * self.replicas
-        # 0.29 * 100 is less than 29.
+        # In floating point, 0.29 * 100 is less than 29.
         left = int(self.batch_tolerance * self.global_batch_size + 1e-9)
         return self.global_batch_size - left * is_reduced
 
     def from_step(self, step: int) -> JobShape:
-        """The job as a plan sees it that begins with `step`. The smaller batches of a ramp are
-        spread over the places of a full one, so there is no tolerance before its end."""
+        """Return the shape for a plan that starts at `step`.
+
+        The smaller batches of a ramp-up are spread over the sample positions of a full batch, so
+        there is no batch tolerance until the ramp-up ends.
+        """
         return replace(self, batch_tolerance=0.0) if step < self.ramp[0] else self
 
     def first_sample(self, step: int) -> int:
-        """The number of the first sample of a step behind the ramp, if no step left any."""
+        """Return the first sample of a step after the ramp-up, assuming no deferred samples."""
         steps, samples = self.ramp
         return samples + (step - steps) * self.global_batch_size
 
     def full_step_of(self, sample: int) -> int:
-        """The step that has a sample behind the ramp, if no step left any."""
+        """Return the step that contains a sample after the ramp-up, assuming no deferred
+        samples."""
         steps, samples = self.ramp
         return steps + (sample - samples) // self.global_batch_size
 
@@ -270,7 +298,7 @@ def megatron_shape(
     start_seconds: float | None,
     return_seconds: float | None,
 ) -> JobShape:
-    """The shape of a job that runs Megatron's own loop; `replicas` is DP x CP.
+    """Build the shape of a job that runs Megatron's loop. `replicas` is DP x CP.
 
     Megatron shards the model itself, so each tensor-parallel rank counts as one atom here.
     """
@@ -292,19 +320,19 @@ def megatron_shape(
 
 
 def cluster_devices(nodes: int, devices_per_node: int) -> tuple[DeviceId, ...]:
-    """The devices of a cluster, in order; those beyond the grid are spares."""
+    """Return the devices of a cluster in order. Those beyond the job's ranks are spares."""
     return tuple(
         DeviceId(node, index) for node in range(nodes) for index in range(devices_per_node)
     )
 
 
 def home_devices(shape: JobShape, devices: Sequence[DeviceId]) -> dict[Coordinate, DeviceId]:
-    """The device that each place prefers, over `devices` in order: replica by replica, stage by
-    stage, so that the slots of a stage, and a replica's stages, lie next to each other. Where teams
-    are packed, a stage of all replicas of a team comes before their next one. Under Megatron's own
-    loop, rank r is on device r, as under torchrun.
+    """Return the preferred device of each position (replica, pipeline stage, slot).
 
-    Devices beyond the grid are spares.
+    `devices` are assigned in order, replica by replica and stage by stage, so that the slots of a
+    stage and the stages of a replica are adjacent. If EP groups are packed, one stage of all
+    replicas in an EP group comes before their next stage. On Megatron's loop, rank r is on device
+    r, as with torchrun. The remaining devices are spares.
     """
     grid = [
         Coordinate(replica, stage, slot)

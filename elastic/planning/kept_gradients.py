@@ -1,18 +1,19 @@
-"""What is kept of an interrupted step, and how the rest of it is split.
+"""The gradients that survive an interrupted step, and the split of its other samples. Pure.
 
-Pure. A replica keeps its gradients if all its workers report that they hold them from one and the
-same generation (`elastic.protocol.session`), and if nothing of it has changed since: the members
-have the places that they had, in the same layout, under that generation's plan, under that of the
-state, and under the new one. A worker that adopts a plan which does not keep its gradients forgets
-them; so what it reports is never of a time before such a plan. In a job with teams, read
-"team" for "replica": its gradients are of use only together.
+A replica keeps its gradients if all its workers report gradients from the same generation
+(`elastic.protocol.session`) and the replica has not changed since. Its workers must have the same
+positions and layout in three plans: that generation's plan, the plan of the state, and the new
+plan. A worker discards its gradients when it adopts a plan that does not keep them, so it never
+reports gradients from before such a plan. In a job with EP groups, these rules apply to each EP
+group as a whole, because its gradients are only useful together.
 
-Which samples a gradient stands for follows from the plan of its generation, whose replica may have
-kept some of them from an earlier one, and so on back. The other samples of the batch are computed
-again, split so that all replicas are done early (`elastic.planning.batch_split.apportion`).
+The plan of a gradient's generation determines which samples the gradient covers. That plan may
+itself have kept some samples from an earlier plan, and so on. The other samples of the batch are
+recomputed, split so that the step ends as early as possible
+(`elastic.planning.batch_split.apportion`).
 
-The step in flight has the samples that it had, also where later ones have more or fewer: somebody
-may have gradients of it, under any of the plans since it began.
+The interrupted step keeps its batch size even if later steps have a different one, because a worker
+may hold gradients of it from any plan since the step began.
 """
 
 from __future__ import annotations
@@ -45,8 +46,11 @@ def plan_kept_gradients(
     rows: Mapping[int, Row],
     batch: int,
 ) -> KeptGradients | None:
-    """What the new plan, of `layout` and `rows`, keeps of the step in flight, and the split of the
-    rest of it; None if it is like all later steps, which have `batch` samples."""
+    """Decide which gradients of the interrupted step are kept, and split its other samples.
+
+    `layout` and `rows` belong to the new plan. Returns None if the step runs like all later steps,
+    which have `batch` samples.
+    """
     if state.source is None:
         return None
     step, answers, history = state.resume.resume_step, situation.answers, situation.history
@@ -55,7 +59,7 @@ def plan_kept_gradients(
     if not kept and size == batch:
         return None
     costs = sample_costs(shape, layout, situation.replica_speeds)
-    rest = size - sum(count(each.samples) for each in kept)
+    rest = size - sum(count(entry.samples) for entry in kept)
     return KeptGradients(
         kept, by_replica(shape, layout, apportion(rest, costs, 0, Pipeline.of(shape)))
     )
@@ -69,9 +73,10 @@ def kept_gradients(
     answers: Answers,
     history: Mapping[int, Plan],
 ) -> tuple[Kept, ...]:
-    """What the replicas of `layout`, whose workers are `rows`, keep of `step`, in layout order.
+    """Return the gradients of `step` that the replicas of `layout` keep, in layout order.
 
-    `source` is the plan whose layout the state has; `history` the run's plans by generation.
+    `rows` has the replicas' workers. `source` is the plan whose layout the state has, and `history`
+    has the run's plans by generation.
     """
     claims = {
         answer.member: held.kept
@@ -86,7 +91,7 @@ def kept_gradients(
     samples: dict[int, Mapping[int, tuple[Range, ...]]] = {}
     kept: list[Kept] = []
     for ep_group, replicas in together(layout.replicas, source.ep_group_size).items():
-        numbers = [each.replica for each in replicas]
+        numbers = [layout_of_replica.replica for layout_of_replica in replicas]
         generation = _claim(chain.from_iterable(map(rows.__getitem__, numbers)), claims)
         if generation not in history:
             continue
@@ -103,7 +108,7 @@ def kept_gradients(
 
 
 def _samples(plan: Plan, step: int) -> dict[int, tuple[Range, ...]]:
-    """Those of each replica in a step."""
+    """Return the samples of each replica in a step."""
     return {
         number: merged(share.kept + share.fresh) if share.kept else share.fresh
         for number, share in plan.shares(step)
@@ -111,13 +116,13 @@ def _samples(plan: Plan, step: int) -> dict[int, tuple[Range, ...]]:
 
 
 def _counts(held: StepProgress, step: int, source: Plan) -> bool:
-    """Whether a worker holds the state of `source`, of which `step` is the next."""
+    """Return whether a worker holds the state just before `step`, in the layout of `source`."""
     layouts = (held.layout_generation, held.pending_generation)
     return held.committed == step - 1 and source.generation in layouts
 
 
 def _claim(row: Iterable[Assignment], claims: Mapping[Member, int]) -> int:
-    """The generation from which all workers of a row keep gradients; 0: there is none."""
-    # There may be a hundred thousand members, so the loop over them is left to C.
+    """Return the generation from which all workers of `row` have gradients, or 0 if none."""
+    # There may be a hundred thousand workers, so the loop over them runs in C.
     generations = set(map(claims.get, map(itemgetter(1), row)))
     return (generations.pop() or 0) if len(generations) == 1 else 0

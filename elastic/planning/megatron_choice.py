@@ -1,13 +1,13 @@
-"""Spare, guest or dropped replica: what a job on Megatron's own loop does about missing GPUs.
+"""The choice between spares, guests and dropped replicas on Megatron's loop. Pure.
 
-Pure. Spares and the survivors of damaged groups make as many whole groups as they can
-(`elastic.planning.full_replicas`). The workers that are left become guests
-(`elastic.planning.guest_placement`), if these fit into memory and each gains `cluster.least_gain`
-of a replica (`elastic.planning.megatron_step`). Slightly fewer whole groups are tried too, since
-two large guests may be of use where a small one is not.
+Spares and the survivors of groups that lost a GPU form as many full groups of replicas as they can
+(`elastic.planning.full_replicas`). The remaining workers become guests
+(`elastic.planning.guest_placement`), if the guests fit into memory and each gains
+`cluster.least_gain` of one replica's throughput (`elastic.planning.megatron_step`). Slightly fewer
+full groups are tried too, since two large guests may help where one small guest does not.
 
-A job that keeps every guest puts as many GPUs to work as it can, whatever the estimate says. If
-it can do so with more guests and fewer whole groups, it does, but it breaks up no intact group.
+A job that keeps every guest uses as many GPUs as it can, regardless of the estimate. It prefers
+more guests and fewer full groups if that uses as many GPUs, but it never breaks up an intact group.
 """
 
 from __future__ import annotations
@@ -41,14 +41,17 @@ from everstep.elastic.protocol.plan import Action, Alternative, NoPlan, Plan
 from everstep.elastic.protocol.snapshots import Guest
 
 COUNTS_TRIED = 3
-"""So many numbers of whole groups are tried: the largest that is possible, and those below it."""
+"""The number of counts of full groups that are tried, from the largest possible one down."""
 NUMBERS_TRIED = 32
-"""All numbers of guests up to this one are tried, and about as many larger ones."""
+"""The number of guests up to which every count is tried. About as many larger counts are too."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MegatronChoice(Choice):
-    """Its `remark` says why replicas are dropped whose workers could have been guests."""
+    """A placement on Megatron's loop, with its guests and its estimated throughput.
+
+    `remark` explains why replicas are dropped although their workers could have been guests.
+    """
 
     guests: tuple[Guest, ...]
     throughput: float
@@ -56,7 +59,7 @@ class MegatronChoice(Choice):
 
 @dataclass(frozen=True, slots=True)
 class _Option:
-    """The rows of the `whole` replicas, and `guests` made of the `leftovers`."""
+    """A candidate placement: the full replicas, and guests formed from the remaining workers."""
 
     whole: Mapping[int, Row]
     leftovers: Leftovers
@@ -67,8 +70,11 @@ class _Option:
 def choose_replicas(
     shape: JobShape, before: Mapping[int, Row], workers: Workers, homes: Devices, refused: str = ""
 ) -> MegatronChoice | NoPlan:
-    """The whole replicas and the guests that `workers` make. `before` are the rows of the newest
-    plan, if there is one. `refused` says why there must be no guests now, if so."""
+    """Choose the full replicas and the guests that `workers` form.
+
+    `before` is the placement of the latest plan, if there is one. A nonempty `refused` forbids
+    guests and gives the reason.
+    """
     rules = rules_of(shape)
     if rules.modules:
         return _choose_modules(shape, workers, homes)
@@ -91,7 +97,7 @@ def choose_replicas(
     best = max(preferred_first, key=lambda option: _worth(shape, option))
     alternatives, remark = [Alternative(Action.SWAP_SPARE, 1.0, lack)], ""
     if best.guests:
-        why = "megatron.damaged_replicas is guest" if rules.keeps_every_guest else "that is slower"
+        why = "megatron.damaged_replicas is guest" if rules.keeps_every_guest else "it is slower"
         alternatives.append(Alternative(Action.DROP_REPLICA, dropping.step.throughput, why))
     elif (has_guests or why_no_guests) and leftovers.can_make(GuestSize(rules.context, 1)):
         remark = why_no_guests or _why_no_guest(shape, dropping)
@@ -109,13 +115,13 @@ def choose_replicas(
 
 
 def is_worth_a_restart(shape: JobShape, choice: MegatronChoice, present: Plan) -> bool:
-    """Whether all ranks of the `present` plan should restart for `choice`."""
+    """Return whether `choice` gains enough to restart all ranks of the `present` plan."""
     if rules_of(shape).modules:
         preference = partial(module_choice.preference, shape)
         return preference(choice.placement.rows) > preference(present.rows)
     if rules_of(shape).keeps_every_guest and (choice.guests or present.guests):
         return sum(map(len, choice.placement.rows.values())) > len(present.placement)
-    # The pace of guests may have been corrected since the plan was made.
+    # The speed of guests may have been calibrated since the plan was made.
     gain = choice.throughput - running_step(shape, present).throughput
     if choice.guests:
         return gain > shape.rules.least_gain / shape.replicas
@@ -124,7 +130,7 @@ def is_worth_a_restart(shape: JobShape, choice: MegatronChoice, present: Plan) -
 
 
 def _choose_modules(shape: JobShape, workers: Workers, homes: Devices) -> MegatronChoice | NoPlan:
-    """The choice for a MIMO job whose modules have GPUs of their own. It has no guests."""
+    """Choose the placement of a MIMO job whose modules have their own GPUs, without guests."""
     rows = module_choice.place_modules(shape, workers, homes)
     if rows is None:
         return _no_plan(shape, module_choice.smallest_job(shape), len(workers))
@@ -135,7 +141,7 @@ def _choose_modules(shape: JobShape, workers: Workers, homes: Devices) -> Megatr
 
 
 def _options(shape: JobShape, regrouping: Regrouping, dropping: _Option) -> Iterator[_Option]:
-    """The options with guests. Of two that are worth the same, the earlier one is preferred."""
+    """Yield the candidate placements with guests. Ties go to the earlier candidate."""
     rules = rules_of(shape)
     together = rules.replicas_together
     most, fewest = len(dropping.whole) // together, fewest_replicas(shape) // together
@@ -163,8 +169,10 @@ def _options(shape: JobShape, regrouping: Regrouping, dropping: _Option) -> Iter
 def _affordable(
     shape: JobShape, whole: int, guests: Sequence[Allotment]
 ) -> Iterator[Sequence[Allotment]]:
-    """The first guest, the first two, and so on while the whole replicas have memory for them. A
-    job that keeps every guest has only the last of these."""
+    """Yield the first guest, the first two, and so on, while the full replicas have memory.
+
+    For a job that keeps every guest, only the longest of these lists is yielded.
+    """
     numbers = [n for n in range(1, len(guests) + 1) if not whole_memory_problem(shape, whole, n)]
     if rules_of(shape).keeps_every_guest:
         numbers = numbers[-1:]
@@ -176,13 +184,13 @@ def _affordable(
 
 def _worth(shape: JobShape, option: _Option) -> float:
     if rules_of(shape).keeps_every_guest:
-        return len(option.whole) * shape.tensor + sum(each.size.ranks for each in option.guests)
+        return len(option.whole) * shape.tensor + sum(guest.size.ranks for guest in option.guests)
     price = shape.rules.least_gain / shape.replicas
     return round(option.step.throughput - price * len(option.guests), 12)
 
 
 def _sizes(shape: JobShape, degrees: Collection[int]) -> list[GuestSize]:
-    """The sizes of guests at these degrees, the largest first."""
+    """Return the possible guest sizes at these TP degrees, the largest first."""
     rules = rules_of(shape)
     replicas = range(rules.context, rules.replicas_together + 1, rules.context)
     sizes = {GuestSize(count, degree) for count in replicas for degree in degrees}
@@ -191,20 +199,20 @@ def _sizes(shape: JobShape, degrees: Collection[int]) -> list[GuestSize]:
 
 
 def allowed_sizes(shape: JobShape) -> list[GuestSize]:
-    """The sizes that the guests of this job may have, the largest first."""
+    """Return the sizes that the guests of this job may have, the largest first."""
     guests = rules_of(shape).guests
     return _sizes(shape, guests.degrees if guests else ())
 
 
 def best_first(shape: JobShape, whole: int, sizes: Collection[GuestSize]) -> list[GuestSize]:
-    """These sizes in the order of preference, beside so many `whole` replicas."""
+    """Sort guest sizes from best to worst, for a job with `whole` full replicas."""
     rules, bubble = rules_of(shape), (shape.stages - 1) / shape.chunks
     if rules.keeps_every_guest:
         return sorted(sizes, key=lambda s: (s.ranks, s.replicas / pace(shape, s)), reverse=True)
     total = shape.global_batch_size // shape.micro_batch_size * rules.context
 
     def microbatches(size: GuestSize) -> float:
-        """About as many as it runs in a step."""
+        """Estimate the number of microbatches that a guest of this size runs in a step."""
         step = total / (whole + size.replicas / pace(shape, size)) + bubble
         computing = step - transfer_time(shape, size, whole, 1)
         return size.replicas * (computing / pace(shape, size) - bubble)
@@ -213,15 +221,15 @@ def best_first(shape: JobShape, whole: int, sizes: Collection[GuestSize]) -> lis
 
 
 def _why_no_guest(shape: JobShape, dropping: _Option) -> str:
-    """Why the workers that are left make no guest, in a job that may have guests."""
+    """Explain why the remaining workers form no guest, in a job that allows guests."""
     guests, whole = rules_of(shape).guests, len(dropping.whole)
     assert guests is not None
     sizes = list(filter(dropping.leftovers.can_make, _sizes(shape, range(1, shape.tensor + 1))))
     allowed = [size for size in sizes if size.degree in guests.degrees]
     reasons = []
     if sizes[0].degree not in guests.degrees:
-        why = guests.why_no_other_degrees or "megatron.guests.degrees does not have it"
-        reasons.append(f"TP{sizes[0].degree} is not possible, as {why}")
+        why = guests.why_no_other_degrees or "megatron.guests.degrees does not list it"
+        reasons.append(f"TP{sizes[0].degree} is not possible, because {why}")
     if allowed:
         problem = guest_memory_problem(shape, allowed[0]) or whole_memory_problem(shape, whole, 1)
         reasons.append(problem or "a guest would not shorten the step by cluster.least_gain")
@@ -229,7 +237,7 @@ def _why_no_guest(shape: JobShape, dropping: _Option) -> str:
 
 
 def _placement(shape: JobShape, rows: Mapping[int, Row]) -> Placement:
-    # All stages have the same slots, and the first one comes first.
+    # All stages have the same slots, and a row starts with the first stage.
     active = {
         replica: tuple(place.slot for place, _ in row[: len(row) // shape.stages])
         for replica, row in rows.items()

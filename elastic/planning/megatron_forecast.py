@@ -1,4 +1,4 @@
-"""What a job on Megatron's own loop does after it has lost some GPUs at full strength. Pure."""
+"""A forecast of what a full job on Megatron's loop does after losing some GPUs. Pure."""
 
 from __future__ import annotations
 
@@ -17,30 +17,32 @@ from everstep.health.events import DeviceId
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """The job continues with so many `whole` replicas and these `guests`, at this `throughput`.
-    It would have `dropping` without guests. `why_no_guest` is that of a job that drops GPUs.
-    `modules` describes those of a MIMO model, if they have GPUs of their own."""
+    """The configuration in which a job on Megatron's loop continues after losing GPUs."""
 
     whole: int
+    """The number of full replicas."""
     guests: tuple[GuestSize, ...]
     throughput: float
     dropping: float
+    """The throughput that the job would have without guests."""
     why_no_guest: str
+    """The reason why healthy GPUs are dropped instead of forming a guest, if any are."""
     modules: str = ""
+    """A description of the modules of a MIMO model, if each has its own GPUs."""
 
 
 def single_losses(shape: JobShape, devices: Sequence[DeviceId]) -> dict[str, DeviceId]:
-    """One GPU of each kind, by the words for it. Only the modules of a MIMO model differ."""
+    """Return one GPU of each kind, keyed by a description. Only MIMO modules differ in kind."""
     modules = rules_of(shape).modules
-    of_modules = {f"a GPU of the {each.name} module": devices[each.first] for each in modules}
+    of_modules = {f"a GPU of the {module.name} module": devices[module.first] for module in modules}
     return of_modules or {"a GPU": devices[0]}
 
 
 def outcome_of_loss(
     shape: JobShape, devices: Sequence[DeviceId], lost: Collection[DeviceId]
 ) -> Outcome | NoPlan:
-    """What the planner decides once the `lost` ones of all `devices` are gone."""
-    homes, workers = home_devices(shape, devices), {each: Member(each, 1) for each in devices}
+    """Return the planner's decision after the cluster of `devices` loses the `lost` GPUs."""
+    homes, workers = home_devices(shape, devices), {device: Member(device, 1) for device in devices}
     first = choose_replicas(shape, {}, workers, homes)
     if isinstance(first, NoPlan):
         return first
@@ -49,7 +51,9 @@ def outcome_of_loss(
     if isinstance(after, NoPlan):
         return after
     active = after.placement.active
-    sizes = [GuestSize(len(each.replicas), len(active[each.replicas[0]])) for each in after.guests]
+    sizes = [
+        GuestSize(len(guest.replicas), len(active[guest.replicas[0]])) for guest in after.guests
+    ]
     dropping = (e.throughput for e in after.alternatives if e.action is Action.DROP_REPLICA)
     return Outcome(
         whole=len(active) - sum(size.replicas for size in sizes),

@@ -1,8 +1,8 @@
-"""The work and the parameters of one rank of a model that Megatron divides evenly.
+"""Estimates of the work and the parameters of one rank on Megatron's loop. Pure.
 
-Pure. These are estimates from the script's flags, for a GPT with dense or MoE layers. They count
-the large matrices, and take the pipeline stages to be balanced. The `Sizes` that the methods take
-are the model's own, or the padded ones of a guest (`ntp.layout.padding`).
+The estimates follow from the script's flags, for a GPT with dense or MoE layers. They count only
+the large matrices, and assume balanced pipeline stages. The methods take either the model's own
+`Sizes` or the padded sizes of a guest (`ntp.layout.padding`).
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from everstep.ntp.layout.padding import Sizes, padded_vocabulary
 
 
 class Parameters(NamedTuple):
-    """Those of one rank. Experts have data-parallel groups of their own."""
+    """The parameter counts of one rank. Experts have their own data-parallel groups."""
 
     dense: float
     experts: float
@@ -22,7 +22,10 @@ class Parameters(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MegatronModel:
-    """`trainer.config.megatron.ModelSizesConfig` describes the fields that have no comment."""
+    """The sizes of a model, and the speeds of the hardware that trains it.
+
+    `trainer.config.megatron.ModelSizesConfig` describes the fields that have no docstring here.
+    """
 
     sizes: Sizes
     layers: int
@@ -42,25 +45,25 @@ class MegatronModel:
     optimizer_bytes: int
     optimizer_instances: int
     flops: float
-    """The floating-point operations that a GPU sustains in a second of training."""
+    """The floating-point operations per second that a GPU sustains in training."""
     network_bytes: float
-    """The bytes that a GPU sends to one of another node in a second."""
+    """The bytes per second that a GPU sends to a GPU on another node."""
 
     def work(self, sizes: Sizes) -> float:
-        """The multiplications of one slot, in all stages, for each token of its replica."""
+        """Return the multiplications per token of one TP rank, summed over all stages."""
         # Causal attention multiplies a query with half of the keys and half of the values.
         scores = self.layers * self.sequence * sizes.heads * self.head_channels
         work: float = self._divided(sizes) + scores + self._embedding(sizes)
         work += self.layers * self.latent_parameters
         if sizes.experts:
-            # The experts that pad get no tokens, so the ranks without any get more than the mean.
+            # Padding experts get no tokens, so ranks without them get more than the mean.
             routed = self.experts_per_token * sizes.experts / self.sizes.experts
             work += self.expert_layers * routed * self._expert(sizes)
         tokens = sizes.sequence / self.sizes.sequence if sizes.sequence else 1
         return work * tokens / sizes.tensor
 
     def parameters(self, sizes: Sizes, stages: int) -> Parameters:
-        """Those of a rank of the fullest stage."""
+        """Return the parameter counts of one rank in the fullest pipeline stage."""
         share = -(-self.layers // stages) / self.layers
         dense = (share * self._divided(sizes) + self._embedding(sizes)) / sizes.tensor
         dense += share * self.layers * self.latent_parameters
@@ -68,16 +71,16 @@ class MegatronModel:
         return Parameters(dense, experts / (sizes.expert_parallel * sizes.expert_tensor))
 
     def _divided(self, sizes: Sizes) -> int:
-        """The parameters of all layers that tensor parallelism divides, without routed experts."""
+        """Count the parameters that TP shards in all layers, without routed experts."""
         attention = sizes.heads * self.head_parameters + sizes.query_groups * self.group_parameters
         columns = (self.layers - self.expert_layers) * sizes.ffn
         columns += self.expert_layers * sizes.shared_ffn
         return self.layers * attention + columns * self.mlp_matrices * self.hidden
 
     def _embedding(self, sizes: Sizes) -> int:
-        """The parameters of the embedding, and of the output layer."""
+        """Count the parameters of the embedding. The output layer has the same number."""
         return self.hidden * padded_vocabulary(self.vocabulary, self.sizes.tensor, sizes.tensor)
 
     def _expert(self, sizes: Sizes) -> int:
-        """The parameters of one expert."""
+        """Count the parameters of one expert."""
         return sizes.expert_ffn * self.mlp_matrices * self.expert_hidden

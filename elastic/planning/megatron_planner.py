@@ -1,12 +1,13 @@
-"""The next plan of a job that runs Megatron's own loop.
+"""The planner for jobs that run Megatron's loop. Pure.
 
-Pure. All ranks of a generation are new processes, so nothing moves between workers. A plan says:
+All ranks of a generation are new processes, so no state moves between workers. A plan decides:
 
-1. what they load (`newest_state`): a snapshot from the agents' memory, or from disk one of
-   Megatron's checkpoints or a snapshot that the agents wrote, or what the script's flags say;
-2. which replicas are whole, guests or dropped, and who runs which rank
-   (`elastic.planning.megatron_choice`);
-3. which node gets the second copy of each node's snapshots (`buddy_ring`).
+1. The state that the ranks load (`newest_state`). It is a snapshot in the agents' memory, a
+   snapshot that the agents wrote to disk, a Megatron checkpoint, or whatever the script's flags
+   specify.
+2. Which replicas are full, guests or dropped, and which worker runs which rank
+   (`elastic.planning.megatron_choice`).
+3. Which node gets the second copy of each node's snapshots (`buddy_ring`).
 """
 
 from __future__ import annotations
@@ -32,13 +33,16 @@ from everstep.elastic.protocol.snapshots import Guest, HeldSnapshot, SnapshotId,
 from everstep.ntp.reshard.plan import ReshardPlan
 
 Holders = tuple[tuple[int, ...], ...]
-"""For each rank of a snapshot, the nodes that have its share."""
+"""The nodes that hold each rank's shard of a snapshot."""
 
 
 @dataclass(frozen=True, slots=True)
 class State:
-    """The state after `step` that new ranks can load: a `snapshot`, which is in the memory of its
-    `holders` or in `folder`; or a `checkpoint`; or else what the script's flags say."""
+    """A training state after `step` that new ranks can load.
+
+    The state is a `snapshot`, either in the memory of its `holders` or in the directory `folder`,
+    or it is a `checkpoint`. With neither, the ranks start as the script's flags say.
+    """
 
     step: int
     snapshot: SnapshotId | None = None
@@ -48,12 +52,12 @@ class State:
 
     @property
     def is_on_disk(self) -> bool:
-        """Whether it is in the job's --save directory."""
+        """Whether the state is in the job's --save directory."""
         return bool(self.folder) or self.checkpoint is not None
 
     @property
     def source(self) -> StateSource:
-        """What a plan calls it."""
+        """The kind of this state, as a plan records it."""
         if self.checkpoint is not None:
             return StateSource.CHECKPOINT
         return StateSource.INITIALIZE if self.snapshot is None else StateSource.PEERS
@@ -62,12 +66,12 @@ class State:
         if self.checkpoint is not None:
             return f"Megatron's checkpoint of iteration {self.step + 1}"
         if self.snapshot is None:
-            return "the start that the script's flags give"
+            return "the initial state that the script's flags specify"
         return f"the snapshot of step {self.step} in {self.folder or 'host memory'}"
 
 
 def states_in_memory(memory: Mapping[int, Iterable[HeldSnapshot]]) -> list[State]:
-    """The snapshots of which some node has each rank's share; `memory` is what each node holds."""
+    """Return the snapshots that are complete in the nodes' memory, given what each holds."""
     shares: dict[SnapshotId, list[list[int]]] = {}
     for node, snapshots in sorted(memory.items()):
         for held in snapshots:
@@ -83,8 +87,10 @@ def states_in_memory(memory: Mapping[int, Iterable[HeldSnapshot]]) -> list[State
 
 
 def newest_state(states: Iterable[State]) -> State | None:
-    """The state with the most steps. Of equals, memory is the fastest to load, and a checkpoint is
-    preferred to a snapshot on disk."""
+    """Return the state with the most steps.
+
+    Ties go first to a snapshot in memory, which loads fastest, and then to a checkpoint.
+    """
     return max(
         states,
         key=lambda s: (s.step, bool(s.holders), s.checkpoint is not None, s.snapshot or ()),
@@ -93,34 +99,34 @@ def newest_state(states: Iterable[State]) -> State | None:
 
 
 def fallback_for(state: State, states: Iterable[State], committed: int) -> SnapshotId | None:
-    """Which other snapshot the agents keep until the new ranks have committed one.
+    """Choose a second snapshot for the agents to keep until the new ranks commit one.
 
-    The newest snapshot may not have reached the buddies. If it alone were kept, the loss of one
-    node during the restart would lose steps that were `committed` on two.
+    The latest snapshot may not have reached the buddy nodes. If only that snapshot were kept,
+    losing one node during the restart would lose steps that were `committed` on two nodes.
     """
-    if not state.holders or _copied_share(state) == 1.0:
+    if not state.holders or _copied_fraction(state) == 1.0:
         return None
     older = [s for s in states if s.holders and s != state and s.step >= committed]
 
-    def safety(each: State) -> tuple[bool, int, float, int]:
+    def safety(candidate: State) -> tuple[bool, int, float, int]:
         # If a later generation had committed a snapshot, those of earlier ones would be gone.
-        assert each.snapshot is not None
-        share = _copied_share(each)
-        return share == 1.0, -each.snapshot.generation, share, each.step
+        assert candidate.snapshot is not None
+        share = _copied_fraction(candidate)
+        return share == 1.0, -candidate.snapshot.generation, share, candidate.step
 
     return max(older, key=safety).snapshot if older else None
 
 
-def _copied_share(state: State) -> float:
-    """The share of a snapshot's ranks that are on two nodes."""
-    return sum(len(each) > 1 for each in state.holders) / len(state.holders)
+def _copied_fraction(state: State) -> float:
+    """Return the fraction of a snapshot's ranks whose shards are on two nodes."""
+    return sum(len(nodes) > 1 for nodes in state.holders) / len(state.holders)
 
 
 def buddy_ring(racks: Mapping[int, str]) -> dict[int, int]:
-    """The buddy of each node, from the rack of each (empty: unknown).
+    """Choose the buddy node of each node, given each node's rack (empty if unknown).
 
-    Every node is the buddy of exactly one other. That one is in another rack, unless a rack has
-    more than half of the nodes.
+    Every node is the buddy of exactly one other node. The two are in different racks, unless one
+    rack has more than half of the nodes.
     """
     by_rack: defaultdict[str, list[int]] = defaultdict(list)
     for node, rack in sorted(racks.items()):
@@ -136,25 +142,29 @@ def buddy_ring(racks: Mapping[int, str]) -> dict[int, int]:
 
 @dataclass(frozen=True, slots=True)
 class Restart:
-    """What a plan needs beyond its `Situation`: the `state` to load, the last step that was
-    reported as `committed`, and the live `agents` by node. `redone`: a failure interrupted a step.
-    `saves_first`: the job is ending. `fallback` is that of `fallback_for`."""
+    """The inputs of a plan on Megatron's loop, in addition to its `Situation`."""
 
     state: State
+    """The state that the new ranks load."""
     committed: int
+    """The last step that was reported as committed."""
     agents: Mapping[int, AgentRecord]
+    """The live agents, by node."""
     redone: bool = False
+    """Whether a failure interrupted a step."""
     saves_first: bool = False
+    """Whether the job is ending, so that the ranks only save a checkpoint."""
     fallback: SnapshotId | None = None
+    """The second snapshot that the agents keep (`fallback_for`)."""
 
 
 def plan_restart(shape: JobShape, situation: Situation, restart: Restart) -> Plan | NoPlan:
-    """The next generation, without the devices that are to be avoided if that is possible."""
+    """Plan the next generation, without quarantined and leaving GPUs if possible."""
     return plan_with_best(shape, situation, partial(_plan, restart=restart))
 
 
 def is_better(plan: Plan, other: Plan) -> bool:
-    """Whether `plan` is faster than `other`, has more whole replicas, or has more GPUs at work."""
+    """Return whether `plan` is faster than `other`, has more full replicas, or uses more GPUs."""
     return (
         plan.throughput > other.throughput
         or len(plan.whole_replicas) > len(other.whole_replicas)
@@ -166,8 +176,8 @@ def _plan(shape: JobShape, situation: Situation, restart: Restart) -> Plan | NoP
     workers, previous, state = situation.admitted, situation.previous, restart.state
     before = previous.rows if previous else {}
     refused = rules_of(shape).why_no_guests or situation.guests_refused
-    paused = "the ranks only save" if restart.saves_first else situation.guests_paused
-    # At a new size the ranks are placed anew, so that those of a group are next to each other.
+    paused = "the ranks only save a checkpoint" if restart.saves_first else situation.guests_paused
+    # After a resize, all ranks are placed again, so that the ranks of a group are adjacent.
     staying = before if previous and previous.full_replicas == shape.full_replicas else {}
     choice = choose_replicas(shape, staying, workers, situation.homes, refused or paused)
     if isinstance(choice, NoPlan):
@@ -246,7 +256,7 @@ def _resumption(restart: Restart, rollback: str | None) -> str:
 
 
 def _guests(shape: JobShape, choice: MegatronChoice) -> Iterator[str]:
-    """What each guest does, or why there is none."""
+    """Describe the guests, or the reason why there are none, for a plan's reason."""
 
     def words(guest: Guest) -> str:
         first, count = guest.replicas[0], len(guest.replicas)
@@ -270,9 +280,9 @@ def _batch(shape: JobShape, choice: MegatronChoice) -> str:
         return f"the job has {describe_modules(shape, choice.placement.rows)}"
     whole = len(choice.placement.rows) - sum(len(guest.replicas) for guest in choice.guests)
     real, count = whole_microbatches(shape, whole, choice.guests)
-    text = f"{_microbatches(count)} a {'whole ' * bool(choice.guests)}replica"
+    text = f"{_microbatches(count)} per {'full ' * bool(choice.guests)}replica"
     slots = count * whole // rules_of(shape).context
-    return f"{text}, with {slots - real} of all {slots} as padding" if slots > real else text
+    return f"{text} ({slots - real} of {slots} are dummy microbatches)" if slots > real else text
 
 
 def _microbatches(count: int) -> str:

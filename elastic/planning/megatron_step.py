@@ -1,9 +1,10 @@
-"""How the microbatches of a step are divided under Megatron's own loop, and how long it takes.
+"""The split of a step's microbatches on Megatron's loop, and the step's duration. Pure.
 
-Pure. The whole replicas all run the same number of microbatches: those with fewer of their own are
-padded. So guests shorten a step only if they take enough for every whole replica to run one less.
-A pipeline with `m` microbatches takes `m + (stages - 1) / chunks`. A guest takes that times its
-pace, and the time of its transfers (`elastic.planning.guest_costs`). The slowest decides.
+All full replicas run the same number of microbatches, and those with fewer real ones add dummy
+microbatches. So guests shorten a step only if they take enough for every full replica to run one
+microbatch less. A pipeline with `m` microbatches takes `m + (stages - 1) / chunks`. A guest takes
+that time multiplied by its relative microbatch time, plus the time of its transfers
+(`elastic.planning.guest_costs`). The slowest replica determines the step time.
 """
 
 from __future__ import annotations
@@ -23,13 +24,15 @@ from everstep.elastic.protocol.snapshots import Guest
 from everstep.health.events import DeviceId
 
 BISECTIONS = 40
-"""Enough to tell the times of any two numbers of microbatches apart."""
+"""The number of bisection steps, enough to separate the times of any two microbatch counts."""
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """The `microbatches` of each replica of each guest, and the times of the whole replicas and of
-    each guest, relative to a step at full strength."""
+    """The microbatches per replica of each guest, and the resulting times and throughput.
+
+    The times of the full replicas and of each guest are relative to a step of the full job.
+    """
 
     microbatches: tuple[int, ...]
     whole_time: float
@@ -38,8 +41,11 @@ class Step:
 
 
 class _Runner(NamedTuple):
-    """A guest, or the whole replicas: so many `streams` of samples, which is replicas over the
-    context-parallel size. They need `fixed + pace * microbatches`, and run at least `fewest`."""
+    """The timing model of one guest, or of all full replicas together.
+
+    `streams` is the number of replicas divided by the CP size. Each stream runs at least `fewest`
+    microbatches, and takes `fixed + pace * microbatches`.
+    """
 
     streams: int
     pace: float
@@ -51,27 +57,27 @@ class _Runner(NamedTuple):
 
 
 def plan_step(shape: JobShape, whole: int, guests: Sequence[GuestSize] = ()) -> Step:
-    """The shortest step of so many `whole` replicas and these `guests`.
+    """Return the shortest step of `whole` full replicas and these guests.
 
-    Guests take no more than that needs, as their pace is only an estimate. One that is not needed
-    gets no microbatch, unless the job keeps every guest.
+    Guests take no more microbatches than necessary, because their speed is only an estimate. A
+    guest that is not needed gets none, unless the job keeps every guest.
     """
     world, runners = _runners(shape, whole, guests)
     return _timed(shape, world, runners, _guest_counts(shape, world, runners) if guests else [])
 
 
 def running_step(shape: JobShape, plan: Plan) -> Step:
-    """The step of `plan` with the microbatches that it has, at the pace that guests have now."""
-    degrees = {each.replica: each.degree for each in plan.layout.replicas}
-    sizes = [GuestSize(len(each.replicas), degrees[each.replicas[0]]) for each in plan.guests]
+    """Return the step of `plan` with its own microbatch counts, at the guests' current speed."""
+    degrees = {replica.replica: replica.degree for replica in plan.layout.replicas}
+    sizes = [GuestSize(len(guest.replicas), degrees[guest.replicas[0]]) for guest in plan.guests]
     world, runners = _runners(shape, len(plan.whole_replicas), sizes)
-    return _timed(shape, world, runners, [each.microbatches for each in plan.guests])
+    return _timed(shape, world, runners, [guest.microbatches for guest in plan.guests])
 
 
 def _runners(
     shape: JobShape, whole: int, guests: Sequence[GuestSize]
 ) -> tuple[_Runner, list[_Runner]]:
-    """The whole replicas, and each guest."""
+    """Return the timing models of the full replicas and of each guest."""
     rules = rules_of(shape)
     bubble = (shape.stages - 1) / shape.chunks
     world = _Runner(whole // rules.context, 1.0, bubble)
@@ -91,11 +97,13 @@ def _runners(
 def _timed(
     shape: JobShape, world: _Runner, runners: Sequence[_Runner], counts: Sequence[int]
 ) -> Step:
-    """The step in which the guests run these `counts` of microbatches."""
+    """Return the step in which the guests run these numbers of microbatches."""
     rules, total = rules_of(shape), _total(shape)
-    left = total - sum(each.streams * count for each, count in zip(runners, counts, strict=True))
+    left = total - sum(
+        runner.streams * count for runner, count in zip(runners, counts, strict=True)
+    )
     whole_time = world.time(_padded(shape, left, world.streams))
-    times = [each.time(count) for each, count in zip(runners, counts, strict=True)]
+    times = [runner.time(count) for runner, count in zip(runners, counts, strict=True)]
     full = world.time(_padded(shape, total, shape.replicas // rules.context))
     relative = tuple(time / full for time in times)
     return Step(tuple(counts), whole_time / full, relative, full / max([whole_time, *times]))
@@ -104,8 +112,11 @@ def _timed(
 def slowed_time(
     shape: JobShape, rows: Mapping[int, Row], slowness: Mapping[DeviceId, float]
 ) -> float:
-    """The time of a step on these `rows`, relative to full strength, if some GPUs take so many
-    times as long. A slow GPU holds up all whole replicas, or else its guest."""
+    """Return the step time of a placement with slow GPUs, relative to the full job.
+
+    `slowness` has the factor by which each slow GPU takes longer. A slow GPU in a full replica
+    delays all full replicas, and one in a guest delays that guest.
+    """
     if rules_of(shape).modules:
         slowest = max(slowness.get(row[0].member.device, 1.0) for row in rows.values())
         return slowest / least_throughput(shape, rows)
@@ -142,8 +153,8 @@ def _guest_counts(shape: JobShape, world: _Runner, guests: Sequence[_Runner]) ->
     step_time = _earliest(lambda time: of_all(time) >= total, alone)
     needed = total - world.streams * most(world, step_time)
     guest_time = _earliest(lambda time: of_guests(time) >= needed, step_time)
-    counts, surplus = [most(each, guest_time) for each in guests], of_guests(guest_time) - needed
-    # Guests of one size reach each count at the same time, and not all of them need to.
+    counts, surplus = [most(guest, guest_time) for guest in guests], of_guests(guest_time) - needed
+    # Guests of one size reach each count at the same time, but not all of them need to reach it.
     for index, guest in reversed(list(enumerate(guests))):
         fewer = max(guest.fewest, _runnable(shape, counts[index] - 1))
         if (spared := guest.streams * (counts[index] - fewer)) <= surplus:
@@ -152,7 +163,7 @@ def _guest_counts(shape: JobShape, world: _Runner, guests: Sequence[_Runner]) ->
 
 
 def _earliest(suffices: Callable[[float], bool], latest: float) -> float:
-    """The earliest time that `suffices`; `latest` does."""
+    """Return the earliest time for which `suffices` is true. It must be true for `latest`."""
     too_early = 0.0
     for _ in range(BISECTIONS):
         middle = (too_early + latest) / 2
@@ -165,8 +176,11 @@ def _total(shape: JobShape) -> int:
 
 
 def _runnable(shape: JobShape, most: int) -> int:
-    """The largest number of microbatches up to `most` that Megatron's schedule accepts, or 0. The
-    interleaved one needs a full group, and refuses a last one that is shorter than the pipeline."""
+    """Return the largest microbatch count up to `most` that Megatron's schedule accepts, or 0.
+
+    The interleaved schedule needs one full group of microbatches, and rejects a last group that is
+    shorter than the pipeline.
+    """
     group = rules_of(shape).microbatch_group
     if most < max(1, group):
         return 0
@@ -174,7 +188,7 @@ def _runnable(shape: JobShape, most: int) -> int:
 
 
 def _padded(shape: JobShape, microbatches: int, streams: int) -> int:
-    """What each of so many streams runs if they share `microbatches`, padding included."""
+    """Return the microbatches per stream, dummy ones included, if `streams` split the total."""
     count, group = -(-microbatches // streams), rules_of(shape).microbatch_group
     if group and 0 < count % group < shape.stages:
         count += shape.stages - count % group
@@ -182,18 +196,23 @@ def _padded(shape: JobShape, microbatches: int, streams: int) -> int:
 
 
 def whole_microbatches(shape: JobShape, whole: int, guests: Sequence[Guest]) -> tuple[int, int]:
-    """The microbatches that `guests` leave to so many `whole` replicas, and how many each of these
-    runs, padding included."""
+    """Return the microbatches that guests leave to the full replicas, in total and per replica.
+
+    `whole` is the number of full replicas. The count per replica includes dummy microbatches.
+    """
     context = rules_of(shape).context
-    taken = sum(len(each.replicas) // context * each.microbatches for each in guests)
+    taken = sum(len(guest.replicas) // context * guest.microbatches for guest in guests)
     return _total(shape) - taken, _padded(shape, _total(shape) - taken, whole // context)
 
 
 def split_samples(
     shape: JobShape, rows: Mapping[int, Row], guests: Sequence[Guest]
 ) -> tuple[int, ...]:
-    """The samples of each replica without padding. The samples of a context-parallel group are
-    divided among its replicas, so that all shares add up to the global batch."""
+    """Return the number of samples of each replica, without dummy microbatches.
+
+    The samples of a CP group are divided among its replicas, so that the counts add up to the
+    global batch size.
+    """
     context = rules_of(shape).context
     counts = {replica: guest.microbatches for guest in guests for replica in guest.replicas}
     whole = sorted(rows.keys() - counts.keys())

@@ -1,10 +1,9 @@
-"""The order in which the slots of a team mirror each other's experts
-(`ntp.layout.expert_parallel`). Pure.
+"""The ring in which the ranks of an EP group mirror each other's experts. Pure.
 
-The order is the same in all stages and for the whole run, so it is chosen by the home devices. A
-few strides are tried. The best one has fewest neighbours on one node, and then fewest of those who
-become neighbours when the slot between them is lost. Among equals it is the longest, as nodes next
-to each other may share a rack.
+The ring (`ntp.layout.expert_parallel`) is the same in all stages and for the whole run, so it is
+chosen from the preferred GPUs. A few strides are tried. The best stride has the fewest neighbors
+that share a node, and then the fewest ranks that would become such neighbors if the rank between
+them were lost. Ties go to the longest stride, because adjacent nodes may share a rack.
 """
 
 from __future__ import annotations
@@ -18,25 +17,27 @@ from everstep.ntp.layout.expert_parallel import EpGroups
 from everstep.ntp.layout.groups import Coordinate
 
 MOST_TURNS = 8
-"""The ring passes along the team in 2 to so many strides."""
+"""The most strides in which the ring crosses an EP group. The fewest is 2."""
 
 
 def with_mirrors_apart(shape: JobShape, devices: Sequence[DeviceId]) -> JobShape:
-    """The job with the best ring for these devices, if it has mirrors of experts."""
+    """Return the shape with the best mirror ring for these GPUs, if its experts have mirrors."""
     if (ep_groups := shape.ep_groups) is None or not ep_groups.mirrors:
         return shape
     homes = home_devices(shape, devices)
     strides = {-(-ep_groups.size // turns) for turns in range(2, MOST_TURNS + 1)}
     best = min(
         (replace(ep_groups, stride=stride) for stride in sorted(strides, reverse=True)),
-        key=lambda each: on_one_node(each, homes),
+        key=lambda candidate: on_one_node(candidate, homes),
     )
     return replace(shape, ep_groups=best)
 
 
 def on_one_node(ep_groups: EpGroups, homes: Mapping[Coordinate, DeviceId]) -> tuple[int, int]:
-    """In a job of one team: how many places with experts are on the node of the one before them in
-    the ring, and how many on that of the one before that."""
+    """Count the EP ranks that share a node with their predecessor in the mirror ring.
+
+    The second count is for the predecessor's predecessor. The job must have a single EP group.
+    """
     ring = ep_groups.ring({place.slot_ref for place in homes})
     now = after_loss = 0
     for stage in {place.stage for place in homes}.difference(ep_groups.dense_stages):

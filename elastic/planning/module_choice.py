@@ -1,12 +1,13 @@
-"""How many replicas each module of a MIMO job keeps when GPUs are missing, and on which GPUs.
+"""The replicas that each module of a MIMO job keeps when GPUs are missing. Pure.
 
-Pure. For plans, such a job is TP1 x PP1, so that each of its ranks is one "replica" of the plan.
-`elastic.planning.module_grids` says which of these belong together.
+Plans describe such a job as TP1 x PP1, so each of its ranks is one "replica" of the plan.
+`elastic.planning.module_grids` says which of these ranks belong together.
 
-A module keeps the replicas that its own GPUs can make, so a lost GPU shrinks only its module.
-Spares, and what is left of damaged replicas, go to the language model first. Another module
-shrinks too only if Megatron's bridge needs that, or if a module would be left without a replica.
-The choice depends only on which GPUs are there, so the job grows back to where it was.
+A module keeps the replicas that its own GPUs can form, so a lost GPU shrinks only its own module.
+Spares, and the survivors of replicas that lost a GPU, go to the language model first. Another
+module shrinks too only if Megatron's bridge requires it, or if a module would have no replica left.
+The choice depends only on which GPUs are available, so the job grows back to its original
+placement.
 """
 
 from __future__ import annotations
@@ -26,25 +27,31 @@ from everstep.health.events import DeviceId
 from everstep.ntp.layout.groups import Coordinate
 
 MOST_PASSES: Final = 2
-"""An encoder replica keeps the activations of all batches that it runs in a round."""
+"""The most batches that an encoder replica may run per round, as it keeps their activations."""
 MOST_READS: Final = 4
-"""A rank reads all batches of each data loader that it needs some of, and may read so many for each
-one that it takes. From 8 replicas to 7, that would be 7."""
+"""The most batches that a rank may read for each batch that it uses.
+
+A rank reads all batches of every data loader from which it needs any. Shrinking from 8 replicas to
+7 would make it read 7 batches for each one."""
 
 Counts = Mapping[ModuleGrid, int]
-"""The replicas of each module."""
+"""The number of replicas of each module."""
 
 
 def place_modules(shape: JobShape, workers: Workers, homes: Devices) -> Mapping[int, Row] | None:
-    """The worker of each rank of the full job that is kept; None if there are too few."""
+    """Assign a worker to each rank of the full job that is kept, or return None if too few."""
     modules = rules_of(shape).modules
     at_home = {place.replica: device for place, device in homes.items() if device in workers}
-    own = {each: sum(rank in at_home for rank in each.ranks) for each in modules}
-    # These GPUs make whole replicas of their own module, which no other module gets.
-    reserved = {each: count - count % each.size(each.together) for each, count in own.items()}
+    own = {module: sum(rank in at_home for rank in module.ranks) for module in modules}
+    # These GPUs form full replicas of their own module, so no other module gets them.
+    reserved = {
+        module: count - count % module.size(module.together) for module, count in own.items()
+    }
     for kept in reserved, dict.fromkeys(modules, 0):
         for counts in _best_first(shape):
-            if sum(max(each.size(counts[each]), kept[each]) for each in modules) > len(workers):
+            if sum(max(module.size(counts[module]), kept[module]) for module in modules) > len(
+                workers
+            ):
                 continue
             if devices := _devices(shape, counts, at_home, workers):
                 places = ((Coordinate(rank, 0, 0), devices[rank]) for rank in sorted(devices))
@@ -53,29 +60,34 @@ def place_modules(shape: JobShape, workers: Workers, homes: Devices) -> Mapping[
 
 
 def smallest_job(shape: JobShape) -> int:
-    """The fewest GPUs that the job can run on."""
+    """Return the fewest GPUs that the job can run on."""
     return min(map(_size, _best_first(shape)))
 
 
 def preference(shape: JobShape, ranks: Collection[int]) -> list[int]:
-    """Is greater for the plan that `place_modules` prefers, of two with these `ranks`."""
+    """Return a sort key for a plan with these ranks. `place_modules` prefers a greater key."""
     counts = _counts(shape, ranks)
-    return [counts[each] for each in _language_first(shape)]
+    return [counts[module] for module in _language_first(shape)]
 
 
 def least_throughput(shape: JobShape, ranks: Collection[int]) -> float:
-    """A lower bound, which holds if the encoders are as busy as the language model at first."""
+    """Return a lower bound on the throughput of a plan with these ranks.
+
+    The bound assumes that the encoders are as busy as the language model in the full job.
+    """
     counts, (language, *encoders) = _counts(shape, ranks), _language_first(shape)
-    bridges = (_bridge(each, language, counts[each], counts[language]) for each in encoders)
-    passes = max((each.most_passes for each in bridges), default=1)
+    bridges = (
+        _bridge(encoder, language, counts[encoder], counts[language]) for encoder in encoders
+    )
+    passes = max((bridge.most_passes for bridge in bridges), default=1)
     return _rounds(shape, language.replicas) / (_rounds(shape, counts[language]) * passes)
 
 
 def describe_modules(shape: JobShape, ranks: Collection[int]) -> str:
-    """The replicas of each module, in words."""
+    """Describe how many replicas of each module a plan with these ranks has."""
     return ", ".join(
-        f"{count} of {each.replicas} {each.name} replicas (TP{each.tensor})"
-        for each, count in _counts(shape, ranks).items()
+        f"{count} of {module.replicas} {module.name} replicas (TP{module.tensor})"
+        for module, count in _counts(shape, ranks).items()
     )
 
 
@@ -85,7 +97,7 @@ def _counts(shape: JobShape, ranks: Collection[int]) -> Counts:
 
 
 def _size(counts: Counts) -> int:
-    return sum(each.size(count) for each, count in counts.items())
+    return sum(module.size(count) for module, count in counts.items())
 
 
 def _rounds(shape: JobShape, languages: int) -> int:
@@ -93,7 +105,7 @@ def _rounds(shape: JobShape, languages: int) -> int:
 
 
 def _language_first(shape: JobShape) -> list[ModuleGrid]:
-    return sorted(rules_of(shape).modules, key=lambda each: each.name != LANGUAGE)
+    return sorted(rules_of(shape).modules, key=lambda module: module.name != LANGUAGE)
 
 
 def _bridge(encoder: ModuleGrid, language: ModuleGrid, encoders: int, languages: int) -> Bridge:
@@ -101,9 +113,9 @@ def _bridge(encoder: ModuleGrid, language: ModuleGrid, encoders: int, languages:
 
 
 def _best_first(shape: JobShape) -> Iterator[Counts]:
-    """The sizes that the job can run with."""
+    """Yield the replica counts that the job can run with, the best first."""
     language, *encoders = modules = _language_first(shape)
-    yield {each: each.replicas for each in modules}
+    yield {module: module.replicas for module in modules}
 
     def sizes(module: ModuleGrid) -> range:
         return range(module.replicas, 0, -module.together)
@@ -115,7 +127,7 @@ def _best_first(shape: JobShape) -> Iterator[Counts]:
     for languages in sizes(language):
         if languages > MOST_READS * gcd(languages, language.replicas):
             continue
-        for others in product(*(fitting(each, languages) for each in encoders)):
+        for others in product(*(fitting(encoder, languages) for encoder in encoders)):
             counts = dict(zip(modules, (languages, *others), strict=True))
             if fewest_replicas(shape) <= _size(counts) < shape.replicas:
                 yield counts
@@ -124,9 +136,13 @@ def _best_first(shape: JobShape) -> Iterator[Counts]:
 def _devices(
     shape: JobShape, counts: Counts, at_home: Mapping[int, DeviceId], usable: Collection[DeviceId]
 ) -> dict[int, DeviceId] | None:
-    """The GPU of each rank that is kept: its home if that is there. None if that would put a
-    tensor-parallel group on several nodes, and the job forbids it."""
-    groups = [group for each in counts for group in _tensor_groups(each, counts[each], at_home)]
+    """Assign a GPU to each rank that is kept, using its preferred GPU if that is available.
+
+    Returns None if a TP group would span several nodes and the job forbids that.
+    """
+    groups = [
+        group for module in counts for group in _tensor_groups(module, counts[module], at_home)
+    ]
     devices = {rank: at_home[rank] for group in groups for rank in group if rank in at_home}
     free: defaultdict[int, list[DeviceId]] = defaultdict(list)
     for device in sorted(set(usable).difference(devices.values())):
@@ -145,7 +161,9 @@ def _devices(
             return None
         devices |= {rank: at_home[rank] for rank in group if at_home.get(rank) in taken}
         vacant = [rank for rank in group if rank not in devices]
-        devices.update(zip(vacant, (each for each in taken if each not in staying), strict=True))
+        devices.update(
+            zip(vacant, (device for device in taken if device not in staying), strict=True)
+        )
         for device in taken:
             free[device.node].remove(device)
     return devices
@@ -154,9 +172,13 @@ def _devices(
 def _tensor_groups(
     module: ModuleGrid, count: int, present: Collection[int]
 ) -> Iterator[Sequence[int]]:
-    """The tensor-parallel groups of the `count` replicas of a module that lack the fewest ranks."""
+    """Yield the TP groups of the `count` replicas of a module that lack the fewest ranks."""
     units = [
-        [rank for each in range(first, first + module.together) for rank in module.ranks_of(each)]
+        [
+            rank
+            for replica in range(first, first + module.together)
+            for rank in module.ranks_of(replica)
+        ]
         for first in range(0, module.replicas, module.together)
     ]
     units.sort(key=lambda ranks: sum(rank not in present for rank in ranks))

@@ -1,12 +1,12 @@
-"""A MIMO job whose modules have GPUs of their own, and how fewer replicas share its samples.
+"""The rank grids of a MIMO job's modules, and the split of samples among fewer replicas. Pure.
 
-Pure. Each module has a grid of ranks, with its own tensor-parallel and data-parallel size. In a
-*round*, every replica of the language model takes one microbatch, and every replica of an encoder
-takes one batch. Megatron's bridge splits or joins the encoders' outputs, in order, so that each
-microbatch gets the embeddings of its own samples.
+Each module has its own GPUs, with its own tensor-parallel and data-parallel size. In a *round*,
+every replica of the language model takes one microbatch, and every replica of an encoder takes one
+batch. Megatron's bridge splits or joins the encoders' outputs in order, so that each microbatch
+gets the embeddings of its own samples.
 
 With fewer replicas, the language model takes the same microbatches in more rounds. An encoder
-replica runs the full job's batches that hold the samples which it now has to deliver.
+replica runs those batches of the full job that contain the samples that it must deliver.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ LANGUAGE: Final = "language"
 
 @dataclass(frozen=True, slots=True)
 class ModuleGrid:
-    """The ranks of a module, from `first` on: `stages` times `replicas` times `width`.
+    """The `stages * replicas * width` ranks of one MIMO module, starting at rank `first`.
 
     `width` is TP x CP. The module shrinks by `together` replicas at a time, which share experts.
     """
@@ -38,26 +38,28 @@ class ModuleGrid:
 
     @property
     def ranks(self) -> range:
-        """All of its ranks in the full job."""
+        """All ranks of the module in the full job."""
         return range(self.first, self.first + self.size(self.replicas))
 
     def size(self, replicas: int) -> int:
-        """The GPUs of so many replicas."""
+        """Return the number of GPUs in this number of replicas."""
         return replicas * self.width * self.stages
 
     def ranks_of(self, replica: int) -> list[int]:
-        """The ranks of one replica in the full job."""
+        """Return the ranks of one replica in the full job."""
         starts = self.ranks[replica * self.width :: self.replicas * self.width]
         return [rank for start in starts for rank in range(start, start + self.width)]
 
 
 def replicas_in(modules: Sequence[ModuleGrid], ranks: Collection[int]) -> tuple[int, ...]:
-    """How many replicas of each module a plan has that keeps these `ranks` of the full job."""
-    return tuple(sum(rank in ranks for rank in each.ranks) // each.size(1) for each in modules)
+    """Count the replicas of each module in a plan that keeps these ranks of the full job."""
+    return tuple(
+        sum(rank in ranks for rank in module.ranks) // module.size(1) for module in modules
+    )
 
 
 class Piece(NamedTuple):
-    """The part from `start` to `stop`, as fractions, of the output of a step's encoder `batch`."""
+    """A segment of the output of one encoder batch. `start` and `stop` are fractions of it."""
 
     batch: int
     start: Fraction
@@ -66,9 +68,9 @@ class Piece(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Bridge:
-    """The data-parallel sizes of an encoder and of the language model: in the full job, and now.
+    """The data-parallel sizes of an encoder and the language model, in the full job and now.
 
-    Microbatches and batches are numbered through a step, round by round of the full job.
+    Microbatches and batches are numbered within a step, in the order of the full job's rounds.
     """
 
     full_encoders: int
@@ -78,7 +80,7 @@ class Bridge:
 
     @property
     def is_accepted(self) -> bool:
-        """Megatron's rule: one data-parallel size must divide the other."""
+        """Whether one data-parallel size divides the other, as Megatron requires."""
         return max(self.encoders, self.languages) % min(self.encoders, self.languages) == 0
 
     @property
@@ -88,8 +90,10 @@ class Bridge:
         return ceil(share + 1 - Fraction(1, share.denominator))
 
     def deliveries(self, encoder: int, round_: int, microbatches: int) -> list[list[Piece]]:
-        """What an encoder replica sends in a round, to each of its language replicas. The step has
-        so many `microbatches` in all, and padding repeats the last one."""
+        """Return the segments that an encoder replica sends to each language replica in a round.
+
+        `microbatches` is the step's total. Dummy microbatches repeat the last real one.
+        """
         share = Fraction(self.languages, self.encoders)
         start = round_ * self.languages + encoder * share
         batches = Fraction(self.full_encoders, self.full_languages)
@@ -101,6 +105,6 @@ class Bridge:
 
 
 def _cut(start: Fraction, stop: Fraction) -> Iterator[Piece]:
-    """An interval, cut at the whole numbers."""
+    """Split an interval at the integers."""
     for whole in range(floor(start), ceil(stop)):
         yield Piece(whole, max(start - whole, Fraction(0)), min(stop - whole, Fraction(1)))

@@ -1,22 +1,25 @@
-"""Which worker gets which place, once the degree of every replica is decided.
+"""The assignment of workers to positions, once every replica's TP degree is decided. Pure.
 
-Pure. `AvailableWorkers` says where workers are before that: survivors in the places whose state
-they hold, free workers at the vacant homes of their devices, and the idle ones. Only replicas that
-lack a worker can change (`IncompleteReplica`). `place_workers` gives them their degrees: it keeps
-the slots that lack fewest workers, vacates the others, and fills the remaining vacancies with the
-workers that are free then. A place that stays active keeps the worker that holds its state; only a
-worker whose slot is vacated, in all stages, gets another place, and then sends what it held.
+`AvailableWorkers` describes the workers before the decision: survivors in the positions whose state
+they hold, free workers at the vacant positions that prefer their GPUs, and idle workers. Only
+replicas that lack a worker can change (`IncompleteReplica`). To give these their degrees,
+`place_workers` keeps the slots that lack the fewest workers, vacates the other slots, and fills the
+remaining vacancies with free workers. A position that stays active keeps the worker that holds its
+state. A worker moves only if its slot is vacated in all stages, and it then sends the state that it
+held.
 
-A place is filled, in this order, by its home device; by a worker on a node where its
-tensor-parallel group has members; by one of the node with most free workers. The last is forbidden
-where `tensor_across_nodes` is off, unless the group has no members at all. Among equals, a worker
-that has held this slot and stage in another replica comes first, as it holds most of what it needs;
-then one that holds nothing, whose process need not keep two states.
+A position is filled by its preferred GPU, or else by a worker on a node where its TP group has
+members, or else by a worker on the node with the most free workers. If `tensor_across_nodes` is
+off, the last option is allowed only for a TP group without members. Ties go first to a worker that
+held the same slot and stage in another replica, because it has most of the state that it needs.
+They go next to a worker without state, which need not hold two states at once.
 
-The search for degrees places the workers of a large job again and again, and hundreds of incomplete
-replicas may stay as they are. So a replica's workers are looked at one by one only if it changes.
+The search for degrees places the workers of a large job many times, and hundreds of incomplete
+replicas may stay as they are. So a replica's workers are inspected one by one only if the replica
+changes.
 
-Whole replicas give nothing: their groups go on untouched, and others recover from them.
+Full replicas never give up workers. Their process groups continue untouched, and the other replicas
+recover from them.
 """
 
 from __future__ import annotations
@@ -40,25 +43,27 @@ Row = tuple[Assignment, ...]
 
 @dataclass(frozen=True, slots=True)
 class IncompleteReplica:
-    """What is left of a replica that lacks a worker.
-
-    `row`: the workers that hold the state of their place (where none holds state: the workers at
-    home). `returned`: free workers at its vacant homes. `held_slots`: the slots among which its
-    state is divided; none if no worker holds any. `holding`: in how many stages each slot has a
-    worker of `row`; `present`: the same with `returned`. `nodes`: where they all are.
-    """
+    """The remaining workers of a replica that lacks at least one worker."""
 
     row: Row
+    """The workers that hold their position's state. Without any state, those on preferred GPUs."""
     returned: Row
+    """The free workers on the preferred GPUs of the replica's vacant positions."""
     held_slots: tuple[int, ...]
+    """The slots across which the replica's state is sharded. It is empty if no worker holds any."""
     holding: Counter[int]
+    """The number of stages in which each slot has a worker of `row`."""
     present: Counter[int]
+    """The number of stages in which each slot has a worker of `row` or `returned`."""
     nodes: frozenset[int]
+    """The nodes of all these workers."""
 
 
 class _Free(NamedTuple):
-    """A worker that may take a place; `held_at` is the place whose state it holds, `degree` that
-    of the replica it held it in."""
+    """A worker that may take a position.
+
+    `held_at` is the position whose state it holds, and `degree` is that replica's TP degree.
+    """
 
     member: Member
     held_at: Coordinate | None = None
@@ -67,9 +72,11 @@ class _Free(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class AvailableWorkers:
-    """Where workers are before degrees are decided: by replica, in `whole` ones and in `incomplete`
-    ones. `surplus` are those of replicas that the job does not keep as it is scaled down. `idle`
-    are all others."""
+    """The workers before TP degrees are decided, grouped by replica.
+
+    `whole` has the full replicas, and `incomplete` those that lack a worker. `surplus` has the
+    workers of replicas that are removed by scaling down, and `idle` has all other workers.
+    """
 
     whole: Mapping[int, Row]
     incomplete: Mapping[int, IncompleteReplica]
@@ -79,10 +86,10 @@ class AvailableWorkers:
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """The workers of each replica after the decision; replicas that are left out are missing.
+    """The workers of each replica after the decision. Dropped replicas are omitted.
 
-    `active` are the slots of those that were incomplete. `arrivals` are the workers that got a
-    place, each with it; `departures` those that held the state of a place, and lose this place.
+    `active` has the active slots of the replicas that were incomplete. `arrivals` has the workers
+    that got a position, and `departures` has those that lose the position whose state they hold.
     """
 
     rows: Mapping[int, Row]
@@ -94,7 +101,7 @@ class Placement:
 def workers_at_home(
     shape: JobShape, workers: Mapping[DeviceId, Member], homes: Mapping[Coordinate, DeviceId]
 ) -> AvailableWorkers:
-    """Where no worker holds state: each one is at its home."""
+    """Put each worker in the position that prefers its GPU, for a job without any state."""
     rows: defaultdict[int, list[Assignment]] = defaultdict(list)
     for place, device in homes.items():
         if device in workers:
@@ -116,12 +123,17 @@ def survivors_in_place(
     free: Collection[Member],
     homes: Mapping[Coordinate, DeviceId],
 ) -> AvailableWorkers:
-    """Where survivors hold state: `source` are the rows of the plan that they hold it from, whose
-    `lost` assignments have no survivor; `free` are the workers that hold nothing."""
+    """Put each surviving worker in the position whose state it holds.
+
+    `source` is the placement of the plan that the state comes from, and `lost` has its assignments
+    without a survivor. `free` has the workers that hold no state.
+    """
     rows = dict(source)
     gone = set(lost)
     for replica in {place.replica for place, _ in lost}:
-        rows[replica] = tuple(each for each in source[replica] if each not in gone)
+        rows[replica] = tuple(
+            assignment for assignment in source[replica] if assignment not in gone
+        )
     return available_workers(shape, rows, source, free, homes)
 
 
@@ -132,8 +144,11 @@ def available_workers(
     free: Iterable[Member],
     homes: Mapping[Coordinate, DeviceId],
 ) -> AvailableWorkers:
-    """The replicas as they are: `rows` have their places, `free` workers return to their vacant
-    homes. The state is divided among the slots of `source`."""
+    """Sort the replicas into full and incomplete ones.
+
+    The workers of `rows` keep their positions, and `free` workers return to the vacant positions
+    that prefer their GPUs. The state is sharded across the slots of `source`.
+    """
     at_home = {member.device: member for member in free}
     whole: dict[int, Row] = {}
     incomplete: dict[int, IncompleteReplica] = {}
@@ -144,9 +159,9 @@ def available_workers(
         if len(row) == shape.tensor * shape.stages and replica not in at_risk:
             whole[replica] = row
             continue
-        # All stages have the same slots, and the first one comes first.
+        # All stages have the same slots, and a row starts with the first stage.
         held_slots = _slots(held[: len(held) // shape.stages]) if row else ()
-        # Most incomplete replicas lost nobody now: their slots need not be counted.
+        # Most incomplete replicas lost no worker this time, so their slots need no counting.
         holding = Counter(dict.fromkeys(held_slots, shape.stages) if row is held else _slots(row))
         returned = tuple(
             Assignment(place, at_home.pop(device))
@@ -155,7 +170,7 @@ def available_workers(
         )
         present = holding.copy()
         present.update(_slots(returned))
-        # A node is the first part of a device, which is the first part of a member.
+        # A member's first field is its device, and a device's first field is its node.
         devices = map(itemgetter(0), map(itemgetter(1), chain(row, returned)))
         nodes = frozenset(map(itemgetter(0), devices))
         incomplete[replica] = IncompleteReplica(row, returned, held_slots, holding, present, nodes)
@@ -168,8 +183,11 @@ def available_workers(
 
 
 def _replicas_of_size(shape: JobShape, rows: Mapping[int, Row]) -> Sequence[int]:
-    """The numbers of the replicas that a job of this size has. Below its largest size it keeps the
-    teams of which most is left, so that little state moves."""
+    """Return the numbers of the replicas that the job has at its current size.
+
+    Below its largest size, the job keeps the EP groups with the most workers left, so that little
+    state moves.
+    """
     if max(rows, default=0) < shape.replicas:
         return range(shape.replicas)
     size, slots, workers = (
@@ -182,56 +200,63 @@ def _replicas_of_size(shape: JobShape, rows: Mapping[int, Row]) -> Sequence[int]
         workers[replica // size] += len(row)
     ranked = sorted(range(shape.most_replicas // size), key=lambda n: (-slots[n], -workers[n]))
     kept = sorted(ranked[: shape.replicas // size])
-    return [ep_group * size + each for ep_group in kept for each in range(size)]
+    return [ep_group * size + offset for ep_group in kept for offset in range(size)]
 
 
 def _ep_groups_at_risk(
     shape: JobShape, replicas: Sequence[int], rows: Mapping[int, Row]
 ) -> Set[int]:
-    """The replicas of teams that lack a worker, where memory may have a whole team left out. They
-    all count as incomplete."""
+    """Return the replicas of the EP groups that may be dropped for lack of memory.
+
+    These are the EP groups that lack a worker. All their replicas count as incomplete.
+    """
     ep_groups = shape.ep_groups
     if ep_groups is None or not ep_groups.atoms or not shape.rules.device_memory_bytes:
         return set()
     full = shape.tensor * shape.stages
-    hurt = {each // ep_groups.size for each in replicas if len(rows.get(each, ())) < full}
-    return {each for each in replicas if each // ep_groups.size in hurt}
+    incomplete = {
+        replica // ep_groups.size for replica in replicas if len(rows.get(replica, ())) < full
+    }
+    return {replica for replica in replicas if replica // ep_groups.size in incomplete}
 
 
 def _may_return(
     shape: JobShape, place: Coordinate, row: Row, homes: Mapping[Coordinate, DeviceId]
 ) -> bool:
-    """Whether the group of `place` is still on the nodes of its homes, or need not be."""
+    """Return whether the TP group of `place` is still on its preferred nodes, or need not be."""
     if shape.rules.tensor_across_nodes:
         return True
     replica, stage, _ = place
     degree = len(row) // shape.stages
-    # Mostly the row lacks nobody, and this is a worker of the group on the very node.
+    # Usually the row lacks no worker, and this one belongs to the TP group and is on that node.
     if degree:
         (_, its_stage, _), member = row[stage * degree]
         if its_stage == stage and member.device.node == homes[place].node:
             return True
-    nodes = {member.device.node for each, member in row if each.stage == stage}
+    nodes = {member.device.node for position, member in row if position.stage == stage}
     return nodes <= {homes[Coordinate(replica, stage, slot)].node for slot in range(shape.tensor)}
 
 
 def _slots(row: Row) -> tuple[int, ...]:
-    # There may be thousands of workers in incomplete replicas, so the loop is left to C.
+    # Incomplete replicas may have thousands of workers, so the loop runs in C.
     return tuple(map(itemgetter(2), map(itemgetter(0), row)))
 
 
 def complete_slots(workers: Mapping[int, int], stages: int) -> tuple[int, ...]:
-    """Slots that have a worker in every stage; only these can be active. `workers`: by slot."""
+    """Return the slots that have a worker in every stage, which alone can be active.
+
+    `workers` has the number of workers of each slot.
+    """
     return tuple(sorted(slot for slot, count in workers.items() if count == stages))
 
 
 def place_workers(
     shape: JobShape, memory: MemoryFit, available: AvailableWorkers, degrees: Mapping[int, int]
 ) -> Placement | None:
-    """Give each incomplete replica in `degrees` that many slots; the other incomplete ones and
-    their workers take no part.
+    """Give each incomplete replica in `degrees` that number of slots.
 
-    None if the rules or the memory leave a place without a worker.
+    The other incomplete replicas and their workers are ignored. Returns None if the placement rules
+    or the memory limit leave a position without a worker.
     """
     free = [*map(_Free, available.idle), *available.surplus]
     placed: dict[int, Row] = {}
@@ -263,8 +288,8 @@ def place_workers(
         return None
     arrivals += filled
     came: defaultdict[int, list[Assignment]] = defaultdict(list)
-    for each in filled:
-        came[each.coordinate.replica].append(each)
+    for arrival in filled:
+        came[arrival.coordinate.replica].append(arrival)
     for replica, more in came.items():
         placed[replica] = tuple(sorted(chain(placed[replica], more)))
     return Placement({**available.whole, **placed}, active, arrivals, departures)
@@ -273,8 +298,11 @@ def place_workers(
 def _slots_to_keep(
     shape: JobShape, left: IncompleteReplica, degree: int, short: Set[int]
 ) -> tuple[int, ...]:
-    """The slots that lack fewest workers; then those where most hold state; then those whose
-    workers are not on nodes that are `short` of some; then the lowest."""
+    """Choose the `degree` slots of an incomplete replica that lack the fewest workers.
+
+    Ties go to the slots in which the most workers hold state, then to those with the fewest workers
+    on the nodes in `short`, and then to the lowest slots.
+    """
     if not degree:
         return ()
     there, holding = left.present, left.holding
@@ -291,7 +319,7 @@ def _slots_to_keep(
 def _nodes_short_of_workers(
     shape: JobShape, available: AvailableWorkers, degrees: Mapping[int, int]
 ) -> frozenset[int]:
-    """The nodes of replicas that need more workers, if those must come from the same nodes."""
+    """Return the nodes of replicas that need more workers, if TP groups must not span nodes."""
     if shape.rules.tensor_across_nodes:
         return frozenset()
     left = available.incomplete
@@ -305,11 +333,11 @@ def _nodes_short_of_workers(
 
 
 def _divide(row: Row, by_slot: Mapping[int, int], slots: Sequence[int]) -> tuple[Row, Row]:
-    """The workers of `row` in `slots`, and the others; `by_slot` has all slots that `row` uses."""
+    """Split `row` into the workers in `slots` and the others. `by_slot` has all slots of `row`."""
     if by_slot.keys() <= (kept := set(slots)):
         return row, ()
-    staying = tuple(each for each in row if each[0][2] in kept)
-    return staying, tuple(each for each in row if each[0][2] not in kept)
+    staying = tuple(assignment for assignment in row if assignment[0][2] in kept)
+    return staying, tuple(assignment for assignment in row if assignment[0][2] not in kept)
 
 
 def _vacancies(
@@ -319,9 +347,10 @@ def _vacancies(
     workers: Mapping[int, int],
     slots: Iterable[int] | None = None,
 ) -> list[Coordinate]:
-    """The places of a replica that nobody of `row` has, by stage; of some `slots`, or of all.
+    """Return the positions of a replica that `row` does not fill, ordered by stage.
 
-    `workers`: in how many stages each slot has one.
+    `slots` limits the result to some slots. `workers` has the number of stages in which each slot
+    has a worker.
     """
     slots = range(shape.tensor) if slots is None else slots
     lacking = [slot for slot in slots if workers[slot] < shape.stages]
@@ -338,10 +367,10 @@ def _fill(
     active: Mapping[int, Sequence[int]],
     free: Iterable[_Free],
 ) -> list[Assignment] | None:
-    """A free worker for each vacant place; None if there are not enough that may take one."""
+    """Assign a free worker to each vacant position, or return None if too few are eligible."""
     by_node: defaultdict[int, list[_Free]] = defaultdict(list)
-    for each in free:
-        by_node[each.member.device.node].append(each)
+    for worker in free:
+        by_node[worker.member.device.node].append(worker)
     nodes = sorted(by_node)
     group_nodes: defaultdict[tuple[int, int], set[int]] = defaultdict(set)
     for replica in {place.replica for place in vacant}:
@@ -354,12 +383,12 @@ def _fill(
         if not memory.limit:
             return there
         degree = len(active[place.replica])
-        return [each for each in there if memory.fits_both(each.degree, degree)]
+        return [worker for worker in there if memory.fits_both(worker.degree, degree)]
 
     def fill_from(candidates: Sequence[_Free], place: Coordinate) -> bool:
         if not candidates:
             return False
-        chosen = min(candidates, key=lambda each: _effort(each, place))
+        chosen = min(candidates, key=lambda worker: _effort(worker, place))
         node = chosen.member.device.node
         by_node[node].remove(chosen)
         filled.append(Assignment(place, chosen.member))
@@ -368,21 +397,21 @@ def _fill(
 
     def fill_from_own_nodes(place: Coordinate) -> bool:
         own = group_nodes[place.replica, place.stage]
-        return fill_from([each for node in own for each in able_on(node, place)], place)
+        return fill_from([worker for node in own for worker in able_on(node, place)], place)
 
     def fill_from_another_node(place: Coordinate) -> bool:
         if group_nodes[place.replica, place.stage] and not shape.rules.tensor_across_nodes:
             return False
         return fill_from(max((able_on(node, place) for node in nodes), key=len, default=[]), place)
 
-    # Places that a worker of their own nodes can fill come first, so that no other takes it.
+    # Positions that a worker on their own nodes can fill come first, so that no other takes it.
     left = [place for place in vacant if not fill_from_own_nodes(place)]
     complete = all(fill_from_own_nodes(place) or fill_from_another_node(place) for place in left)
     return filled if complete else None
 
 
 def _effort(free: _Free, place: Coordinate) -> tuple[int, Member]:
-    """Sort key: how much it takes to move this worker into the place."""
+    """Return a sort key for the cost of moving this worker into a position."""
     if free.held_at is None:
         return 1, free.member
     alike = (free.held_at.stage, free.held_at.slot) == (place.stage, place.slot)

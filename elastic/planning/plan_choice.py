@@ -1,19 +1,19 @@
-"""At which degree each replica runs, and why alternatives were rejected.
+"""The choice of each replica's TP degree, with the reasons against the alternatives. Pure.
 
-Pure. Only replicas that lack a worker change. Each keeps the slots that are complete, if its memory
-allows that. Workers without a place then go where they help most (`elastic.planning.throughput`),
-one replica after the other. Replicas that hold the others up are left out, if that gains
-`least_gain` of a replica's throughput. No active slot is taken from a replica that goes on: what
-reduced replicas can do for each other comes later, in a plan of its own
-(`elastic.planning.consolidation`). A team whose slots have no memory for the experts that they
-would adopt is left out.
+Only replicas that lack a worker change. Each keeps its complete slots if its memory allows. Workers
+without a position then go where they help most (`elastic.planning.throughput`), one replica at a
+time. Replicas that slow down the others are dropped if that gains `least_gain` of one replica's
+throughput. A replica that continues never loses an active slot here. Swaps between reduced-TP
+replicas come later, in a separate plan (`elastic.planning.consolidation`). An EP group is dropped
+if its ranks lack the memory for the experts that they would adopt.
 
-Workers are alike but for where they are, so slots are counted here; `elastic.planning.placement`
-finds which worker gets which place, and whether that is possible. After MOST_TRIALS the search
-takes what it has, and the plan says so.
+Workers differ only in their location, so this module just counts slots.
+`elastic.planning.placement` finds out whether and how the workers can fill them. After
+`MOST_TRIALS` trials, the search returns its best result so far, and the plan's reason says so.
 
-What was rejected, or impossible, becomes the plan's alternatives, each with its throughput and the
-reason against it. What changed since the plan before is in its reason (`elastic.planning.explain`).
+Rejected and impossible choices become the plan's alternatives, each with its throughput and the
+reason against it. The plan's reason describes the changes since the previous plan
+(`elastic.planning.explain`).
 """
 
 from __future__ import annotations
@@ -41,15 +41,15 @@ from everstep.elastic.planning.throughput import ReplicaKind, Score, copies, thr
 from everstep.elastic.protocol.plan import Action, Alternative, NoPlan
 
 MOST_TRIALS = 1000
-"""How often one search may try another degree for a replica."""
+"""The most times that one search may try another TP degree for a replica."""
 
 Degrees = Mapping[int, int]
-"""Those of all incomplete replicas, by number; 0 where one is left out."""
+"""The TP degree of each incomplete replica. A dropped replica has degree 0."""
 
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """The placement that was chosen, and what was rejected. `remark` is for the plan's reason."""
+    """The chosen placement and the rejected alternatives. `remark` goes into the plan's reason."""
 
     placement: Placement
     alternatives: tuple[Alternative, ...]
@@ -57,7 +57,7 @@ class Choice:
 
 
 class _Search:
-    """What all questions of one decision have in common."""
+    """The state that all trials of one search for TP degrees share."""
 
     def __init__(
         self,
@@ -72,47 +72,47 @@ class _Search:
         self.trials = 0
         self._whole = self.model.count(dict.fromkeys(available.whole, shape.tensor))
         held = (len(left.held_slots) for left in available.incomplete.values())
-        surplus = (each.degree for each in available.surplus)
+        surplus = (worker.degree for worker in available.surplus)
         self._lowest_held = min(filter(None, chain(held, surplus)), default=shape.tensor)
         self._workers = len(available.idle) + len(available.surplus)
         self._workers += sum(left.present.total() for left in available.incomplete.values())
 
     def place(self, degrees: Degrees) -> Placement | None:
-        """The workers of every place; None if there is no way to fill them all."""
+        """Assign a worker to every position, or return None if that is impossible."""
         return place_workers(self.shape, self.memory, self.available, degrees)
 
     def can_place(self, degrees: Degrees) -> bool:
-        """Whether all places can be filled, where there are enough workers."""
+        """Return whether all positions can be filled, given that there are enough workers."""
         self.trials += 1
-        # Placing takes long, and mostly any worker can take any place.
+        # Placing is slow, and usually any worker can take any position.
         lowest = min(self._lowest_held, *filter(None, degrees.values()), self.shape.tensor)
         fullest = max(lowest, self.shape.tensor, key=self.memory.held.__getitem__)
         is_free = self.shape.rules.tensor_across_nodes and self.memory.fits_both(fullest, fullest)
         return is_free or self.place(degrees) is not None
 
     def count(self, degrees: Degrees) -> Counter[ReplicaKind]:
-        """How many replicas there are of each kind, the whole ones included."""
+        """Count the replicas of each kind, including the full ones."""
         return self._whole + self.model.count(degrees)
 
     def score(self, degrees: Degrees) -> Score:
-        """For comparing."""
+        """Return the score of these TP degrees. A higher score is better."""
         return self.model.score(self.count(degrees))
 
     def throughput(self, degrees: Degrees) -> float:
-        """Samples a second relative to full strength."""
+        """Return the throughput at these TP degrees, relative to the full job."""
         return self.model.throughput(self.count(degrees))
 
     def count_free(self, degrees: Degrees) -> int:
-        """How many workers have no place."""
+        """Count the workers that have no position at these TP degrees."""
         return self._workers - self.shape.stages * sum(degrees.values())
 
 
 def choose(
     shape: JobShape, available: AvailableWorkers, slowness: Mapping[int, int]
 ) -> Choice | NoPlan:
-    """The best placement that is found; NoPlan if none is possible.
+    """Return the best placement that the search finds, or NoPlan if none is possible.
 
-    `slowness` is that of `elastic.planning.throughput.relative_slowness`.
+    `slowness` comes from `elastic.planning.throughput.relative_slowness`.
     """
     choice = _choose(_Search(shape, available, slowness, memory_fit(shape)))
     if isinstance(choice, NoPlan) or not (
@@ -128,7 +128,7 @@ def choose(
         map(memory.fits, map(len, alike))
     ):
         return choice
-    # Too few replicas are alike for a sharded optimizer, so the reduced ones cannot be guests.
+    # Too few replicas share a layout to shard the optimizer, so reduced-TP ones cannot be guests.
     fitting = _choose(_Search(shape, available, slowness, memory))
     return choice if isinstance(fitting, NoPlan) else fitting
 
@@ -143,9 +143,9 @@ def _choose(search: _Search) -> Choice | NoPlan:
     survivors = {r: min(fit[r], len(complete_slots(left[r].holding, shape.stages))) for r in left}
     starts = [fit, *_levelled(search, fit, survivors, most)]
     if copies(search.count(fit)) < 2:
-        # A returned device is worth more as a second copy than at its home.
+        # A returned GPU is worth more in a second copy of the state than in its old position.
         starts.append(survivors)
-    grown = max((_grown(search, each, most) for each in starts), key=search.score)
+    grown = max((_grown(search, start, most) for start in starts), key=search.score)
     steady = _without_overfull(search, grown, most)
     others = (e for e in _without_slowest(search, steady, most) if not overfull_ep_groups(shape, e))
     fewer = max((steady, *others), key=search.score)
@@ -164,22 +164,23 @@ def _choose(search: _Search) -> Choice | NoPlan:
         *_with_all_slots(search, chosen),
     )
     is_cut = search.trials >= MOST_TRIALS
-    return Choice(placement, alternatives, "the search for better degrees was cut short" * is_cut)
+    remark = "the search for better TP degrees was cut short" * is_cut
+    return Choice(placement, alternatives, remark)
 
 
 def _highest_degrees(search: _Search, degrees: Degrees) -> Degrees:
-    """Beyond which degree it is not worth trying, for each replica.
+    """Return the highest TP degree that is worth trying for each replica.
 
-    Where groups must stay on their nodes, most reduced replicas have nobody there whom they could
-    use. That is found out here for each by itself, without placing all others.
+    If TP groups must stay on their nodes, most reduced-TP replicas have no usable worker there.
+    This function checks each replica separately, without placing all the others.
     """
     shape, available, left = search.shape, search.available, search.available.incomplete
     most = dict.fromkeys(degrees, shape.tensor)
     if shape.rules.tensor_across_nodes:
         return most
-    residents = Counter(chain.from_iterable(each.nodes for each in left.values()))
+    residents = Counter(chain.from_iterable(incomplete.nodes for incomplete in left.values()))
     idle = Counter(member.device.node for member in available.idle)
-    idle.update(each.member.device.node for each in available.surplus)
+    idle.update(worker.member.device.node for worker in available.surplus)
     unlimited = MemoryFit((), 0)
     for replica, degree in degrees.items():
         nodes = left[replica].nodes
@@ -194,9 +195,10 @@ def _highest_degrees(search: _Search, degrees: Degrees) -> Degrees:
 def _levelled(
     search: _Search, fit: Degrees, survivors: Degrees, most: Degrees
 ) -> Iterator[Degrees]:
-    """All replicas at one degree, but for slots that hold state, if that is better than `fit`.
+    """Yield equal TP degrees for all replicas, if they are better than `fit`.
 
-    One raise after the other misses it: three samples take far longer at TP3+TP1 than at TP2+TP2.
+    Slots that hold state are kept. Raising one degree at a time can miss this option: three samples
+    take far longer at TP3+TP1 than at TP2+TP2.
     """
     even = search.count_free(dict.fromkeys(fit, 0)) // search.shape.stages // max(1, len(fit))
     level = {replica: max(survivors[replica], min(even, most[replica])) for replica in fit}
@@ -206,9 +208,9 @@ def _levelled(
 
 
 def _grown(search: _Search, degrees: Degrees, most: Degrees) -> Degrees:
-    """Give free workers to the replica that gains most by them, again and again.
+    """Repeatedly give free workers to the replica that gains the most from them.
 
-    They are given away also where that changes no score: a smaller part needs less memory.
+    Workers are also assigned if the score stays the same, because smaller shards need less memory.
     """
     impossible: set[tuple[int, int]] = set()
     while True:
@@ -226,8 +228,10 @@ def _grown(search: _Search, degrees: Degrees, most: Degrees) -> Degrees:
 
 
 def _raises(search: _Search, degrees: Degrees, most: Degrees) -> list[tuple[int, int]]:
-    """Replicas with a higher degree for which there are workers, and which is not worse: the best
-    first, and of equal ones the replica that lacks least."""
+    """Return the pairs of a replica and a higher TP degree that have workers and do no harm.
+
+    The best pair comes first. Ties go to the replica that lacks the fewest workers.
+    """
     counts, left = search.count(degrees), search.available.incomplete
     now, free = search.model.score(counts), search.count_free(degrees) // search.shape.stages
     scores: dict[tuple[ReplicaKind, int], Score] = {}
@@ -244,8 +248,11 @@ def _raises(search: _Search, degrees: Degrees, most: Degrees) -> list[tuple[int,
 
 
 def _without_overfull(search: _Search, degrees: Degrees, most: Degrees) -> Degrees:
-    """Without the teams whose experts do not fit. One is left out after the other, the weakest
-    first, as its workers may make the others fit."""
+    """Drop the EP groups whose experts do not fit into memory.
+
+    Groups are dropped one at a time, the weakest first, because the workers of a dropped group may
+    let the other groups fit.
+    """
     ep_groups = search.shape.ep_groups
     while ep_groups and (overfull := overfull_ep_groups(search.shape, degrees)):
         slots = Counter[int]()
@@ -258,8 +265,11 @@ def _without_overfull(search: _Search, degrees: Degrees, most: Degrees) -> Degre
 
 
 def _without_slowest(search: _Search, degrees: Degrees, most: Degrees) -> Iterator[Degrees]:
-    """For each pace: without one replica of it, and without all that are as slow or slower. Their
-    workers go to those that stay."""
+    """Yield the options that drop slow replicas and give their workers to the others.
+
+    For each time per sample, one option drops a single replica with that time, and another drops
+    all replicas that are at least as slow.
+    """
     model = search.model
     costs = {r: model.cost(model.kind(r, degree)) for r, degree in degrees.items() if degree}
     for cost, last in sorted({cost: replica for replica, cost in costs.items()}.items()):
@@ -271,19 +281,19 @@ def _without_slowest(search: _Search, degrees: Degrees, most: Degrees) -> Iterat
 def _why_impossible(search: _Search, present: Degrees) -> str:
     stages = search.shape.stages
     if degree := max(kind.degree for kind in search.count(present)):
-        return f"no replica fits: {search.memory.problem(degree)}"
+        return f"no replica fits into memory: {search.memory.problem(degree)}"
     if stages == 1:
         return "no worker is left"
-    return f"no slot has a worker in each of the {stages} pipeline stages"
+    return f"no slot (TP rank) has a worker in each of the {stages} pipeline stages"
 
 
-# What else was possible, or would have been, and why it was rejected.
+# The alternatives of a plan, each with the reason why it was rejected.
 
 
 def _too_large(
     search: _Search, present: Degrees, fit: Degrees, chosen: Degrees
 ) -> Iterator[Alternative]:
-    """The present degree of a replica that memory does not allow."""
+    """Yield the alternative of keeping a replica at a TP degree that does not fit into memory."""
     for replica, degree in present.items():
         if chosen[replica] < degree != fit[replica]:
             why = f"replica {replica}: {search.memory.problem(degree)}"
@@ -294,38 +304,38 @@ def _too_large(
 def _other_result(
     search: _Search, steady: Degrees, fewer: Degrees, chosen: Degrees
 ) -> Iterator[Alternative]:
-    """All replicas if some were left out, and the other way round."""
+    """Yield the alternative of keeping all replicas if some are dropped, and vice versa."""
     if chosen != steady:
-        why = "keeps every active slot where it is, for less throughput"
+        why = "keeping every replica gives less throughput"
         yield Alternative(Action.REDUCE_TP, search.throughput(steady), why)
     elif chosen != fewer:
         least = search.shape.rules.least_gain
-        why = f"gives active slots up for less than {least:.0%} of what a replica does"
+        why = f"dropping slow replicas gains less than {least:.0%} of one replica's throughput"
         yield Alternative(Action.DROP_REPLICA, search.throughput(fewer), why)
 
 
 def _survivors_only(search: _Search, survivors: Degrees, chosen: Degrees) -> Iterator[Alternative]:
-    """No place for a worker that holds no state."""
+    """Yield the alternative of using only the workers that hold state."""
     if sum(survivors.values()) < sum(chosen.values()) and copies(search.count(survivors)):
-        why = "leaves workers idle that are ready"
+        why = "it leaves ready workers idle"
         yield Alternative(Action.REDUCE_TP, search.throughput(survivors), why)
 
 
 def _without_reduced(search: _Search, chosen: Degrees) -> Iterator[Alternative]:
-    """Only the replicas at full degree."""
+    """Yield the alternative of dropping all reduced-TP replicas."""
     reduced = [replica for replica, degree in chosen.items() if 0 < degree < search.shape.tensor]
     rest = {**chosen, **dict.fromkeys(reduced, 0)}
     if not reduced or not copies(search.count(rest)):
         return
     throughput = search.throughput(rest)
     less = throughput < search.throughput(chosen)
-    what = f"replica {reduced[0]}" if len(reduced) == 1 else f"{len(reduced)} reduced replicas"
-    why = f"leaves out {what}, " + ("for less throughput" if less else "a copy of the state")
+    what = f"replica {reduced[0]}" if len(reduced) == 1 else f"{len(reduced)} reduced-TP replicas"
+    why = f"dropping {what} " + ("gives less throughput" if less else "loses a copy of the state")
     yield Alternative(Action.DROP_REPLICA, throughput, why)
 
 
 def _with_all_slots(search: _Search, chosen: Degrees) -> Iterator[Alternative]:
-    """Every replica at full degree, if there were the workers for it."""
+    """Yield the alternative of running every replica at the full TP degree."""
     whole, stages = dict.fromkeys(chosen, search.shape.tensor), search.shape.stages
     if chosen == whole:
         return
@@ -333,9 +343,9 @@ def _with_all_slots(search: _Search, chosen: Degrees) -> Iterator[Alternative]:
     if not idle:
         why = "no idle worker is ready"
     elif idle < stages:
-        why = f"{idle} idle workers are too few for a slot in each of {stages} stages"
+        why = f"{idle} idle workers are too few for a TP rank in each of {stages} pipeline stages"
     elif not search.shape.rules.tensor_across_nodes:
         why = f"{idle} idle workers are on other nodes, and cluster.tensor_across_nodes is off"
     else:
-        why = f"{idle} idle workers gain nothing, or their memory is too small"
+        why = f"{idle} idle workers would gain nothing, or have too little memory"
     yield Alternative(Action.SWAP_SPARE, search.throughput(whole), why)

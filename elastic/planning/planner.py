@@ -1,27 +1,26 @@
-"""The next generation's plan, from the workers that are there and the state that they hold.
+"""The planner, which makes the next generation's plan from the workers and their state. Pure.
 
-Pure. The planner gets the ready workers, what the survivors hold, and the plans of the run so far,
-and returns a Plan or, if there is no way to go on, NoPlan; either carries its reason. In order:
+The planner gets the ready workers, the survivors' state, and the run's earlier plans. It returns a
+Plan, or NoPlan if the job cannot continue. Both carry a reason. The planner decides, in order:
 
-1. what state there is: none yet, what survivors hold (`elastic.planning.recoverable_state`), or,
-   only if no worker at all could help, a checkpoint's;
-2. at which degree each replica runs (`elastic.planning.plan_choice`), and which worker gets which
-   place (`elastic.planning.placement`): vacancies are filled by returned devices and spares,
-   replicas that cannot be filled go on reduced (REDUCE_TP) or are left out (DROP_REPLICA) until
-   devices are back;
-3. the layout that follows, which replicas hold optimizer shards (`elastic.planning.shard_holders`),
-   and which worker sends what to which (`elastic.planning.reshard_moves`);
-4. the size of the batch and its split (`elastic.planning.batch_split`), and what
-   replicas keep of the step that was interrupted (`elastic.planning.kept_gradients`).
+1. Which state to use: none at the start, the survivors' state
+   (`elastic.planning.recoverable_state`), or a checkpoint as the last resort.
+2. The TP degree of each replica (`elastic.planning.plan_choice`), and the position of each worker
+   (`elastic.planning.placement`). Returned GPUs and spares fill vacancies. A replica that cannot be
+   filled continues at reduced TP (REDUCE_TP) or is dropped (DROP_REPLICA) until GPUs return.
+3. The resulting layout, the replicas that hold optimizer shards (`elastic.planning.shard_holders`),
+   and the transfers between workers (`elastic.planning.reshard_moves`).
+4. The size and the split of the batch (`elastic.planning.batch_split`), and the gradients that
+   replicas keep from the interrupted step (`elastic.planning.kept_gradients`).
 
-A slot that lacks a worker in one pipeline stage is vacated in all; its other workers are free for
-other places. What is the same as in the source's plan is taken over as it is, so the work of
-planning is mostly that of what changed.
+A slot that lacks a worker in one pipeline stage is vacated in all stages, which frees its other
+workers. Anything unchanged since the source plan is reused, so the planning time depends mostly on
+the size of the change.
 
-Devices that are to be avoided (`elastic.planning.situation`) are used if there is no plan without
-them, and the reason says so.
+Quarantined and leaving GPUs (`elastic.planning.situation`) are used if there is no plan without
+them, and the reason then says so.
 
-To find out why a replica was given its degree, read the plan's `reason` and `alternatives`, then
+To find out why a replica got its TP degree, read the plan's `reason` and `alternatives`, and then
 `elastic.planning.plan_choice`.
 """
 
@@ -77,7 +76,7 @@ from everstep.ntp.reshard.senders import NoHolder
 
 
 def plan_generation(shape: JobShape, situation: Situation) -> Plan | NoPlan:
-    """The next generation, or why there can be none."""
+    """Plan the next generation, or explain why the job cannot continue."""
     if situation.rollback is not None:
         plan: Plan | NoPlan = NoPlan(situation.rollback, lacks_state=True)
     else:
@@ -95,9 +94,9 @@ def plan_with_best(
     situation: Situation,
     make: Callable[[JobShape, Situation], Plan | NoPlan],
 ) -> Plan | NoPlan:
-    """What `make` returns, without the devices that are to be avoided if that is possible.
+    """Make a plan with `make`, without quarantined and leaving GPUs if possible.
 
-    If nothing is possible, the result says why not with all devices.
+    If no plan is possible, the result explains why the job cannot continue even with all GPUs.
     """
     wanted = make(shape, situation)
     if isinstance(wanted, Plan) and situation.degraded and len(wanted.placement) < shape.workers:
@@ -108,7 +107,7 @@ def plan_with_best(
         if _has_one_copy(shape, wanted) and situation.quarantined:
             plan = make(shape, situation.without_quarantine())
             if isinstance(plan, Plan) and not _has_one_copy(shape, plan):
-                return _with_avoided(plan, situation, "there is a single copy of the state")
+                return _with_avoided(plan, situation, "there would be only one copy of the state")
         return wanted
     plan = wanted
     for second_best in situation.avoiding_less():
@@ -119,43 +118,45 @@ def plan_with_best(
 
 
 def _has_one_copy(shape: JobShape, plan: Plan) -> bool:
-    """Whether the state is held once, in a job that could hold it more often. Under Megatron's own
-    loop the second copy is a snapshot, however many replicas there are."""
+    """Return whether `plan` holds one copy of the state, although the job could hold more.
+
+    On Megatron's loop, the snapshot is the second copy, regardless of the number of replicas.
+    """
     if shape.megatron is not None:
         return False
     return shape.copies_in(plan.rows) == 1 < shape.copies_in(range(shape.replicas))
 
 
 def _with_avoided(plan: Plan, situation: Situation, otherwise: str) -> Plan:
-    """`plan` with the reason why it uses devices that are to be avoided."""
+    """Add to the reason of `plan` why it uses quarantined or leaving GPUs."""
     placed = {member.device for _, member in plan.placement}
     names = ", ".join(few(map(str, sorted(placed & situation.avoided))))
-    why = f"devices to be avoided take part ({names}), as otherwise {otherwise}"
+    why = f"quarantined or leaving GPUs are used ({names}), because otherwise {otherwise}"
     return replace(plan, reason=f"{plan.reason}; {why}")
 
 
 def _plan_from_memory(shape: JobShape, situation: Situation) -> Plan | NoPlan:
-    """The next generation on what the workers hold, without the devices that are to be avoided."""
+    """Plan the next generation from the workers' state, without quarantined and leaving GPUs."""
     if not situation.admitted:
         return NoPlan("no worker is left")
     state = find_state(situation)
     if isinstance(state, NoPlan):
         return state
     if state.kind is StateSource.INITIALIZE and situation.checkpoint not in (None, INITIAL):
-        return NoPlan("the job is started again", lacks_state=True)
+        return NoPlan("the job was restarted", lacks_state=True)
     for held in chain((state,), other_states(situation, state) if state.source else ()):
         with suppress(NoHolder):
             return _plan(shape, situation, held)
     assert state.source is not None
     missing = missing_state(state.source, dict(state.lost))
-    return NoPlan(f"nobody alive holds {missing}", lacks_state=True)
+    return NoPlan(f"no surviving worker holds {missing}", lacks_state=True)
 
 
 def newcomers(shape: JobShape, situation: Situation, present: Plan) -> tuple[Member, ...]:
-    """The idle workers that a plan made now would place; none if it is better to go on as is.
+    """Return the idle workers that a new plan would use, or none if it is not worth making.
 
-    `present` is the plan that runs. Of `situation`, only the workers, their homes, the replicas'
-    speeds and what is to be avoided are used.
+    `present` is the running plan. From `situation`, only the workers, the preferred GPUs, the
+    replicas' speeds and the GPUs to avoid are used.
     """
     if sum(replica.degree for replica in present.layout.replicas) == shape.tensor * shape.replicas:
         return ()
@@ -172,10 +173,11 @@ def newcomers(shape: JobShape, situation: Situation, present: Plan) -> tuple[Mem
 def _placed_newcomers(
     shape: JobShape, situation: Situation, present: Plan
 ) -> tuple[int, tuple[Member, ...]]:
-    """How many copies of the state a plan made now would have, and the idle workers that it would
-    place."""
+    """Return a new plan's number of state copies, and the idle workers that it would use."""
     idle = _idle(situation, present)
-    choice = _choose_now(shape, situation, present, idle, ()) if idle else NoPlan("nobody idles")
+    if not idle:
+        return 0, ()
+    choice = _choose_now(shape, situation, present, idle, ())
     if isinstance(choice, NoPlan):
         return 0, ()
     rows = choice.placement.rows
@@ -186,22 +188,21 @@ def _placed_newcomers(
 
 
 def still_needed(shape: JobShape, situation: Situation, present: Plan) -> str | None:
-    """Why a plan made now could not do without the leaving devices that `present` uses; None if it
-    could.
+    """Explain why the job cannot run without its leaving GPUs, or return None if it can.
 
-    Uses the same of `situation` as `newcomers`.
+    Uses the same fields of `situation` as `newcomers`.
     """
-    leaving = [each for each in present.placement if each.member.device in situation.leaving]
+    leaving = [entry for entry in present.placement if entry.member.device in situation.leaving]
     choice = _choose_now(shape, situation, present, _idle(situation, present), leaving)
     return choice.reason if isinstance(choice, NoPlan) else None
 
 
 def can_replace(shape: JobShape, situation: Situation, present: Plan) -> bool:
-    """Whether a plan made now without the leaving devices has as many workers as `present`.
+    """Return whether a new plan without the leaving GPUs has as many workers as `present`.
 
-    Uses the same of `situation` as `newcomers`.
+    Uses the same fields of `situation` as `newcomers`.
     """
-    leaving = [each for each in present.placement if each.member.device in situation.leaving]
+    leaving = [entry for entry in present.placement if entry.member.device in situation.leaving]
     idle = _idle(situation, present)
     if len(idle) < len(leaving):
         return False
@@ -213,8 +214,8 @@ def can_replace(shape: JobShape, situation: Situation, present: Plan) -> bool:
 def layout_now(
     shape: JobShape, situation: Situation, present: Plan
 ) -> tuple[ParallelLayout, Mapping[int, Row]] | None:
-    """Layout and workers of a plan made now without the leaving devices; None: there is none."""
-    leaving = [each for each in present.placement if each.member.device in situation.leaving]
+    """Return the layout and workers of a new plan without the leaving GPUs, or None."""
+    leaving = [entry for entry in present.placement if entry.member.device in situation.leaving]
     choice = _choose_now(shape, situation, present, _idle(situation, present), leaving)
     if isinstance(choice, NoPlan):
         return None
@@ -222,10 +223,13 @@ def layout_now(
 
 
 def gain_of_consolidation(shape: JobShape, situation: Situation, present: Plan) -> float:
-    """By which share the job would be faster with the damage of `present` gathered; 0 if a plan
-    made now would not do that. Uses the same of `situation` as `newcomers`."""
+    """Return the fraction by which consolidating the failures would speed up the job.
+
+    Returns 0 if a new plan would not consolidate them. Uses the same fields of `situation` as
+    `newcomers`.
+    """
     if shape.megatron is not None:
-        # Every plan of that loop has its damage gathered.
+        # On Megatron's loop, every plan already consolidates the failures.
         return 0.0
     if situation.leaving and any(m.device in situation.leaving for _, m in present.placement):
         return 0.0
@@ -247,7 +251,7 @@ def _choose_now(
     idle: Sequence[Member],
     leaving: Sequence[Assignment],
 ) -> Choice | NoPlan:
-    """The placement if the workers of `present` stop now, without the `leaving` ones."""
+    """Choose the placement for stopping `present` now and continuing without `leaving`."""
     if shape.megatron is not None:
         staying = present.members.difference(map(itemgetter(1), leaving))
         workers = {member.device: member for member in chain(staying, idle)}
@@ -259,7 +263,7 @@ def _choose_now(
 
 
 def _plan(shape: JobShape, situation: Situation, state: RecoverableState) -> Plan | NoPlan:
-    """The plan on this state. Raises NoHolder if the survivors do not hold all of it."""
+    """Make the plan that continues from `state`. Raises NoHolder if some state has no survivor."""
     shape = shape.from_step(state.resume.resume_step)
     workers = situation.admitted
     source, homes, previous = state.source, situation.homes, situation.previous
@@ -272,7 +276,7 @@ def _plan(shape: JobShape, situation: Situation, state: RecoverableState) -> Pla
     rows = {replica.replica: choice.placement.rows[replica.replica] for replica in layout.replicas}
     placement = tuple(chain.from_iterable(rows.values()))
     if len(slowness.keys() | rows.keys()) > shape.replicas:
-        # Full strength does not include the replicas that the job had at a larger size.
+        # The full job's throughput excludes the replicas that it had only at a larger size.
         slowness = {replica: slowness[replica] for replica in slowness.keys() & rows.keys()}
     new, donors, movers = _movements(choice.placement)
     source_holders = source.holders if source else ()
@@ -307,7 +311,7 @@ def _plan(shape: JobShape, situation: Situation, state: RecoverableState) -> Pla
         generation=situation.generation,
         action=action,
         placement=placement,
-        donors=donors + tuple(leaving_donor(shape, each) for each in state.leaving),
+        donors=donors + tuple(leaving_donor(shape, entry) for entry in state.leaving),
         movers=movers,
         newcomers=new if source else (),
         stages=shape.stages,
@@ -344,15 +348,15 @@ def _plan(shape: JobShape, situation: Situation, state: RecoverableState) -> Pla
 def _choice(
     shape: JobShape, situation: Situation, state: RecoverableState, slowness: Mapping[int, int]
 ) -> Choice | NoPlan:
-    """Which worker gets which place."""
+    """Choose the position of each worker, consolidating the failures if that was requested."""
     workers, homes = situation.admitted, situation.homes
     if state.source is None:
         return choose(shape, workers_at_home(shape, workers, homes), slowness)
     given_up, free = state.lost + state.leaving, free_workers(workers, situation, state)
     available = survivors_in_place(shape, state.source.rows, given_up, free, homes)
-    gathers = situation.gathers and not given_up and not available.surplus
-    gathered = consolidate(shape, available, slowness) if gathers else None
-    return gathered.choice if gathered else choose(shape, available, slowness)
+    consolidates = situation.gathers and not given_up and not available.surplus
+    consolidated = consolidate(shape, available, slowness) if consolidates else None
+    return consolidated.choice if consolidated else choose(shape, available, slowness)
 
 
 def _moves(
@@ -362,7 +366,7 @@ def _moves(
     is_sharded: bool,
     placement: Placement,
 ) -> tuple[tuple[ReshardPlan, ...], tuple[int, ...]]:
-    """`moves` and `moves_of_stages` of a plan. Raises NoHolder."""
+    """Return the `moves` and `moves_of_stages` of a plan. Raises NoHolder if state is missing."""
     alike = (0,) * shape.stages
     if state.source is None:
         all_read = is_sharded or shape.each_replica_reads
@@ -378,21 +382,21 @@ def _moves(
             raise NoHolder(None, None)
         return (ReshardPlan(()),), alike
     arrivals = {member: place for place, member in placement.arrivals}
-    traded = [each for each in placement.departures if _is_filled(placement, each)]
+    traded = [entry for entry in placement.departures if _is_filled(placement, entry)]
     movers = [e for e in placement.departures if e[1] in arrivals and not _is_filled(placement, e)]
     changes = state.lost, (*state.leaving, *traded), movers, arrivals
     return plan_moves(shape, state.source.layout, layout, *changes)
 
 
 def _is_filled(placement: Placement, left: Assignment) -> bool:
-    """Whether another worker gets the place that one has left."""
+    """Return whether another worker takes the position that a worker has left."""
     return left.coordinate.slot in placement.active.get(left.coordinate.replica, ())
 
 
 def _first_sample(
     shape: JobShape, situation: Situation, state: RecoverableState, batch: int
 ) -> int | None:
-    """That of a plan whose steps have `batch` samples."""
+    """Return the `first_sample` of a plan whose steps have `batch` samples."""
     step, first = state.resume.resume_step, None
     if state.source is not None:
         first = state.source.first_of(step)
@@ -404,13 +408,13 @@ def _first_sample(
 def layout_of(
     shape: JobShape, source: ParallelLayout | None, placement: Placement
 ) -> ParallelLayout:
-    """The layout of the workers that are placed, which moves as little as possible of `source`."""
+    """Return the layout of a placement that moves the least state from the layout `source`."""
     known = {replica.replica: replica for replica in source.replicas} if source else {}
     template: Mapping[int, ReplicaLayout] = {}
     if not placement.rows.keys() <= known.keys():
         full = full_layout(shape.counts, shape.tensor, shape.most_replicas)
         template = {replica.replica: replica for replica in full.replicas}
-    # Replicas that were alike and lose the same slot are alike again.
+    # Replicas that had the same layout and lose the same slot share their new layout too.
     shards: dict[tuple[int, tuple[int, ...]], ShardMap] = {}
     replicas: list[ReplicaLayout] = []
     for number in sorted(placement.rows):
@@ -428,19 +432,19 @@ def layout_of(
 def _movements(
     placement: Placement,
 ) -> tuple[tuple[Member, ...], tuple[Assignment, ...], tuple[Assignment, ...]]:
-    """The newcomers; and the survivors that lose their place, each with that place: donors, and
-    movers, which get another.
+    """Return the newcomers, the donors and the movers of a placement.
 
-    Donors and movers are also named if they need not send: what they hold may be the last copy if
-    another worker is lost before all have switched.
+    Donors and movers are survivors that lose their position, and are listed with that position.
+    Movers get another position, and donors do not. Both are listed even if they need not send,
+    because their state may be the last copy if another worker fails before all have switched.
     """
     placed = {member for _, member in placement.arrivals}
     holding = {member for _, member in placement.departures}
     left = sorted(placement.departures)
     return (
         tuple(member for _, member in sorted(placement.arrivals) if member not in holding),
-        tuple(each for each in left if each.member not in placed),
-        tuple(each for each in left if each.member in placed),
+        tuple(entry for entry in left if entry.member not in placed),
+        tuple(entry for entry in left if entry.member in placed),
     )
 
 
@@ -451,10 +455,10 @@ def _kept_replicas(
     after: Mapping[int, Row],
     answers: Answers,
 ) -> tuple[int, ...]:
-    """Replicas that have the members they had, all of which report that their groups work.
+    """Return the replicas whose workers are unchanged and all report working process groups.
 
-    They must have had them in the source's plan too: a worker that is new there since then may
-    mean other groups. A team keeps all of its groups, or none.
+    The workers must be the same in the source plan too, because a worker that joined since then may
+    imply other process groups. An EP group keeps either all of its process groups or none.
     """
     broken = {
         answer.member

@@ -1,18 +1,18 @@
-"""What state a job can go on from when a plan is made: none yet, or what the survivors hold.
+"""The state from which a new plan can continue: the survivors' state, if any exists. Pure.
 
-Pure. The survivors' answers decide together which layout the state has and what becomes of the
-interrupted step (`elastic.protocol.session`). From that and the plan of that layout follows which
-of its workers are lost, which hand over what they hold, and which hold nothing and are free
-(`find_state`). If the survivors do not hold all of it, they may hold the same step in another
-layout (`other_states`). Where no survivor holds some part of the state in any layout,
-`missing_state` names it, and the job goes back to a checkpoint (`saved_state`), if it has one.
+The survivors' answers together decide the layout of the state and the fate of the interrupted step
+(`elastic.protocol.session`). That layout's plan then shows which of its workers are lost, which
+hand over their state, and which hold nothing and are free (`find_state`). If the survivors do not
+hold the complete state, they may hold the same step in another layout (`other_states`). If some
+state has no survivor in any layout, `missing_state` names it, and the job rolls back to a
+checkpoint if it has one (`saved_state`).
 
-A plan that does so begins another history: steps are taken again, and what workers still hold of
-the time before it, because they never adopted it, does not count any more.
+A plan that rolls back starts a new history, in which steps are repeated. A worker that never
+adopted that plan may still hold older state, which is then ignored.
 
-Another layout will do if it resumes with the same step, as a change of layout does not change the
-state. Workers do not judge by themselves whether theirs counts: a late message can leave one with
-the right generation and a state that nobody counts on.
+Any layout that resumes with the same step is acceptable, because a layout change does not alter the
+state. Workers do not judge for themselves whether their state is valid, since a late message can
+leave a worker with the right generation but obsolete state.
 """
 
 from __future__ import annotations
@@ -40,28 +40,28 @@ from everstep.ntp.reshard.senders import atoms_name
 
 @dataclass(frozen=True, slots=True)
 class RecoverableState:
-    """Where the state comes from: the workers of `source` but those `lost`; or no worker (None).
-
-    `leaving` are the assignments of `source` whose workers hold state that they are to hand over.
-    `rolls_back`: steps that were committed since then are taken again.
-    """
+    """The origin of a new plan's state, and the step with which training resumes."""
 
     kind: StateSource
     resume: Resume
     source: Plan | None = None
+    """The plan whose workers hold the state, or None if no worker holds it."""
     lost: tuple[Assignment, ...] = ()
+    """The assignments of `source` whose state is not available."""
     leaving: tuple[Assignment, ...] = ()
+    """The assignments of `source` whose workers hand over their state and leave."""
     rolls_back: bool = False
+    """Whether steps that were committed after this state are repeated."""
 
 
 def find_state(situation: Situation) -> RecoverableState | NoPlan:
-    """What the workers hold together; NoPlan if that is nothing that can be gone on from."""
+    """Return the state that the workers hold together, or NoPlan if it is not usable."""
     survivors, empty = _survivors(situation)
     switched = any(step_progress.layout_generation for step_progress, _ in survivors)
     if not switched and _nothing_was_committed(situation):
         return RecoverableState(StateSource.INITIALIZE, Resume(0, None, False, 0, "the job starts"))
     if not survivors:
-        return NoPlan("no survivor holds any state", lacks_state=True)
+        return NoPlan("no surviving worker holds any state", lacks_state=True)
     try:
         resume = decide_resume([held for held, _ in survivors], [n for _, n in survivors])
     except UnrecoverableStep as error:
@@ -77,36 +77,39 @@ def find_state(situation: Situation) -> RecoverableState | NoPlan:
 
 
 def saved_state(checkpoint: CheckpointId, reason: str) -> RecoverableState:
-    """The state in a checkpoint; `reason` says why none is left in memory."""
+    """Return the state in a checkpoint. `reason` says why no state is left in memory."""
     kind = StateSource.CHECKPOINT
     restored = f"step {checkpoint.step} is restored from its checkpoint"
     if checkpoint == INITIAL:
         kind = StateSource.INITIALIZE
-        restored = "there is no checkpoint, so the job begins again with step 0"
+        restored = "there is no checkpoint, so the job restarts from step 0"
     resume = Resume(checkpoint.step + 1, None, False, 0, f"{reason}; {restored}")
     return RecoverableState(kind, resume, rolls_back=True)
 
 
 def other_states(situation: Situation, state: RecoverableState) -> Iterator[RecoverableState]:
-    """What is held of the same step in other layouts than that of `state`, the newest first.
+    """Yield the states of the same step in other layouts than that of `state`, latest first.
 
-    It is needed if too much is missing in that one. A leaving worker keeps the earlier layout until
-    it has passed the barrier; others may have passed it and be lost. Or they had not passed it, and
-    some of the earlier layout is lost when one worker had received all of the next. Any layout will
-    do as long as the same step is resumed, as the layout changes nothing in the state.
+    These are needed if `state` is incomplete. A leaving worker keeps the earlier layout until it
+    passes the barrier, while others may have passed it and then failed. Conversely, part of the
+    earlier layout may be lost before the barrier, when one worker has already received all of the
+    next layout. Any layout that resumes the same step is acceptable, because the layout does not
+    alter the state.
     """
     assert state.source is not None
     answers = situation.answers.by_member.values()
-    held = [each.step_progress for each in answers if each.step_progress is not None]
-    layouts = {each.layout_generation for each in held} | {each.pending_generation for each in held}
+    held = [answer.step_progress for answer in answers if answer.step_progress is not None]
+    layouts = {progress.layout_generation for progress in held} | {
+        progress.pending_generation for progress in held
+    }
     for layout in sorted(layouts - {0, state.source.generation}, reverse=True):
-        alone = Answers(_with_layout_alone(layout, each) for each in answers)
+        alone = Answers(_with_layout_alone(layout, answer) for answer in answers)
         found = find_state(replace(situation, answers=alone))
         if isinstance(found, NoPlan) or found.resume.resume_step != state.resume.resume_step:
             continue
         reason = (
-            f"{state.resume.reason}, on the state in the layout of generation {layout}, "
-            f"as that of generation {state.source.generation} is not whole"
+            f"{state.resume.reason}, using the state in the layout of generation {layout}, "
+            f"because that of generation {state.source.generation} is incomplete"
         )
         resume = replace(found.resume, redone=state.resume.redone, reason=reason)
         yield replace(found, resume=resume)
@@ -115,7 +118,7 @@ def other_states(situation: Situation, state: RecoverableState) -> Iterator[Reco
 def free_workers(
     workers: Mapping[DeviceId, Member], situation: Situation, state: RecoverableState
 ) -> list[Member]:
-    """Workers that hold none of the state that is used."""
+    """Return the workers that hold no part of `state`."""
     assert state.source is not None
     placement, answers = state.source.placement, situation.answers.by_member
     if situation.idle is not None:
@@ -129,18 +132,22 @@ def free_workers(
 
 
 def missing_state(source: Plan, lost: Collection[Coordinate]) -> str:
-    """The atoms that nobody holds without the places `lost` of `source`, if any."""
+    """Name the atoms that no worker of `source` holds once the `lost` positions are gone."""
     return lost_shard(source, lost) or _missing_experts(source, lost)
 
 
 def lost_shard(source: Plan, lost: Collection[Coordinate]) -> str:
-    """What nobody holds without the places `lost`, of the first optimizer shard that lacks
-    anything; empty if none does. State that is not sharded counts as one shard."""
-    gone, hurt = set(lost), {place.replica for place in lost}
+    """Name the missing atoms of the first incomplete optimizer shard, or return "" if none is.
+
+    `lost` has the positions that are gone. Unsharded optimizer state counts as one shard.
+    """
+    gone, affected = set(lost), {place.replica for place in lost}
     for number, holders in enumerate(source.holders or (tuple(source.rows),)):
-        if not hurt.issuperset(holders):
+        if not affected.issuperset(holders):
             continue
-        held = [place for each in holders for place, _ in source.rows[each] if place not in gone]
+        held = [
+            place for replica in holders for place, _ in source.rows[replica] if place not in gone
+        ]
         if (missing := _missing(source, held)) and source.holders:
             held_by = " and ".join(map(str, sorted(holders)))
             missing += (
@@ -170,12 +177,11 @@ def _missing(source: Plan, held: Collection[Coordinate]) -> str:
 
 
 def _survivors(situation: Situation) -> tuple[list[tuple[StepProgress, int]], set[Member]]:
-    """What the survivors hold, each with how many hold the same; and the workers that answered, but
-    hold nothing that counts.
+    """Return the survivors' distinct step progress with counts, and the workers without state.
 
-    What a worker holds does not count if it has been idle since a plan that others adopted, or if
-    it has none of that plan's layout because a later plan made it go on from another, or begin
-    anew; nor if it is of a time before the job went back to a checkpoint.
+    A worker's state is ignored in three cases. The worker has been idle since a plan that others
+    adopted. Or it holds nothing of that plan's layout, because a later plan made it continue from
+    another layout or start over. Or its state predates a rollback to a checkpoint.
     """
     history_since = newest_return(situation.history)
     held: list[tuple[StepProgress, list[Quiesced]]] = []
@@ -190,7 +196,7 @@ def _survivors(situation: Situation) -> tuple[list[tuple[StepProgress, int]], se
     newest = max(generations, default=0)
     if newest in situation.history and generations - {0, newest}:
         bound = _must_hold(newest, situation.history)
-        apart = {
+        outdated = {
             answer.member
             for step_progress, group in held
             if step_progress.layout_generation
@@ -198,20 +204,20 @@ def _survivors(situation: Situation) -> tuple[list[tuple[StepProgress, int]], se
             for answer in group
             if answer.member not in bound
         }
-        empty |= apart
+        empty |= outdated
         held = [
-            (step_progress, [answer for answer in group if answer.member not in apart])
+            (step_progress, [answer for answer in group if answer.member not in outdated])
             for step_progress, group in held
         ]
     return [(step_progress, len(group)) for step_progress, group in held if group], empty
 
 
 def _must_hold(layout: int, history: Mapping[int, Plan]) -> set[Member]:
-    """The workers that must hold the layout of that generation, as some have adopted it.
+    """Return the workers that must hold a generation's layout, given that some adopted it.
 
-    A later plan may have been interrupted when only some had settled on what it goes on from. Those
-    hold no other layout any more; and a worker that was to begin anew may still hold an earlier
-    one.
+    A later plan may have been interrupted when only some workers had switched to its source layout.
+    Those workers hold no other layout, while a worker that was to start over may still hold an
+    earlier one.
     """
     bound = set(map(itemgetter(1), history[layout].placement))
     for generation, plan in history.items():
@@ -223,10 +229,10 @@ def _must_hold(layout: int, history: Mapping[int, Plan]) -> set[Member]:
 
 
 def _nothing_was_committed(situation: Situation) -> bool:
-    """Whether state may be initialised: at the start, or again after a failed start.
+    """Return whether the state may be initialized, at the start or after a failed start.
 
-    A worker that was placed and did not switch to its shards never passed the barrier, and without
-    it no worker can have taken part in a vote.
+    A placed worker that did not switch to its shards never passed the barrier, and without that
+    worker no commit vote can have taken place.
     """
     if situation.previous is None:
         return True
@@ -239,9 +245,10 @@ def _nothing_was_committed(situation: Situation) -> bool:
 
 
 def _without_layout(layout: int, situation: Situation) -> set[Member]:
-    """The workers that hold something, but nothing of the layout of that generation.
+    """Return the workers that hold some state, but none in the layout of this generation.
 
-    A worker that was to receive everything anew, in whatever place, has dropped what it had.
+    A worker that was to receive all of its state again, in any position, has discarded its old
+    state.
     """
     return {
         answer.member
@@ -253,21 +260,21 @@ def _without_layout(layout: int, situation: Situation) -> set[Member]:
 
 
 def _lost(source: Plan, situation: Situation, empty: Set[Member]) -> tuple[Assignment, ...]:
-    """The assignments of `source` whose worker no longer holds, or may not send, its shards."""
+    """Return the assignments of `source` whose worker lost its shards or may not send them."""
     answers, quarantined = situation.answers.by_member, situation.quarantined
     silent = situation.silent
-    # Most of the workers that hold nothing had no place.
+    # Most of the workers that hold nothing had no position.
     empty = source.members.intersection(empty)
     if source is situation.previous and silent is not None:
-        lost = [each for each in source.placement if each[1] in silent]
+        lost = [entry for entry in source.placement if entry[1] in silent]
     else:
-        lost = [each for each in source.placement if each[1] not in answers]
+        lost = [entry for entry in source.placement if entry[1] not in answers]
     if empty or quarantined:
         lost += [
-            each
-            for each in source.placement
-            if each.member in empty
-            or (each.member.device in quarantined and each.member in answers)
+            entry
+            for entry in source.placement
+            if entry.member in empty
+            or (entry.member.device in quarantined and entry.member in answers)
         ]
     return tuple(lost)
 
@@ -275,19 +282,19 @@ def _lost(source: Plan, situation: Situation, empty: Set[Member]) -> tuple[Assig
 def _leaving(
     source: Plan, situation: Situation, lost: Sequence[Assignment]
 ) -> tuple[Assignment, ...]:
-    """The assignments of `source` whose worker can send its shards, but is not to stay."""
+    """Return the assignments of `source` whose worker can send its shards, but must leave."""
     if not situation.leaving:
         return ()
     gone = set(lost)
     return tuple(
-        each
-        for each in source.placement
-        if each.member.device in situation.leaving and each not in gone
+        entry
+        for entry in source.placement
+        if entry.member.device in situation.leaving and entry not in gone
     )
 
 
 def _with_layout_alone(layout: int, answer: Quiesced) -> Quiesced:
-    """The answer that the worker would give if it held its shards of this layout alone."""
+    """Return the answer that a worker would give if it held only its shards of this layout."""
     held = answer.step_progress
     if held is None or held.layout_generation == layout:
         return answer

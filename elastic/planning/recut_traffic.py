@@ -1,7 +1,7 @@
-"""How many elements of optimizer state travel when a plan recuts its shards. Pure.
+"""Estimates of the optimizer state that moves when a plan reshards the optimizer. Pure.
 
-These are estimates for the journal and for forecasts. They take shard k of n to be the k-th of n
-equal runs of each atom, whereas DDP cuts whole buckets.
+The estimates are for the journal and for forecasts. They treat shard k of n as the k-th of n equal
+segments of each atom, whereas DDP shards whole buckets.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from everstep.ntp.layout.ranges import common
 def recut_transfers(
     plan: Plan, stage: int, sizes: AtomSizes
 ) -> Iterator[tuple[SlotRef, SlotRef, int]]:
-    """The sender, the receiver and the elements of each move of a stage that carries any."""
+    """Yield the sender, the receiver and the element count of each nonempty move of a stage."""
     if not plan.recuts:
         return
     recut, places, count = Recut(plan, stage), plan.survivors(stage), len(plan.source_holders) or 1
@@ -34,30 +34,34 @@ def recut_transfers(
 
 
 def recut_elements(plan: Plan, sizes: Sequence[AtomSizes]) -> int:
-    """The elements of all moves; `sizes` are those of each stage. The controller asks during a
-    recovery, so this looks only at the slots of replicas that changed. A worker that changes its
-    place counts as a new one."""
+    """Return the total number of elements that move. `sizes` has one entry per stage.
+
+    The controller calls this during a recovery, so it inspects only the slots of replicas that
+    changed. A worker that changes position counts as a new worker.
+    """
     if plan.source_layout is None or not plan.recuts:
         return 0
-    old = {each.replica: each.shards for each in plan.source_layout.replicas}
+    old = {replica.replica: replica.shards for replica in plan.source_layout.replicas}
     had = parts_by_replica(plan.source_layout, plan.source_holders)
     has = parts_by_replica(plan.layout, plan.holders)
     new = {*plan.newcomers, *(member for _, member in plan.movers)}
     arrived = {place for place, member in plan.placement if member in new} if new else set()
     changed = {place.replica for place in arrived}
     whole = sum(
-        each.of(axis) * homes[-1].stop for axis, homes in plan.layout.homes for each in sizes
+        stage_sizes.of(axis) * homes[-1].stop
+        for axis, homes in plan.layout.homes
+        for stage_sizes in sizes
     )
     moved = float(sum(sizes[place.stage].replicated for place in arrived))
-    for each in plan.layout.replicas:
-        number, kept = each.replica, whole
+    for replica in plan.layout.replicas:
+        number, kept = replica.replica, whole
         overlap = _overlap(had[number], has[number]) if number in old else 0
-        if overlap and (number in changed or old[number] != each.shards):
+        if overlap and (number in changed or old[number] != replica.shards):
             kept = sum(
                 sizes[place.stage].of(axis.axis) * len(run)
                 for place, _ in plan.rows[number]
                 if place not in arrived
-                for axis in each.shards.axes
+                for axis in replica.shards.axes
                 for run in common(axis.owned[place.slot], old[number].owned(axis.axis, place.slot))
             )
         moved += share_of(has[number]) * whole - overlap * kept
@@ -65,7 +69,7 @@ def recut_elements(plan: Plan, sizes: Sequence[AtomSizes]) -> int:
 
 
 def _overlap(first: OptimizerShard | None, second: OptimizerShard | None) -> float:
-    """The share of all elements that is in both shards."""
+    """Return the fraction of all elements that is in both optimizer shards."""
     one, other = first or OptimizerShard(0, 1), second or OptimizerShard(0, 1)
     start = max(one.number / one.count, other.number / other.count)
     stop = min(1, (one.number + 1) / one.count, (other.number + 1) / other.count)

@@ -1,11 +1,11 @@
-"""How long each replica takes for a sample, measured from the step reports of all ranks.
+"""Each replica's time per sample, measured from the step reports of all ranks. Pure.
 
-Pure. A replica is as slow as its slowest slot, so a step counts once all its slots reported it. The
-first step of a generation does not count, as buffers are new and caches cold, nor does one before
-it, which was computed in another. Later ones enter an exponential moving average, which starts anew
-when the replica's layout changes; until then the figure of the old layout stands, and the planner
-scales it by the work of the new one. The replicas of a team wait for each other, and have no
-figure; nor have those of Megatron's own loop.
+A replica is as slow as its slowest rank, so a step counts once all its ranks have reported it. The
+first step of a generation does not count, because buffers are new and caches are cold. Earlier
+steps do not count either, because another generation computed them. Later steps enter an
+exponential moving average, which restarts when the replica's layout changes. Until the first new
+measurement, the planner scales the old value by the work of the new layout. Replicas in an EP group
+wait for each other, so they are not measured. Neither are replicas on Megatron's loop.
 """
 
 from __future__ import annotations
@@ -20,27 +20,28 @@ from everstep.elastic.protocol.topology import Member
 from everstep.ntp.layout.geometry import ReplicaLayout
 
 NEWEST_WEIGHT = 0.2
-"""Weight of a new step in the average: after ten steps it is mostly about these."""
+"""The weight of a new step in the moving average, which the last ten steps dominate."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicaSpeed:
-    """The pace of a replica (`elastic.planning.pace`), measured while it had `layout`."""
+    """A replica's time per sample (`elastic.planning.pace`), measured while it had `layout`."""
 
     seconds_per_sample: float
     layout: ReplicaLayout
 
 
 class ReplicaSpeeds:
-    """Collects reports; `by_replica` has the present figure of each replica that has one.
+    """The measured speeds of the replicas, updated from step reports.
 
-    `plans` are those of the run by generation, and may grow.
+    `by_replica` has the current speed of each measured replica. `plans` has the run's plans by
+    generation, and may grow.
     """
 
     def __init__(self, plans: Mapping[int, Plan], pipeline: Pipeline = NO_PIPELINE) -> None:
         self._plans, self._pipeline = plans, pipeline
         self._seconds: dict[int, dict[tuple[int, int], dict[Member, float]]] = {}
-        self._shares: tuple[int, Mapping[int, tuple[ReplicaLayout, int]]] = (0, {})
+        self._batches: tuple[int, Mapping[int, tuple[ReplicaLayout, int]]] = (0, {})
         self.by_replica: dict[int, ReplicaSpeed] = {}
 
     def add_measurement(self, report: StepDone) -> None:
@@ -48,7 +49,7 @@ class ReplicaSpeeds:
         plan = self._plans.get(report.generation)
         if plan is None or report.step <= plan.resume_step:
             return
-        share = self._shares_of(plan).get(report.replica)
+        share = self._batches_of(plan).get(report.replica)
         if share is None or plan.ep_groups or plan.snapshots:
             return
         layout, samples = share
@@ -58,16 +59,19 @@ class ReplicaSpeeds:
         seconds[report.member] = report.compute_seconds
         if len(seconds) < layout.degree * plan.stages:
             return
-        # Reports that an earlier step still lacks will hardly come: a rank of it is gone.
+        # Missing reports of earlier steps are unlikely to arrive, because their ranks are gone.
         self._seconds[report.replica] = {key: steps[key] for key in steps if key > attempt}
         self._average(report.replica, max(seconds.values()) / self._pipeline.span(samples), layout)
 
-    def _shares_of(self, plan: Plan) -> Mapping[int, tuple[ReplicaLayout, int]]:
-        """By replica; cached, as reports come by the thousand, and mostly of one generation."""
-        if self._shares[0] != plan.generation:
+    def _batches_of(self, plan: Plan) -> Mapping[int, tuple[ReplicaLayout, int]]:
+        """Return each replica's layout and local batch size.
+
+        The result is cached, because thousands of reports arrive, mostly from one generation.
+        """
+        if self._batches[0] != plan.generation:
             pairs = zip(plan.layout.replicas, plan.batch_split, strict=True)
-            self._shares = plan.generation, {r.replica: (r, n) for r, n in pairs}
-        return self._shares[1]
+            self._batches = plan.generation, {r.replica: (r, n) for r, n in pairs}
+        return self._batches[1]
 
     def _average(self, replica: int, newest: float, layout: ReplicaLayout) -> None:
         known = self.by_replica.get(replica)

@@ -1,14 +1,15 @@
-"""Which worker sends which shards to which when a layout is replaced.
+"""The transfers of shards between workers when the layout changes. Pure.
 
-Pure. `ntp.reshard.plan` works on slots; this module adds the workers, some of which are lost,
-change their place, or leave. The workers that the plan places send; if they do not hold everything,
-all survivors may. Where the state comes from a checkpoint, the first replica of the new layout
+`ntp.reshard.plan` works on slots. This module adds the workers, some of which are lost, change
+position, or leave. The workers in the new plan send the state, and if they do not hold all of it,
+any survivor may send. If the state comes from a checkpoint, the first replica of the new layout
 reads it and sends it to the others (`moves_from_first`).
 
-A leaving worker takes part as a donor, while another may fill its place in the same plan. So it is
-listed in a place that no other worker can have (`leaving_donor`): that of a replica beyond those of
-the grid, with the same shards. So is a worker that trades its place for another active one
-(`elastic.planning.consolidation`); what it holds of its next place, it gives to itself.
+A leaving worker takes part as a donor, while another worker may fill its position in the same plan.
+So the donor is listed in a position that no other worker can have (`leaving_donor`): in an extra
+replica beyond the job's own, with the same shards. The same applies to a worker that swaps its
+position for another active one (`elastic.planning.consolidation`). Such a worker sends to itself
+whatever it already holds of its next position.
 """
 
 from __future__ import annotations
@@ -35,13 +36,14 @@ def plan_moves(
     movers: Sequence[Assignment],
     arrivals: Mapping[Member, Coordinate],
 ) -> tuple[tuple[ReshardPlan, ...], tuple[int, ...]]:
-    """The moves from `source` to `layout`, and which of them are those of each stage.
+    """Return the distinct sets of moves from `source` to `layout`, and each stage's index.
 
-    Of the assignments of `source`, `lost` ones send nothing, `leaving` ones are donors, `movers`
-    get other places and leave theirs vacant. `arrivals` has the next place of leaving ones that get
-    one. Raises NoHolder if the survivors do not hold everything together.
+    Among the assignments of `source`, the `lost` ones send nothing, the `leaving` ones are donors,
+    and the `movers` get other positions and leave their own vacant. `arrivals` has the next
+    position of each leaving worker that gets one. Raises NoHolder if the survivors together do not
+    hold the complete state.
     """
-    extra = [leaving_donor(shape, each).coordinate for each in leaving]
+    extra = [leaving_donor(shape, assignment).coordinate for assignment in leaving]
     extended = _with_replicas_again(shape, source, {place.replica for place in extra})
     everywhere = {replica.replica: frozenset(replica.active) for replica in source.replicas}
     everywhere |= {place.replica: frozenset[int]() for place in extra}
@@ -83,7 +85,7 @@ def plan_moves(
                     held[place.replica] |= {place.slot}
             plans.append(planner.plan(held))
         if traded:
-            own = (each for move in plans[-1].moves for each in _own_first(move, extended, traded))
+            own = (part for move in plans[-1].moves for part in _own_first(move, extended, traded))
             plans[-1] = ReshardPlan(tuple(sorted(own, key=move_order)))
     return tuple(plans), tuple(of_stages)
 
@@ -91,7 +93,7 @@ def plan_moves(
 def _own_first(
     move: Move, source: ParallelLayout, traded: Mapping[SlotRef, SlotRef]
 ) -> Iterator[Move]:
-    """A move, with what its target held in the place that it `traded` taken from there."""
+    """Split a move so that its target supplies the atoms that it held in its old position."""
     old = traded.get(move.target)
     if old is None:
         yield move
@@ -104,9 +106,9 @@ def _own_first(
 
 
 def moves_from_first(shape: JobShape, layout: ParallelLayout) -> ReshardPlan:
-    """The moves after which all replicas have what the first one has read from a checkpoint.
+    """Return the moves that copy the first replica's state, read from a checkpoint, to all.
 
-    They are the same in each stage.
+    The moves are the same in every pipeline stage.
     """
     first, *others = layout.replicas
     if not others:
@@ -117,13 +119,13 @@ def moves_from_first(shape: JobShape, layout: ParallelLayout) -> ReshardPlan:
 
 
 def leaving_donor(shape: JobShape, leaving: Assignment) -> Assignment:
-    """A leaving worker as a donor, in a place beyond the grid, so that another may fill its own."""
+    """Give a leaving worker a position in an extra replica, so that another can take its own."""
     place = leaving.coordinate
     return Assignment(place._replace(replica=shape.most_replicas + place.replica), leaving.member)
 
 
 def _without(living: Living, slots: Iterable[SlotRef]) -> dict[int, frozenset[int]]:
-    """`living` without these slots."""
+    """Return `living` without these slots."""
     fewer = dict(living)
     for number, slot in slots:
         fewer[number] -= {slot}
@@ -133,7 +135,7 @@ def _without(living: Living, slots: Iterable[SlotRef]) -> dict[int, frozenset[in
 def _with_replicas_again(
     shape: JobShape, layout: ParallelLayout, numbers: Set[int]
 ) -> ParallelLayout:
-    """`layout` with the replicas of leaving workers a second time, under `numbers`."""
+    """Return `layout` with copies of the leaving workers' replicas, numbered `numbers`."""
     if not numbers:
         return layout
     again = [

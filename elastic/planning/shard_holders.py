@@ -1,11 +1,12 @@
-"""Which replicas hold the shards of the distributed optimizer (`ntp.layout.roles`). Pure.
+"""The choice of the replicas that hold the distributed optimizer's shards. Pure.
 
-Only replicas of one layout can hold shards. They form as many shards as can each have an owner and
-all of its mirrors, and the other replicas are guests. A mirror is never given up to save memory.
-Where that leaves fewer than two shards, every replica holds all of the state.
+Only replicas with the same layout can hold shards (`ntp.layout.roles`). They form as many shards as
+can each have an owner and all of its mirrors, and the other replicas are guests. A mirror is never
+given up to save memory. If that leaves fewer than two shards, every replica holds the full
+optimizer state.
 
-Replicas that held a shard together stay together. The exception are two that have the same slot on
-one node, because the loss of that node would take both copies.
+Replicas that held a shard together stay together. Two replicas that have the same slot on one node
+are separated, however, because losing that node would lose both copies.
 """
 
 from __future__ import annotations
@@ -22,13 +23,15 @@ Rows = Mapping[int, Sequence[Assignment]]
 
 
 def shard_count(alike: int, copies: int) -> int:
-    """How many shards so many replicas of one layout hold; 0 if the state is not sharded."""
+    """Return the number of optimizer shards for `alike` replicas of one layout (0: unsharded)."""
     return alike // copies if 0 < 2 * copies <= alike else 0
 
 
 def choose_holders(layout: ParallelLayout, rows: Rows, copies: int, before: Holders) -> Holders:
-    """The `copies` holders of each shard. `rows` has the workers of each replica of `layout`, and
-    `before` the holders so far."""
+    """Choose the `copies` replicas that hold each optimizer shard.
+
+    `rows` has the workers of each replica of `layout`, and `before` has the previous holders.
+    """
     alike = alike_replicas(layout) if copies else ()
     count = shard_count(len(alike), copies)
     if not count:
@@ -36,29 +39,29 @@ def choose_holders(layout: ParallelLayout, rows: Rows, copies: int, before: Hold
     # As in Megatron, an optimizer instance begins as consecutive replicas.
     before = before or tuple(alike[number : count * copies : count] for number in range(count))
     able = set(alike)
-    held = [[replica for replica in each if replica in able] for each in before]
-    free = [replica for each in held for replica in each] + list(alike)
+    held = [[replica for replica in holders if replica in able] for holders in before]
+    free = [replica for holders in held for replica in holders] + list(alike)
     if len(held) != count:
-        held = [each for each in held if len(each) == copies][:count]
+        held = [holders for holders in held if len(holders) == copies][:count]
         held += [[] for _ in range(count - len(held))]
-    taken = {replica for each in held for replica in each}
+    taken = {replica for holders in held for replica in holders}
     free = [replica for replica in dict.fromkeys(free) if replica not in taken]
-    for each in held:
-        while len(each) < copies:
-            each.append(free.pop(0))
+    for holders in held:
+        while len(holders) < copies:
+            holders.append(free.pop(0))
     _separate(held, free, rows)
     return tuple(map(tuple, held))
 
 
 def _separate(held: Sequence[list[int]], guests: list[int], rows: Rows) -> None:
-    """Let holders that share a node trade their roles with others, where fewer share one then."""
+    """Swap the roles of holders that share a node with other replicas, if fewer then share one."""
 
     @cache
     def spots(replica: int) -> frozenset[tuple[int, int, int]]:
         return frozenset((p.stage, p.slot, member.device.node) for p, member in rows[replica])
 
     def overlaps(*groups: Sequence[int]) -> int:
-        pairs = (pair for each in groups if each is not guests for pair in combinations(each, 2))
+        pairs = (pair for group in groups if group is not guests for pair in combinations(group, 2))
         return sum(not spots(one).isdisjoint(spots(other)) for one, other in pairs)
 
     for own in held:

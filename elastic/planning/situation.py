@@ -1,18 +1,20 @@
-"""What is known when a plan is made: the workers and what the survivors hold.
+"""The planner's input: the available workers, and the state that the survivors hold. Pure.
 
-Pure. A `Situation` is the input of `elastic.planning.planner`. Its `Answers` are what the survivors
-reported when they stopped. In a healthy job all workers report the same but for their place, so
-answers are grouped by content as they arrive; a question about all workers then looks at one answer
-of each group, and takes no longer in a larger job.
+A `Situation` is the input of `elastic.planning.planner`. Its `Answers` are the reports that the
+survivors sent when they stopped. In a healthy job, the reports differ only in the worker's
+position, so they are grouped by content as they arrive. A query about all workers then inspects one
+answer per group, and takes no longer in a larger job.
 
-Three kinds of devices are avoided. A *quarantined* one has failed too often of late; it is kept
-out, whatever process runs on it. A *leaving* one is to be given up soon: its worker is placed
-nowhere, but hands over what it holds. Either is used all the same where there is no plan without
-it, as it is worth more that the job goes on. A quarantined device is also used where there would be
-a single copy of the state without it. Of a *degraded* one the hardware reports trouble, and it
-still works: it leaves like the others, but only if its place does not stay empty. An *asked* one
-leaves at the request of somebody who can wait: it stays if the job would end otherwise, and before
-another one does.
+The planner avoids these kinds of GPUs:
+
+- A *quarantined* GPU has recently failed too often. It gets no work, whatever process runs on it,
+  unless there would be no plan or only one copy of the state without it.
+- A *leaving* GPU is about to be given up. Its worker hands over its state and gets no position,
+  unless there would be no plan without it.
+- A *degraded* GPU still works, but its hardware reports trouble. It leaves only if another GPU
+  takes its position.
+- An *asked* GPU leaves at the request of someone who can wait. It stays if the job would end
+  otherwise, and it is kept before any quarantined or other leaving GPU.
 """
 
 from __future__ import annotations
@@ -31,85 +33,87 @@ from everstep.health.events import DeviceId
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.ranges import Range
 
-_HELD = attrgetter(*(each.name for each in fields(StepProgress) if each.name != "slot"))
+_HELD = attrgetter(*(entry.name for entry in fields(StepProgress) if entry.name != "slot"))
 
 
 @dataclass(frozen=True, slots=True)
 class Situation:
-    """What is known when a plan is made.
-
-    `workers` are the ready processes by device; `answers` those of the processes that were running
-    and are not gone; `history` the plans of this run by generation; `homes` the device that each
-    place prefers; `replica_speeds` those of the replicas that have been measured; `checkpoint` is
-    what can be gone back to. If there is a plan without them, `quarantined` devices take no part,
-    and `leaving` ones only hand over what they hold; some of these are only `degraded`, others only
-    `asked` to leave. `left_out` are the data steps that no step takes. `rollback` is why the job
-    goes back to its `checkpoint`, whatever the workers hold. `checkpoint_sample` is the first
-    sample behind the checkpoint, as a plan has it. `gathers`: the generation was announced for
-    `elastic.planning.consolidation`. `guests_refused` says why a job on Megatron's own loop can
-    have no guests any more, and `guests_paused` why it is to have none for now.
-
-    `silent` are the members of the newest plan without an answer, and `idle` the workers that were
-    not asked for one. Both follow from the rest, and are computed from all workers if they are
-    None.
-    """
+    """Everything that the planner knows about the job's current condition."""
 
     generation: int
     workers: Mapping[DeviceId, Member]
+    """The ready worker processes, by device."""
     answers: Answers
+    """The reports of the workers that were running and have survived."""
     history: Mapping[int, Plan]
+    """The plans of this run, by generation."""
     rendezvous: str
     homes: Mapping[Coordinate, DeviceId]
+    """The preferred device of each position."""
     replica_speeds: Mapping[int, ReplicaSpeed] = field(default_factory=dict)
+    """The speeds of the replicas that have been measured."""
     quarantined: frozenset[DeviceId] = frozenset()
+    """The GPUs that take no part, if there is a plan without them."""
     leaving: frozenset[DeviceId] = frozenset()
+    """The GPUs that only hand over their state, if there is a plan without them."""
     degraded: frozenset[DeviceId] = frozenset()
+    """The leaving GPUs that still work, and leave only if they are replaced."""
     asked: frozenset[DeviceId] = frozenset()
+    """The leaving GPUs that stay if the job would end without them."""
     checkpoint: CheckpointId | None = None
+    """The checkpoint that the job can roll back to."""
     left_out: tuple[Range, ...] = ()
+    """The data steps that training skips."""
     rollback: str | None = None
+    """The reason to roll back to `checkpoint` regardless of the workers' state, if any."""
     silent: Set[Member] | None = None
+    """The workers of the latest plan that have not answered. With None, they are computed."""
     idle: Collection[Member] | None = None
+    """The workers that were not asked for an answer. With None, they are computed."""
     checkpoint_sample: int | None = None
+    """The first sample after the checkpoint, as `Plan.first_sample` records it."""
     gathers: bool = False
+    """Whether the generation was announced to consolidate failures."""
     guests_refused: str = ""
+    """The reason why a job on Megatron's loop can never have guests again, if any."""
     guests_paused: str = ""
+    """The reason why a job on Megatron's loop must not have guests at the moment, if any."""
 
     @property
     def previous(self) -> Plan | None:
-        """The newest plan."""
+        """The latest plan."""
         return self.history[max(self.history)] if self.history else None
 
     @property
     def avoided(self) -> frozenset[DeviceId]:
-        """The devices on which no worker is to be placed."""
+        """The GPUs that should get no position: the quarantined and the leaving ones."""
         return self.quarantined | self.leaving
 
     @property
     def admitted(self) -> Mapping[DeviceId, Member]:
-        """The workers that may have a place."""
+        """The workers that may get a position."""
         avoided = self.avoided
         if not avoided:
             return self.workers
         return {device: member for device, member in self.workers.items() if device not in avoided}
 
     def without_quarantine(self) -> Situation:
-        """The same, with quarantined devices like all others."""
+        """Return a copy in which quarantined GPUs are usable."""
         return replace(self, quarantined=frozenset())
 
     def with_degraded(self) -> Situation:
-        """The same, with degraded devices like all others."""
+        """Return a copy in which degraded GPUs are usable."""
         return replace(self, leaving=self.leaving - self.degraded, degraded=frozenset())
 
     def with_asked(self) -> Situation:
-        """The same, with degraded devices and those asked to leave like all others."""
+        """Return a copy in which degraded GPUs and GPUs that were asked to leave are usable."""
         staying = self.degraded | self.asked
         return replace(
             self, leaving=self.leaving - staying, degraded=frozenset(), asked=frozenset()
         )
 
     def avoiding_less(self) -> Iterator[Situation]:
-        """What to try, in this order, if there is no plan without the devices to be avoided."""
+        """Yield the situations to try, in order, if there is no plan without the avoided GPUs."""
         if self.degraded:
             yield self.with_degraded()
         if self.asked:
@@ -123,10 +127,10 @@ class Situation:
 
 
 class Answers:
-    """The survivors' answers; grows by one at a time.
+    """The reports that the surviving workers sent when they stopped, added one at a time.
 
-    `by_member` has them all; `committed` the last step of each worker that holds state; `last_at`
-    is when the last worker stopped (by the job's clock).
+    `by_member` has all answers. `committed` has the last committed step of each worker that holds
+    state. `last_at` is the time at which the last worker stopped, on the job's clock.
     """
 
     def __init__(self, answers: Iterable[Quiesced] = ()) -> None:
@@ -138,7 +142,7 @@ class Answers:
             self.add_answer(answer)
 
     def add_answer(self, answer: Quiesced, member: Member | None = None) -> None:
-        """One more; of each worker the first one counts. `member` is the answer's, or its equal."""
+        """Add an answer, unless its worker already answered. `member` must equal the answer's."""
         member = member or answer.member
         if member in self.by_member:
             return
@@ -153,5 +157,5 @@ class Answers:
 
     @property
     def groups(self) -> Collection[list[Quiesced]]:
-        """The answers, grouped: those of a group differ in worker, slot and time alone."""
+        """The answers in groups, within which they differ only in worker, slot and time."""
         return self._groups.values()

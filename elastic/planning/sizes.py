@@ -1,7 +1,7 @@
-"""The sizes that a job can have, and the nodes that it needs for one.
+"""The sizes that a job can be scaled to, and the nodes that each size needs. Pure.
 
-Pure. The size of a job is its number of replicas at full strength. A failure does not change it:
-a job that lacks some of its replicas is degraded, and one that was scaled down is not.
+The size of a job is its number of replicas when no GPU is missing. A failure does not change the
+size. A job that lacks some of its replicas is degraded, but a job that was scaled down is not.
 """
 
 from __future__ import annotations
@@ -16,39 +16,42 @@ from everstep.health.formatting import counted
 
 
 def range_of(shape: JobShape, devices: int) -> ReplicaRange:
-    """The range of a job. One that names none, on so many `devices`, can only be scaled down."""
+    """Return the sizes that a job on this number of GPUs can be scaled to.
+
+    A job without a configured range can only be scaled down.
+    """
     fewest = shape.megatron.fewest_replicas if shape.megatron else 1
     spares = max(0, devices - shape.workers)
     return shape.scaling or ReplicaRange(shape.replicas, fewest, shape.replicas, spares)
 
 
 def size_problem(shape: JobShape, replicas: int) -> str:
-    """Why the job cannot have so many replicas, with the remedy; empty if it can."""
+    """Explain why the job cannot have this number of replicas and what to do, or return ""."""
     assert shape.scaling is not None
     limits, together, restart = shape.scaling, _together(shape), "restart the job with"
     if replicas == limits.first:
         return ""
     if limits.why_fixed:
         return (
-            f"the job runs only with its {counted(limits.first, 'replica')}: {limits.why_fixed}; "
-            "stop it, and resume it on another number of GPUs"
+            f"the job can only run with its {counted(limits.first, 'replica')}: "
+            f"{limits.why_fixed}; stop it, and resume it on another number of GPUs"
         )
     if replicas > limits.most:
         return (
-            f"the job has at most {counted(limits.most, 'replica')}; ask for {limits.most} or "
+            f"the job can have at most {counted(limits.most, 'replica')}; ask for {limits.most} or "
             f"fewer, or {restart} parallel.max_replicas={replicas}"
         )
     if replicas % together:
         fewer = replicas - replicas % together
         near = (n for n in (fewer, fewer + together) if n >= max(1, limits.fewest))
         return (
-            f"its context-parallel, expert-parallel or optimizer groups span {together} replicas; "
-            f"ask for {' or '.join(map(str, near)) or limits.first}"
+            "the job's context-parallel, expert-parallel or optimizer groups span "
+            f"{together} replicas; ask for {' or '.join(map(str, near)) or limits.first}"
         )
     if replicas < limits.fewest:
         return (
-            f"the job has at least {counted(limits.fewest, 'replica')}; ask for {limits.fewest} or "
-            f"more, or {restart} a lower parallel.min_replicas"
+            f"the job needs at least {counted(limits.fewest, 'replica')}; ask for {limits.fewest} "
+            f"or more, or {restart} a lower parallel.min_replicas"
         )
     if problem := _memory_problem(replace(shape, replicas=replicas)):
         return f"{problem}; ask for more replicas"
@@ -56,28 +59,28 @@ def size_problem(shape: JobShape, replicas: int) -> str:
 
 
 def size_for(shape: JobShape, devices: int) -> int:
-    """The largest size that so many devices hold, within the job's largest."""
+    """Return the most replicas that fit on this number of GPUs, up to the job's maximum."""
     assert shape.scaling is not None
     fitting = min(shape.scaling.most, max(0, devices) // (shape.tensor * shape.stages))
     return fitting - fitting % _together(shape)
 
 
 def smallest_as_fast(shape: JobShape, replicas: int) -> int:
-    """The smallest size whose steps are as short as those of so many replicas."""
+    """Return the fewest replicas whose steps are as short as with this number of replicas."""
     if not replicas:
         return 0
     context, pieces = shape.ep_groups.context if shape.ep_groups else 1, shape.global_batch_size
     if shape.megatron is not None:
         context, pieces = shape.megatron.context, pieces // shape.micro_batch_size
-    each = -(-pieces // (replicas // context))
-    needed = -(-pieces // each) * context
+    per_replica = -(-pieces // (replicas // context))
+    needed = -(-pieces // per_replica) * context
     return needed + -needed % _together(shape)
 
 
 def nodes_to_keep(usable: Mapping[int, int], devices: int) -> Sequence[int]:
-    """The fewest nodes that have so many usable devices; all, if they have not.
+    """Return the fewest nodes that provide `devices` usable GPUs, or all nodes if none do.
 
-    Of equal nodes the first ones are kept, as a StatefulSet removes its last pods.
+    Ties go to the lowest nodes, because a StatefulSet removes its last pods.
     """
     kept: list[int] = []
     for node in sorted(usable, key=lambda node: (-usable[node], node)):
@@ -94,7 +97,7 @@ def _together(shape: JobShape) -> int:
 
 
 def _memory_problem(shape: JobShape) -> str:
-    """Fewer replicas each hold more of the optimizer's state, if that is divided among them."""
+    """Explain why the larger optimizer shards of fewer replicas do not fit, or return ""."""
     if shape.megatron is not None:
         return whole_memory_problem(shape, shape.replicas)
     return whole_problem(shape, shape.replicas) or ""

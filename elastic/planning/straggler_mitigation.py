@@ -1,7 +1,7 @@
-"""What is worth doing about slow devices, for the job as a whole. Pure.
+"""Estimates of what the whole job gains by rebalancing or excluding slow GPUs. Pure.
 
-The members of a replica wait for each other, in its groups and along its pipeline. So it has the
-pace of the member that takes longest: a slow device with little to do may cost nothing.
+The ranks of a replica wait for each other, in collectives and along the pipeline. So a replica is
+as slow as its slowest rank, and a slow GPU with little work may cost nothing.
 """
 
 from __future__ import annotations
@@ -25,19 +25,19 @@ from everstep.ntp.layout.geometry import ParallelLayout
 
 Slowness = Mapping[DeviceId, float]
 ALIKE = 1.03
-"""Shards differ by a row or a column, also at full degree."""
+"""The ratio up to which work counts as equal. Even at full TP, shards differ by a row or column."""
 MOST_TRIALS = 8
 
 
 def kinds_of_work(shape: JobShape, plan: Plan) -> dict[DeviceId, Hashable]:
-    """Something that is equal for devices which do the same in a step."""
+    """Return a key for each GPU that is equal for GPUs that do the same work in a step."""
     kinds: dict[DeviceId, Hashable] = {}
     known: dict[Hashable, list[int]] = {}
     stages = shape.stage_works
-    has_experts = any(each.of(EXPERT) or each.of(EXPERT_BLOCK) for each in stages)
+    has_experts = any(work.of(EXPERT) or work.of(EXPERT_BLOCK) for work in stages)
     for layout, samples in zip(plan.layout.replicas, _roles(shape, plan), strict=True):
         if plan.guest_of(layout.replica) is not None:
-            # A call of attention is timed, which padding makes the same on all ranks of a degree.
+            # Guests time an attention call, which padding makes equal on all ranks of a TP degree.
             row = plan.rows[layout.replica]
             kinds |= {member.device: ("guest", at.stage, layout.degree) for at, member in row}
             continue
@@ -53,13 +53,16 @@ def kinds_of_work(shape: JobShape, plan: Plan) -> dict[DeviceId, Hashable]:
 
 
 def _roles(shape: JobShape, plan: Plan) -> Sequence[Hashable]:
-    """What decides the work of each replica, beside its layout: its samples, and in a team the
-    whole team, and which of its experts are here."""
+    """Return a key for each replica's work, apart from its layout.
+
+    The key is the replica's local batch size. In an EP group, it covers the whole group and the
+    experts that this replica holds.
+    """
     ep_groups = plan.ep_groups
     if (rules := shape.megatron) is not None:
         if rules.modules:
             return [next(m for m in rules.modules if rank in m.ranks) for rank in plan.rows]
-        # All run as many microbatches, but some experts get more tokens than others.
+        # All replicas run the same number of microbatches, but some experts get more tokens.
         kinds = rules.replicas_together if rules.replicas_together > rules.context else 1
         return [replica % kinds for replica in plan.rows]
     if ep_groups is None:
@@ -68,7 +71,7 @@ def _roles(shape: JobShape, plan: Plan) -> Sequence[Hashable]:
     shares = iter(plan.batch_split)
     for replicas in plan.by_ep_group.values():
         ep_group = tuple(
-            (each.replica % ep_groups.size, each.active, next(shares)) for each in replicas
+            (replica.replica % ep_groups.size, replica.active, next(shares)) for replica in replicas
         )
         roles += [(ep_group, number if ep_groups.atoms else None) for number, _, _ in ep_group]
     return roles
@@ -77,21 +80,21 @@ def _roles(shape: JobShape, plan: Plan) -> Sequence[Hashable]:
 def speeds_by_devices(
     shape: JobShape, layout: ParallelLayout, rows: Mapping[int, Row], slowness: Slowness
 ) -> dict[int, ReplicaSpeed]:
-    """What a sample takes each replica, in units of work."""
+    """Return each replica's time per sample, in units of work, given the slow GPUs."""
     by_degree, stages, speeds = paces(shape), shape.stage_works, {}
-    for each in layout.replicas:
+    for replica in layout.replicas:
         slow = (
             slowness[member.device]
-            * (slot_work(each.shards, slot, stages[stage]) + stages[stage].replicated)
-            for (_, stage, slot), member in (rows[each.replica] if slowness else ())
+            * (slot_work(replica.shards, slot, stages[stage]) + stages[stage].replicated)
+            for (_, stage, slot), member in (rows[replica.replica] if slowness else ())
             if member.device in slowness
         )
-        speeds[each.replica] = ReplicaSpeed(max((by_degree[each.degree], *slow)), each)
+        speeds[replica.replica] = ReplicaSpeed(max((by_degree[replica.degree], *slow)), replica)
     return speeds
 
 
 def gain_of_new_shares(shape: JobShape, plan: Plan, slowness: Slowness) -> float:
-    """By which share the job would be faster with its batch split anew."""
+    """Return the fraction by which splitting the batch again would speed up the job."""
     if shape.split_batch_by is not SplitBatchBy.SPEED:
         return 0.0
     now = _step(shape, plan.layout, plan.rows, slowness, plan.batch_split)
@@ -101,15 +104,18 @@ def gain_of_new_shares(shape: JobShape, plan: Plan, slowness: Slowness) -> float
 def best_left_out(
     shape: JobShape, situation: Situation, plan: Plan, slowness: Slowness, may: Collection[DeviceId]
 ) -> tuple[Sequence[DeviceId], float]:
-    """Which of the devices that `may` be the job does best without, and its gain beyond that of new
-    shares. Spares take their places, or these stay vacant; never is a second copy given up."""
+    """Choose which GPUs of `may` to exclude, and return them with the gain over rebalancing.
+
+    Spares take the positions of the excluded GPUs, or the positions stay vacant. The second copy of
+    the state is never given up.
+    """
     slowest = sorted(may, key=lambda device: (-slowness[device], device))
     stays = _step(shape, plan.layout, plan.rows, slowness)
     best: tuple[Sequence[DeviceId], float] = (), 0.0
-    # One gains nothing while another is as slow.
+    # Excluding one GPU gains nothing while another is just as slow.
     for count in sorted({min(n, len(may)) for n in (*range(1, MOST_TRIALS + 1), len(may))} - {0}):
         others = {
-            device: each for device, each in slowness.items() if device not in slowest[:count]
+            device: factor for device, factor in slowness.items() if device not in slowest[:count]
         }
         without = replace(
             situation,
@@ -130,11 +136,11 @@ def _step(
     slowness: Slowness,
     shares: Sequence[int] = (),
 ) -> float:
-    """The job's time for a sample, with these shares or the best ones."""
+    """Return the job's time per sample, with these local batch sizes or else the best ones."""
     if shape.megatron is not None:
         return slowed_time(shape, rows, slowness)
     speeds = speeds_by_devices(shape, layout, rows, slowness)
-    costs = [each.seconds_per_sample for each in speeds.values()]
+    costs = [speed.seconds_per_sample for speed in speeds.values()]
     shares = shares or split_batch(shape, layout, speeds)
     if shape.ep_groups:
         usual = paces(shape)

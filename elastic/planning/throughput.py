@@ -1,11 +1,11 @@
-"""How fast the job is with its replicas at certain degrees, before workers are placed.
+"""Estimates of the job's throughput at given TP degrees, before workers are placed. Pure.
 
-Pure. Replicas of one degree and speed have one pace (`elastic.planning.pace`) and are
-interchangeable: they are of one `ReplicaKind`. A question is answered for the number of replicas of
-each kind, so its cost depends on the number of kinds, not on that of replicas.
+Replicas with the same TP degree and speed have the same time per sample (`elastic.planning.pace`),
+so they are interchangeable and form one `ReplicaKind`. Queries take the number of replicas of each
+kind, so their cost depends on the number of kinds and not on the number of replicas.
 
-Under `split_batch_by: speed` a replica's measured speed counts, in tenths of the typical time:
-state should not move because a measurement is noisy.
+With `split_batch_by: speed`, a replica's measured time counts, rounded to tenths of the typical
+time. The rounding keeps noisy measurements from moving state.
 """
 
 from __future__ import annotations
@@ -24,12 +24,15 @@ from everstep.elastic.planning.replica_speed import ReplicaSpeed
 from everstep.ntp.layout.geometry import ParallelLayout
 
 TYPICAL_SLOWNESS = 10
-"""Slowness of a typical replica; one of 20 takes twice as long for the same work."""
+"""The slowness of a typical replica. A replica with a slowness of 20 takes twice as long."""
 
 
 class ReplicaKind(NamedTuple):
-    """`degree`: active slots, 0 if it is left out. `slowness`: see TYPICAL_SLOWNESS. In a team
-    it matters which `replica` it is."""
+    """The properties of a replica that determine its time per sample.
+
+    `degree` is its TP degree, or 0 if it is dropped. `slowness` is relative to `TYPICAL_SLOWNESS`.
+    `replica` is set only in a job with EP groups, where the replica's number matters.
+    """
 
     degree: int
     slowness: int = TYPICAL_SLOWNESS
@@ -37,20 +40,27 @@ class ReplicaKind(NamedTuple):
 
 
 Score = tuple[int, float, float]
-"""Larger is better: copies of the state (`copies`), throughput, and that of an endless batch."""
+"""The sort key of a choice, where larger is better.
+
+It has the copies of the state (`copies`), the throughput, and the throughput for an infinite batch.
+"""
 
 
 def copies(counts: Mapping[ReplicaKind, int]) -> int:
-    """Active replicas, at most 2: the last one is what all others are restored from, so a second
-    is worth more than the throughput of doing without it."""
+    """Count the active replicas, up to 2.
+
+    All other replicas are restored from the last one, so a second copy is worth more than any
+    throughput that dropping it would gain.
+    """
     return min(2, sum(count for kind, count in counts.items() if kind.degree))
 
 
 @dataclass(frozen=True, slots=True)
 class ThroughputModel:
-    """Computes a step from the number of replicas of each kind.
+    """A model that estimates the step time from the number of replicas of each kind.
 
-    `slowness` is that of `relative_slowness`, `full_rate` that of a step at full strength.
+    `slowness` comes from `relative_slowness`. `full_rate` is the full job's samples per unit of
+    time.
     """
 
     shape: JobShape
@@ -60,20 +70,20 @@ class ThroughputModel:
     full_rate: float = 0.0
 
     def kind(self, replica: int, degree: int) -> ReplicaKind:
-        """That of a replica at some degree."""
+        """Return the kind of a replica at a given TP degree."""
         slowness = self.slowness.get(replica, TYPICAL_SLOWNESS)
         return ReplicaKind(degree, slowness, replica if self.shape.ep_groups else -1)
 
     def count(self, degrees: Mapping[int, int]) -> Counter[ReplicaKind]:
-        """How many of these replicas are of each kind."""
+        """Count the replicas of each kind, given their TP degrees."""
         return Counter(map(self.kind, degrees, degrees.values()))
 
     def cost(self, kind: ReplicaKind) -> float:
-        """The time of a sample."""
+        """Return the time per sample of a replica of this kind."""
         return self.paces[kind.degree] * kind.slowness
 
     def step(self, counts: Mapping[ReplicaKind, int]) -> Step | None:
-        """The best step; None if these replicas cannot share the batch."""
+        """Return the best step, or None if these replicas cannot split the batch."""
         costs = self._costs(counts)
         if costs and self.shape.split_batch_by is SplitBatchBy.EQUAL:
             costs = Counter({max(costs): costs.total()})
@@ -81,7 +91,7 @@ class ThroughputModel:
         return best_step(fewest, self.shape.global_batch_size, costs, self.pipeline)
 
     def _costs(self, counts: Mapping[ReplicaKind, int]) -> Counter[float]:
-        """How many replicas, or context groups, have each cost."""
+        """Count the replicas, or CP groups, that have each time per sample."""
         active = [kind for kind, count in counts.items() if kind.degree and count]
         if self.shape.ep_groups:
             return Counter(self.costs_in_order(active))
@@ -91,21 +101,21 @@ class ThroughputModel:
         return costs
 
     def costs_in_order(self, kinds: Iterable[ReplicaKind]) -> list[float]:
-        """Those of these replicas, or of their context groups."""
+        """Return the time per sample of each of these replicas, or of their CP groups."""
         if self.shape.ep_groups is None:
             return list(map(self.cost, kinds))
         return group_costs(self.shape, ((k.replica, k.degree, k.slowness) for k in kinds))
 
     def throughput(self, counts: Mapping[ReplicaKind, int]) -> float:
-        """Samples a second relative to full strength."""
+        """Return the throughput of these replicas, relative to the full job."""
         step = self.step(counts)
         throughput = step.rate / self.full_rate if step else 0.0
-        # Only a reduced job may round its batch off, which must be no reason to stay reduced.
+        # Only a job with missing GPUs may defer samples, which must not make it beat the full job.
         is_rounded = step is not None and step.samples < self.shape.global_batch_size
         return min(1.0, throughput) if is_rounded else throughput
 
     def score(self, counts: Mapping[ReplicaKind, int]) -> Score:
-        """For comparing; all 0 if these replicas cannot share the batch."""
+        """Return the score of these replicas, which is all zeros if they cannot split the batch."""
         if not (throughput := self.throughput(counts)):
             return 0, 0.0, 0.0
         endless = sum(n / cost for cost, n in sorted(self._costs(counts).items()))
@@ -114,7 +124,7 @@ class ThroughputModel:
         return held, round(throughput, 12), round(endless / self.full_rate, 9)
 
     def planned(self, layout: ParallelLayout, split: Sequence[int]) -> float:
-        """The throughput of replicas with these shares of the batch."""
+        """Return the relative throughput of a layout with these local batch sizes."""
         costs = self.costs_in_order(self.kind(e.replica, e.degree) for e in layout.replicas)
         if self.shape.ep_groups:
             split = list(by_group(self.shape, layout, split))
@@ -122,7 +132,7 @@ class ThroughputModel:
 
 
 def throughput_model(shape: JobShape, slowness: Mapping[int, int]) -> ThroughputModel:
-    """The model of a job; `slowness` is that of `relative_slowness`."""
+    """Build the throughput model of a job. `slowness` comes from `relative_slowness`."""
     model = ThroughputModel(shape, slowness, paces(shape), Pipeline.of(shape))
     known = range(shape.replicas) if shape.ep_groups else list(slowness)[: shape.replicas]
     whole = model.count(dict.fromkeys(known, shape.tensor))
@@ -133,8 +143,10 @@ def throughput_model(shape: JobShape, slowness: Mapping[int, int]) -> Throughput
 
 
 def relative_slowness(shape: JobShape, speeds: Mapping[int, ReplicaSpeed]) -> dict[int, int]:
-    """How long each measured replica takes for the same work, see TYPICAL_SLOWNESS; empty unless
-    the job splits its batch by speed."""
+    """Return each measured replica's time for equal work, relative to `TYPICAL_SLOWNESS`.
+
+    The result is empty unless the job splits its batch by speed.
+    """
     seconds = seconds_per_work(shape, speeds)
     typical = median(seconds.values() or [1])
     return {

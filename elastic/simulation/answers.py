@@ -1,4 +1,4 @@
-"""Means over seeds: goodput with its interval, the spares for a target, other sizes. Pure."""
+"""Simulation results averaged over seeds: goodput, needed spares and other job sizes. Pure."""
 
 from __future__ import annotations
 
@@ -16,17 +16,20 @@ from everstep.elastic.simulation.policies import why_not
 from everstep.elastic.simulation.scenario import Policy, Scenario
 
 Track = Callable[[str, Sequence[int]], Iterable[int]]
-"""It is given what is being simulated and its seeds, and yields them while it shows progress."""
+"""A progress display that takes a label and the seeds to simulate, and yields the seeds."""
 
 MOST_SPARES = 0.25
-"""The search for spares ends at this share of the job's GPUs, or at 8 domains in a small job."""
+"""The most spares that the search tries, as a fraction of the job's GPUs (at least 8 domains)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Summary:
-    """Means over seeds. `margin` is half of the 95 % interval of the goodput, and `lost` has shares
-    of the wall time. `beats` lists the policies whose goodput on the same failures is lower, with
-    95 % confidence."""
+    """The results of one policy, averaged over seeds.
+
+    `margin` is half of the 95% confidence interval of the goodput. `lost` has the fraction of the
+    wall time lost to each cause. `beats` lists the policies whose goodput on the same failures is
+    lower, with 95% confidence.
+    """
 
     goodput: float
     margin: float
@@ -41,7 +44,7 @@ Comparison = Mapping[Policy, Summary]
 
 
 def compare(scenario: Scenario, seeds: Iterable[int]) -> Comparison:
-    """The summary of each policy that can run the job."""
+    """Simulate every policy that can run the job, and return the summary of each."""
     runs: dict[Policy, list[Result]] = {}
     for seed in seeds:
         for policy, result in simulate(scenario, scenario.draw(seed)).items():
@@ -54,12 +57,12 @@ def compare(scenario: Scenario, seeds: Iterable[int]) -> Comparison:
     wall = scenario.days * DAY
     return {
         policy: Summary(
-            goodput=fmean(each.goodput for each in own),
-            margin=_margin([each.goodput for each in own]),
-            lost={cause: fmean(each.seconds[cause] for each in own) / wall for cause in LOSSES},
-            interruptions=fmean(each.interruptions for each in own),
-            rollbacks=fmean(each.rollbacks for each in own),
-            checkpoint_interval=fmean(each.interval for each in own),
+            goodput=fmean(run.goodput for run in own),
+            margin=_margin([run.goodput for run in own]),
+            lost={cause: fmean(run.seconds[cause] for run in own) / wall for cause in LOSSES},
+            interruptions=fmean(run.interruptions for run in own),
+            rollbacks=fmean(run.rollbacks for run in own),
+            checkpoint_interval=fmean(run.interval for run in own),
             beats=[other for other in runs if beats(policy, other)],
         )
         for policy, own in runs.items()
@@ -67,7 +70,7 @@ def compare(scenario: Scenario, seeds: Iterable[int]) -> Comparison:
 
 
 def _margin(values: Sequence[float]) -> float:
-    """Half of the 95 % interval of their mean; 0 for a single value."""
+    """Return half of the 95% confidence interval of the mean, or 0 for a single value."""
     if (freedom := len(values) - 1) < 1:
         return 0.0
     # Student's t: exact for up to 3 values, and beyond that a series that is within 1 %.
@@ -78,19 +81,22 @@ def _margin(values: Sequence[float]) -> float:
 def least_spares(
     scenario: Scenario, policy: Policy, target: float, seeds: Sequence[int], track: Track
 ) -> int | None:
-    """The fewest spare domains with which the mean goodput reaches `target`; None if none do."""
+    """Return the fewest spare domains with which the mean goodput reaches `target`, or None."""
     most = max(8, ceil(MOST_SPARES * scenario.shape.workers / scenario.domain))
     source = scenario.failures
     if isinstance(source, Trace) and source.replayed:
         most = min(most, (source.nodes * scenario.node - scenario.shape.workers) // scenario.domain)
-    # A smaller cluster has the same failures, but for those of the spares that it lacks.
+    # A smaller cluster has the same failures, except for those of the spares that it lacks.
     draw = cache(replace(scenario, spares=most * scenario.domain).draw)
 
     @cache
     def suffice(domains: int) -> bool:
         trial = replace(scenario, spares=domains * scenario.domain).for_sweeps()
         draws = map(draw, track(f"{policy} with {domains} spare nodes", seeds))
-        return fmean(simulate(trial, each, [policy])[policy].goodput for each in draws) >= target
+        return (
+            fmean(simulate(trial, failures, [policy])[policy].goodput for failures in draws)
+            >= target
+        )
 
     if suffice(0):
         return 0
@@ -99,21 +105,28 @@ def least_spares(
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """What `everstep simulate` prints; docs/simulate.md describes the fields."""
+    """The results that `everstep simulate` prints. The field names are the keys of `--json`."""
 
     gpus: int
     days: float
     seeds: int
     target: float
     price: float
+    """The price of a GPU-hour in dollars."""
     policies: Comparison
     cannot_run: dict[Policy, str]
+    """The reason why each policy that is missing from `policies` cannot run the job."""
     gpu_hours_saved: dict[Policy, float]
+    """The GPU-hours that each policy saves, compared with restarts."""
     dollars_saved: dict[Policy, float]
     least_spares: dict[Policy, int | None]
+    """The fewest spare nodes with which each policy reaches the `target` goodput."""
     by_share: dict[float, Comparison]
+    """The results for other fractions of failures that take a single GPU."""
     by_size: dict[int, Comparison]
+    """The results for other job sizes, by number of GPUs."""
     wins: dict[Policy, dict[Policy, list[int]]]
+    """The sizes at which each loop's gain over each rival exceeds its 95% confidence interval."""
 
 
 def answer(
@@ -125,34 +138,42 @@ def answer(
     shares: Sequence[float],
     track: Track,
 ) -> Answer:
-    """All answers. The sizes are the job's, halved and doubled up to `up_to` GPUs. Raises
-    ValueError for bad input, before the first event."""
+    """Run all simulations of `everstep simulate`.
+
+    The other sizes come from halving and doubling the job, up to `up_to` GPUs. Raises ValueError
+    for bad input, before anything is simulated.
+    """
     shape, together = scenario.shape, rules_of(scenario.on_megatron).replicas_together
     if not 0 <= target <= 1:
-        raise ValueError(f"--target {target:g} must be from 0 to 1, as 0.95")
+        raise ValueError(f"--target {target:g} must be from 0 to 1, such as 0.95.")
     if not 0 <= price < inf:
-        raise ValueError(f"--price {price:g} must be 0 or more")
+        raise ValueError(f"--price {price:g} must be 0 or more.")
     groups = sorted({ceil(shape.replicas // together * 2.0**power) for power in range(-6, 21)})
     sizes = [n * together for n in groups if n * together * shape.tensor * shape.stages <= up_to]
-    resized = {each.shape.workers: each.for_sweeps() for each in map(scenario.resized, sizes)}
+    resized = {
+        variant.shape.workers: variant.for_sweeps() for variant in map(scenario.resized, sizes)
+    }
     by_share = {share: replace(scenario, single_gpu_share=share) for share in shares}
 
     own = compare(scenario, track("the job", seeds))
     spares = {policy: least_spares(scenario, policy, target, seeds, track) for policy in own}
     by_size = {
-        gpus: own if gpus == shape.workers else compare(each, track(f"{gpus:,} GPUs", seeds))
-        for gpus, each in resized.items()
+        gpus: own if gpus == shape.workers else compare(variant, track(f"{gpus:,} GPUs", seeds))
+        for gpus, variant in resized.items()
     }
     hours = shape.workers * scenario.days * 24
-    saved = {p: hours * (each.goodput - own[Policy.RESTART].goodput) for p, each in own.items()}
+    saved = {
+        p: hours * (summary.goodput - own[Policy.RESTART].goodput) for p, summary in own.items()
+    }
     return Answer(
         *(shape.workers, scenario.days, len(seeds), target, price, own),
         cannot_run={policy: why_not(scenario, policy) for policy in Policy if policy not in own},
         gpu_hours_saved=saved,
-        dollars_saved={policy: price * each for policy, each in saved.items()},
+        dollars_saved={policy: price * gpu_hours for policy, gpu_hours in saved.items()},
         least_spares=spares,
         by_share={
-            s: compare(each, track(f"a share of {s:g}", seeds)) for s, each in by_share.items()
+            s: compare(variant, track(f"a share of {s:g}", seeds))
+            for s, variant in by_share.items()
         },
         by_size=by_size,
         wins={
@@ -161,6 +182,6 @@ def answer(
                 for rival in (Policy.RESTART, Policy.DROP)
             }
             for loop in (Policy.EVERSTEP, Policy.MEGATRON)
-            if any(loop in each for each in by_size.values())
+            if any(loop in comparison for comparison in by_size.values())
         },
     )

@@ -1,4 +1,4 @@
-"""What recoveries and checkpoints cost on real clusters, by the size of the job. Pure."""
+"""The published costs of recoveries and checkpoints on real clusters, by job size. Pure."""
 
 from __future__ import annotations
 
@@ -9,7 +9,10 @@ import numpy as np
 
 
 class Costs(NamedTuple):
-    """Seconds, except for the two ratios. `SOURCES` says what each is."""
+    """The costs that a simulation assumes, in seconds except for the two ratios.
+
+    `SOURCES` describes each cost and its source.
+    """
 
     step: float
     redo: float
@@ -27,25 +30,29 @@ class Costs(NamedTuple):
 SOURCES = {
     "step": "a step at full speed; from the model's FLOPs at 40 % MFU, or else assumed",
     "redo": "the work that a failure interrupts; half a step, and one more on Megatron's loop",
-    "detect": "finding a failure, under every policy; ByteRobust has 2 to 60 s (second-hand)",
+    "detect": "detecting a failure, under every policy; ByteRobust reports 2 to 60 s (second-hand)",
     "nccl": "new communicators; FT-HSDP, Figure 2: 17 s on 16K GPUs, 200 s on 98K (second-hand)",
     "warm_up": "the first step in a new layout; assumed from TrainMover's 20 s for a warm standby",
     "reshard": "moving state between GPUs; assumed",
-    "rank_restart": "new ranks from a snapshot; 2/3 of a restart, as FT-HSDP's warm restart on 98K",
+    "rank_restart": "restarting the ranks from a snapshot; 2/3 of a cold restart, like FT-HSDP's "
+    "warm restart on 98K GPUs",
     "restart": "a cold restart; FT-HSDP, Figure 2: 200 s on 16K GPUs, 900 s on 98K (second-hand)",
-    "save": "the stall of a save; ByteRobust, Table 8, for Megatron: 6.8 s on 2K GPUs, 13 s on 8K",
-    "everstep_ratio": "step time of everstep's loop over Megatron's; assumed (0.97 on CPUs)",
-    "megatron_ratio": "the same with snapshots on Megatron's loop; assumed (7 ms a step on CPUs)",
+    "save": "the stall for a checkpoint; ByteRobust, Table 8, for Megatron: 6.8 s on 2K GPUs, 13 s "
+    "on 8K",
+    "everstep_ratio": "the step time of everstep's loop relative to stock Megatron; assumed (0.97 "
+    "on CPUs)",
+    "megatron_ratio": "the step time of Megatron's loop with snapshots relative to stock Megatron; "
+    "assumed (7 ms per step on CPUs)",
 }
 FREE = {name: 1.0 if name.endswith("ratio") else 0.0 for name in Costs._fields}
 """Overrides with which only missing GPUs cost anything."""
 
 
 def costs_at(gpus: int, overrides: Mapping[str, float]) -> Costs:
-    """The published costs of a job on so many GPUs, but for `overrides`."""
+    """Return the published costs for a job on this number of GPUs, with `overrides` applied."""
 
     def between(*points: tuple[int, float]) -> float:
-        """Linear between the published sizes. Nothing is extrapolated beyond them."""
+        """Interpolate linearly between the published sizes, without extrapolating."""
         sizes, seconds = zip(*points, strict=True)
         return float(np.interp(gpus / 1024, sizes, seconds))
 

@@ -1,4 +1,4 @@
-"""What failures, which may overlap, do to each block of GPUs over time. Pure."""
+"""The number of healthy GPUs in each block over time, as failures overlap. Pure."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from everstep.elastic.simulation.scenario import Scenario
 
 
 class Change(NamedTuple):
-    """The healthy GPUs of a `block` go from `before` to `after`; `failure` is None for a repair."""
+    """A change in the number of healthy GPUs in a block. `failure` is None for a repair."""
 
     at: float
     block: int
@@ -23,9 +23,9 @@ class Change(NamedTuple):
 
 
 def changes(scenario: Scenario, failures: Sequence[Failure], size: int) -> Iterator[Change]:
-    """The changes of blocks of `size` GPUs, by time. What is out already cannot fail again."""
+    """Yield the changes of blocks of `size` GPUs in time order. A failed GPU cannot fail again."""
     total, end = scenario.gpus, scenario.days * DAY
-    events = [(each.at, True, each) for each in failures if each.gpu < total]
+    events = [(failure.at, True, failure) for failure in failures if failure.gpu < total]
     events += [(e.at + e.seconds, False, e) for _, _, e in events if e.seconds and e.gpus]
     outages: defaultdict[int, list[int]] = defaultdict(list)  # by block, a bit mask of GPUs each
     for at, fails, failure in sorted(event for event in events if event[0] < end):

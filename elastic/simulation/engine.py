@@ -1,8 +1,8 @@
-"""One job under one policy, from event to event, with an account of every second. Pure.
+"""The event-driven simulation of one job under one policy, with a time breakdown. Pure.
 
-At any time the job is stalled, waits for GPUs, or trains. Checkpoints are not simulated as events.
-Their cost and the redone work are computed at the end, for each stretch between two rollbacks, so
-that the best interval can follow from the number of rollbacks that the policy had.
+At any time, the job is stalled, waiting for GPUs, or training. Checkpoints are not simulated as
+events. Their cost and the redone work are computed at the end, for each stretch between two
+rollbacks, so that the best checkpoint interval can follow from the policy's number of rollbacks.
 """
 
 from __future__ import annotations
@@ -34,8 +34,12 @@ LOSSES = {
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """`seconds` has "training" and the `LOSSES`, and sums to the wall time. `interval` is that of
-    checkpoints. `timeline` has each new layout with its time, if it was asked for."""
+    """The outcome of simulating one policy on one sequence of failures.
+
+    `seconds` has the time for "training" and for each of the `LOSSES`, and sums to the wall time.
+    `interval` is the checkpoint interval. `timeline` has each new layout with its time, if it was
+    requested.
+    """
 
     seconds: dict[str, float]
     interruptions: int
@@ -55,9 +59,9 @@ def simulate(
     policies: Iterable[Policy] = tuple(Policy),
     timeline: bool = False,
 ) -> dict[Policy, Result]:
-    """The result of each of these policies that can run the job, on the same `failures`."""
+    """Simulate each of these policies that can run the job, on the same `failures`."""
     changes_of, results = cache(lambda size: list(changes(scenario, failures, size))), {}
-    for policy in (each for each in policies if not why_not(scenario, each)):
+    for policy in (candidate for candidate in policies if not why_not(scenario, candidate)):
         job = strategy(scenario, policy)
         results[policy] = _Run(scenario, job, timeline).play(changes_of(job.block))
     return results
@@ -65,14 +69,14 @@ def simulate(
 
 @dataclass(slots=True)
 class _Stretch:
-    """The `seconds` that a job trained since a rollback, and the same `work` at full speed."""
+    """The training time since a rollback, and the time that its work would take at full speed."""
 
     seconds: float = 0.0
     work: float = 0.0
 
 
 class _Run:
-    """The state of the job as time passes."""
+    """The state of the simulated job as time passes."""
 
     def __init__(self, scenario: Scenario, job: Strategy, timeline: bool) -> None:
         self._scenario, self._job, self._costs = scenario, job, scenario.all_costs
@@ -99,7 +103,7 @@ class _Run:
         return self._result()
 
     def _note(self, simultaneous: Iterable[Change]) -> list[Failure]:
-        """Tell the policy of these changes, and return the failures that hit a GPU at work.
+        """Tell the policy about these changes, and return the failures that hit a working GPU.
 
         A layout says only how many GPUs are idle, so those with the highest numbers count as idle.
         """
@@ -134,12 +138,12 @@ class _Run:
         self._adopt(after)
 
     def _interrupt(self, hits: Sequence[Failure]) -> None:
-        """Stall for a recovery. A failure within a stall begins the recovery anew."""
+        """Stall for a recovery. A failure during a stall restarts the recovery."""
         job, costs, layout = self._job, self._costs, self._layout
         self._interruptions += 1
         self._unrecovered.update(hits)
         failures = self._unrecovered or {Failure(self._now, 0, 1, inf)}
-        ends_every_rank = any(not each.gpus for each in hits)
+        ends_every_rank = any(not hit.gpus for hit in hits)
         if (ends_every_rank and not job.has_snapshots) or job.loses_state(failures, layout):
             self._stall_for("restart", costs.detect + costs.restart)
             self._unrecovered.clear()
@@ -157,7 +161,7 @@ class _Run:
         self._stall_end = max(self._stall_end, self._now + seconds)
 
     def _advance(self, until: float) -> None:
-        """Account for the time until then. What changed within a stall is decided at its end."""
+        """Account for the time up to `until`. Changes during a stall take effect at its end."""
         while self._now < until:
             end = min(until, self._replica_back_at)
             if self._now < self._stall_end:
@@ -194,14 +198,14 @@ class _Run:
 
     def _result(self) -> Result:
         seconds, save, rollbacks = self._seconds, self._costs.save, len(self._stretches) - 1
-        between = sum(each.seconds for each in self._stretches) / max(1, rollbacks)
+        between = sum(stretch.seconds for stretch in self._stretches) / max(1, rollbacks)
         # The first-order optimum of Daly 2006, and no more than one checkpoint a step.
         best = max(sqrt(2 * save * between) - save, min(save, between), self._costs.step)
         cycle = (interval := self._scenario.interval or best) + save
-        for each in (each for each in self._stretches if each.seconds):
-            cycles, tail = divmod(each.seconds, cycle) if cycle else (0.0, 0.0)
-            redone = 0.0 if each is self._stretches[-1] else tail
-            kept, speed = each.seconds - cycles * save - redone, each.work / each.seconds
+        for stretch in (stretch for stretch in self._stretches if stretch.seconds):
+            cycles, tail = divmod(stretch.seconds, cycle) if cycle else (0.0, 0.0)
+            redone = 0.0 if stretch is self._stretches[-1] else tail
+            kept, speed = stretch.seconds - cycles * save - redone, stretch.work / stretch.seconds
             seconds["saves"] += cycles * save
             seconds["redone"] += redone
             seconds["degraded"] += kept * (1 - speed)

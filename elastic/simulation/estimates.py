@@ -1,8 +1,9 @@
-"""The layouts of a large job, estimated from the numbers of its damaged TP groups. Pure.
+"""Estimates of a large job's layouts, from the counts of TP groups that lost GPUs. Pure.
 
 The real planner needs a tenth of a second for 100,000 GPUs, and a year has 35,000 failures and
-repairs. The estimates follow its main rules and use its models of throughput and memory. They leave
-out what matters only to a few replicas. `everstep simulate --verify` prints their error.
+repairs. The estimates follow the planner's main rules and use its models of throughput and memory.
+They ignore effects that matter to only a few replicas. `everstep simulate --verify` prints their
+error.
 """
 
 from __future__ import annotations
@@ -29,25 +30,28 @@ from everstep.elastic.simulation.scenario import Scenario
 
 
 class EverstepEstimate:
-    """On everstep's loop a replica runs at the degree of its weakest stage. A spare node replaces
-    only a TP group that has no GPU left. For the other empty groups, replicas are dropped, and
-    their healthy groups fill the gaps."""
+    """An estimate of the layouts on everstep's loop.
+
+    A replica runs at the TP degree of its weakest stage. A spare node replaces only a TP group that
+    has no GPU left. For the other empty groups, replicas are dropped, and their healthy groups fill
+    the gaps.
+    """
 
     def __init__(self, scenario: Scenario, shape: JobShape) -> None:
         self._shape, self.block, self._healthy_gpus = shape, shape.tensor, scenario.gpus
         self._best, memory = _EverstepChoice(shape).best, memory_fit(shape)
         lowest_that_fits = next(filter(memory.fits, range(1, shape.tensor + 1)))
         self._lowest = max(scenario.lowest_degree, lowest_that_fits)
-        # Whether workers change replicas. One that does holds its old and its new state at once.
+        # Whether workers can change replicas, which requires holding two states at once.
         self._moves = not shape.ep_groups and memory.fits_both(shape.tensor, shape.tensor)
         self._empty_groups = -(scenario.spares // shape.tensor)  # negative while spares are left
         self._reduced: dict[int, dict[int, int]] = {}  # by replica and stage, the GPUs left
-        # For each degree: the replicas that have it or less, and such groups in each stage.
+        # For each TP degree: the replicas at or below it, and each stage's groups at or below it.
         self._replicas = [0] * shape.tensor
         self._groups = [[0] * shape.stages for _ in range(shape.tensor)]
 
     def note(self, block: int, before: int, after: int) -> None:
-        """The healthy GPUs of a TP group have changed."""
+        """Record a change in the number of healthy GPUs in a TP group."""
         replica, stage, _ = rank_of(self._shape, block * self.block)
         self._healthy_gpus += after - before
         is_spare = replica >= self._shape.replicas
@@ -67,8 +71,11 @@ class EverstepEstimate:
                 self._groups[degree][stage] += sign * (gpus <= degree)
 
     def layouts(self) -> Layouts:
-        """The layouts now. Consolidation puts the weakest group of each stage into one replica, the
-        second weakest into the next, and so on."""
+        """Return the current layouts, before and after consolidating the failures.
+
+        Consolidation puts the weakest group of each stage into one replica, the second weakest into
+        the next, and so on.
+        """
         shape, empty = self._shape, max(0, self._empty_groups)
         dropped, left_over = min(shape.replicas, ceil(empty / shape.stages)), -empty % shape.stages
         # The healthy groups that are left over are split, to make one more replica of a low degree.
@@ -85,7 +92,7 @@ class EverstepEstimate:
 
 
 def rank_of(shape: JobShape, gpu: int) -> tuple[int, int, int]:
-    """The replica, pipeline stage and TP rank of a GPU on everstep's loop (`home_devices`)."""
+    """Return the replica, pipeline stage and TP rank of a GPU on everstep's loop."""
     packed = shape.ep_groups.size if shape.ep_groups and shape.rules.packs_ep_groups else 1
     ep_group, group = divmod(gpu // shape.tensor, packed * shape.stages)
     return ep_group * packed + group % packed, group // packed, gpu % shape.tensor
@@ -93,16 +100,19 @@ def rank_of(shape: JobShape, gpu: int) -> tuple[int, int, int]:
 
 @lru_cache(maxsize=4)
 class _EverstepChoice:
-    """The best layout for numbers of damaged replicas. All seeds of a job share its cache."""
+    """The best layout for given counts of reduced-TP replicas, cached across a job's seeds."""
 
     def __init__(self, shape: JobShape) -> None:
         self._shape, self._model = shape, throughput_model(shape, {})
         self.best = cache(self._best)
 
     def _best(self, dropped: int, split: int, slots: int, at_most: tuple[int, ...]) -> Layout:
-        """One of the `dropped` replicas may run at the degree `split`. Of the others, `at_most[d]`
-        have a degree of `d` or less. If TP groups may span nodes, the healthy GPUs fill so many
-        `slots`, each of which is one TP rank in every stage."""
+        """Return the best layout for these counts of dropped and reduced-TP replicas.
+
+        One of the `dropped` replicas may run at the TP degree `split`. Of the others, `at_most[d]`
+        have a degree of `d` or less. If TP groups may span nodes, `slots` is the number of slots
+        that the healthy GPUs can fill, each of which is one TP rank in every stage.
+        """
         shape, replicas, left = self._shape, Counter[int](), self._shape.replicas - dropped
         for degree, count in enumerate((*at_most, left)):
             replicas[degree] = min(count, left) - replicas.total()
@@ -120,14 +130,14 @@ class _EverstepChoice:
             for lowest in range(1, shape.tensor + 1)
             if replicas[lowest]
         ]
-        layouts = (Layout.of(shape, each, self._throughput(each)) for each in options)
+        layouts = (Layout.of(shape, option, self._throughput(option)) for option in options)
         return max(layouts, key=lambda layout: layout.throughput, default=Layout())
 
     def _throughput(self, replicas: Counter[int]) -> float:
         shape, model = self._shape, self._model
         if (ep_groups := shape.ep_groups) is None:
             return model.throughput({ReplicaKind(d): count for d, count in replicas.items()})
-        # The damaged replicas are spread evenly over the expert- or context-parallel groups.
+        # The reduced-TP and dropped replicas are spread evenly over the EP or CP groups.
         count = shape.replicas // ep_groups.size
         damaged = [degree for degree in replicas.elements() if degree < shape.tensor]
         damaged += [0] * (shape.replicas - replicas.total())
@@ -144,8 +154,11 @@ class _EverstepChoice:
 
 
 class MegatronEstimate:
-    """On Megatron's loop every plan regroups all healthy GPUs: as many whole replicas as possible,
-    and guests of what is left. A TP group takes its GPUs from one domain."""
+    """An estimate of the layouts on Megatron's loop.
+
+    Every plan regroups all healthy GPUs into as many full replicas as possible, and forms guests
+    from the rest. A TP group takes its GPUs from one scale-up domain.
+    """
 
     def __init__(self, scenario: Scenario, shape: JobShape) -> None:
         self._shape, self._choice = shape, _MegatronChoice(shape, scenario.lowest_degree)
@@ -154,12 +167,12 @@ class MegatronEstimate:
         self._domains = Counter({self.block: whole, rest: 1})  # by their healthy GPUs
 
     def note(self, block: int, before: int, after: int) -> None:
-        """The healthy GPUs of a domain have changed."""
+        """Record a change in the number of healthy GPUs in a scale-up domain."""
         self._domains[before] -= 1
         self._domains[after] += 1
 
     def layouts(self) -> Layouts:
-        """The layout now. This loop needs no second plan."""
+        """Return the current layout twice, because Megatron's loop needs no second plan."""
         shape, domains = self._shape, +self._domains
         together = rules_of(shape).replicas_together
         if shape.rules.tensor_across_nodes:
@@ -174,8 +187,10 @@ class MegatronEstimate:
 
 
 def _take(domains: Counter[int], degree: int, groups_each: int, most: int) -> int:
-    """Make up to `most` replicas, of `groups_each` TP groups of `degree` GPUs, and return their
-    number. The GPUs are taken out of the `domains` that have the fewest."""
+    """Form up to `most` replicas of `groups_each` TP groups each, and return their number.
+
+    A TP group has `degree` GPUs, which are removed from the `domains` that have the fewest.
+    """
     made = min(most, sum(gpus // degree * n for gpus, n in domains.items()) // groups_each)
     groups = made * groups_each
     for gpus in sorted(gpus for gpus in domains if gpus >= degree) if made else ():
@@ -191,7 +206,7 @@ def _take(domains: Counter[int], degree: int, groups_each: int, most: int) -> in
 
 @lru_cache(maxsize=4)
 class _MegatronChoice:
-    """Which of the possible guests run. All seeds of a job share its cache."""
+    """The choice of the guests that run, cached across a job's seeds."""
 
     def __init__(self, shape: JobShape, lowest_degree: int) -> None:
         sizes = (size for size in allowed_sizes(shape) if size.degree >= lowest_degree)
@@ -200,7 +215,10 @@ class _MegatronChoice:
         self._shape, self.best = shape, cache(self._best)
 
     def _best(self, whole: int, possible: tuple[tuple[GuestSize, int], ...]) -> Layout:
-        """The fewest guests that are as fast as all which fit into memory, if they gain enough."""
+        """Return the layout with the fewest guests that is as fast as with all guests that fit.
+
+        If the guests gain too little, the layout has none.
+        """
         shape, guests = self._shape, [size for size, count in possible for _ in range(count)]
         if whole < fewest_replicas(shape) or whole_memory_problem(shape, whole):
             return Layout()

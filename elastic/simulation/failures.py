@@ -1,7 +1,8 @@
-"""Where failures come from: a Poisson process with published causes, or a trace. Pure.
+"""The sources of simulated failures: a Poisson process with published causes, or a trace. Pure.
 
-Both begin in their steady state. Repairs take days, so a cluster that began without any outage
-would look healthier than it is. Failures before time 0 are the outages that are under way then.
+Both sources start in their steady state. Repairs take days, so a cluster that started without any
+outage would look healthier than it is. Failures before time 0 represent the outages that are in
+progress at the start.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ HOUR, DAY = 3600.0, 86400.0
 
 
 class Scope(StrEnum):
-    """What a failure takes out of service. One of the whole job, such as a bug, takes no GPU."""
+    """The hardware that a failure takes out. A job-wide failure, such as a bug, takes no GPU."""
 
     GPU = "gpu"
     NODE = "node"
@@ -27,9 +28,9 @@ class Scope(StrEnum):
 
 
 class Failure(NamedTuple):
-    """From the time `at`, so many `gpus` are out for so many `seconds`; `gpu` is the first of them.
+    """An outage of `gpus` consecutive GPUs, starting with `gpu`, from time `at` for `seconds`.
 
-    With 0 `gpus` the whole job fails. With 0 `seconds` only the processes on the GPUs die.
+    If `gpus` is 0, the whole job fails. If `seconds` is 0, only the processes on the GPUs die.
     """
 
     at: float
@@ -39,7 +40,7 @@ class Failure(NamedTuple):
 
 
 class Outage(NamedTuple):
-    """A failure as a source has it, before it is given its GPUs."""
+    """A failure of a node as its source reports it, before it is mapped to GPUs."""
 
     at: float
     node: int
@@ -59,20 +60,20 @@ class Cause(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Poisson:
-    """Independent failures, at a `rate` per 1,000 days of 8 GPUs."""
+    """A source of independent failures. `rate` counts failures per 1,000 days of an 8-GPU node."""
 
     rate: float
     causes: tuple[Cause, ...]
     source: str = ""
 
     def share(self, scope: Scope) -> float:
-        """The share of failures with this scope."""
+        """Return the fraction of failures that have this scope."""
         own = sum(cause.weight for cause in self.causes if cause.scope is scope)
         return own / sum(cause.weight for cause in self.causes)
 
     def outages(self, nodes: int, gpus: int, end: float, rng: Generator) -> Iterator[Outage]:
-        """The outages of so many `nodes`, which have so many `gpus` in all, until `end`."""
-        per_weight = self.rate / 1000 / DAY * gpus / 8 / sum(each.weight for each in self.causes)
+        """Yield the outages until `end` of a cluster with these total numbers of nodes and GPUs."""
+        per_weight = self.rate / 1000 / DAY * gpus / 8 / sum(cause.weight for cause in self.causes)
         for _, weight, scope, hours, sigma in self.causes:
             rate, median = per_weight * weight, hours * HOUR
             lengths = median * rng.lognormal(0, sigma, rng.poisson(rate * end))
@@ -88,11 +89,11 @@ class Poisson:
 
 @dataclass(frozen=True, slots=True)
 class Trace:
-    """The `recorded` outages of so many `nodes` in so many `seconds`.
+    """A source of failures that were `recorded` on `nodes` nodes during `seconds`.
 
-    Unless it is to be `replayed` as it is, the cluster is covered with copies of the trace. Each
-    copy repeats endlessly, from a random point in time and on random nodes. So bursts, repair times
-    and nodes that fail again stay as they were recorded.
+    Unless the trace is `replayed` as it is, the cluster is covered with copies of it. Each copy
+    repeats endlessly, from a random point in time and on random nodes. This preserves the recorded
+    bursts, repair times and repeated failures of a node.
     """
 
     nodes: int
@@ -103,15 +104,15 @@ class Trace:
 
     @property
     def rate(self) -> float:
-        """Failures per 1,000 node-days."""
+        """The number of failures per 1,000 node-days."""
         return 1000 * len(self.recorded) / self.nodes / (self.seconds / DAY)
 
     def share(self, scope: Scope) -> float:
-        """The share of failures with this scope."""
-        return sum(each.scope is scope for each in self.recorded) / len(self.recorded)
+        """Return the fraction of failures that have this scope."""
+        return sum(outage.scope is scope for outage in self.recorded) / len(self.recorded)
 
     def outages(self, nodes: int, gpus: int, end: float, rng: Generator) -> Iterator[Outage]:
-        """The outages of so many `nodes` until `end`."""
+        """Yield the outages until `end` of a cluster with this number of nodes."""
         for places in rng.permutation(nodes + -nodes % self.nodes).reshape(-1, self.nodes).tolist():
             shift = 0.0 if self.replayed else rng.uniform(0, self.seconds)
             for lap in (0,) if self.replayed else range(-1, ceil((end + shift) / self.seconds)):

@@ -1,7 +1,7 @@
-"""The layouts that everstep runs on a damaged cluster, from the real planner. Pure.
+"""The layouts that the real planner chooses for a cluster with failed GPUs. Pure.
 
-The planner is asked what a job at full strength does if it loses all GPUs that are out now. So a
-layout depends on which GPUs are out, and not on the order in which they failed. A plan for 2,048
+The planner is asked what the full job does if it loses all currently failed GPUs at once. So a
+layout depends on which GPUs have failed, and not on the order of the failures. A plan for 2,048
 GPUs takes about 10 ms, so larger jobs use `elastic.simulation.estimates` instead.
 """
 
@@ -40,7 +40,7 @@ class Layout(NamedTuple):
 
     @classmethod
     def of(cls, shape: JobShape, replicas: Mapping[int, int], throughput: float) -> Layout:
-        """The layout with so many `replicas` of each degree."""
+        """Build a layout from the number of replicas at each TP degree."""
         whole = replicas.get(shape.tensor, 0)
         # The planner only warns of optimizer shards that outgrow the memory, but the job would die.
         if not throughput or (whole and not shape.megatron and whole_problem(shape, whole)):
@@ -51,8 +51,11 @@ class Layout(NamedTuple):
 
 
 class Layouts(NamedTuple):
-    """The layout right after a failure, and the one that further plans reach: these use the workers
-    that the first plan left idle, and consolidate the failures into fewer replicas."""
+    """The layout right after a failure, and the final layout after the follow-up plans.
+
+    The follow-up plans use the workers that the first plan left idle, and consolidate the failures
+    into fewer replicas.
+    """
 
     first: Layout = Layout()
     final: Layout = Layout()
@@ -60,7 +63,7 @@ class Layouts(NamedTuple):
 
 @lru_cache(maxsize=4)
 class Planner:
-    """The real planner of the job's loop. To the planner, a scale-up domain is a node."""
+    """An adapter to the real planner of the job's loop, which sees a scale-up domain as a node."""
 
     def __init__(self, shape: JobShape, gpus: int, domain: int) -> None:
         self._shape, self._model = shape, throughput_model(shape, {})
@@ -69,13 +72,15 @@ class Planner:
         self.homes = home_devices(shape, self._devices)
         at_home = workers_at_home(shape, self._workers, self.homes)
         self._full, self._spares = Placement(at_home.whole, {}, (), ()), at_home.idle
-        self._ranks = {each.member.device: each for row in at_home.whole.values() for each in row}
+        self._ranks = {
+            entry.member.device: entry for row in at_home.whole.values() for entry in row
+        }
         self._full_layout = layout_of(shape, None, self._full)
         plan = self._on_megatron if shape.megatron else self._on_everstep
         self.without = lru_cache(maxsize=4096)(plan)  # the layouts without some GPUs
 
     def workers(self, lost: Set[int] = frozenset()) -> dict[DeviceId, Member]:
-        """A worker on each GPU of the cluster, except on the `lost` ones."""
+        """Return a worker for each GPU of the cluster, except for the `lost` ones."""
         workers = self._workers.copy()
         for gpu in lost:
             del workers[self._devices[gpu]]
@@ -120,7 +125,7 @@ def _placed(choice: Choice) -> set[Member]:
 
 
 class PlannedLayouts:
-    """Tracks the GPUs that are out, and asks the planner. It has the interface of the estimates."""
+    """A tracker of failed GPUs that asks the real planner, with the interface of the estimates."""
 
     block = 1
 
@@ -128,9 +133,9 @@ class PlannedLayouts:
         self._planner, self._lost = Planner(shape, scenario.gpus, scenario.domain), set[int]()
 
     def note(self, block: int, before: int, after: int) -> None:
-        """A GPU has failed or returned."""
+        """Record that a GPU has failed or returned."""
         self._lost ^= {block}
 
     def layouts(self) -> Layouts:
-        """The layouts without the GPUs that are out now."""
+        """Return the layouts without the GPUs that are currently out."""
         return self._planner.without(frozenset(self._lost))

@@ -1,4 +1,9 @@
-"""The four policies: what each runs on a damaged cluster, and what a change costs it. Pure."""
+"""The four recovery policies, with the layouts that they run and the costs of a change. Pure.
+
+Taking a repaired GPU back costs `nccl + warm_up + reshard` on everstep's loop, `rank_restart` on
+Megatron's loop with snapshots, `nccl + reshard` when dropping replicas, and `save + restart` when
+restarting.
+"""
 
 from __future__ import annotations
 
@@ -24,32 +29,40 @@ from everstep.elastic.simulation.scenario import Batch, Policy, Scenario
 
 
 class Strategy(ABC):
-    """How one policy answers failures and repairs during one simulation. Times are seconds."""
+    """The reaction of one policy to failures and repairs in one simulation. Times are seconds."""
 
-    block: int  # It tracks the healthy GPUs in blocks of this size.
-    note: Callable[[int, int, int], None]  # It is told a block, and its GPUs before and after.
-    recovery: float  # The job stalls for so long once a failure is detected.
-    rejoin: float  # The job stalls for so long to take GPUs back.
-    second_stall = 0.0  # The latest `layout` takes a further stall after the recovery.
-    replica_restart = 0.0  # A failed replica is missing for so long, even if there is a spare.
-    has_snapshots = False  # Its state survives a failure that ends every rank.
-    step_ratio = 1.0  # Its step time over that of stock Megatron.
+    block: int
+    """The size of the blocks in which the policy tracks healthy GPUs."""
+    note: Callable[[int, int, int], None]
+    """The callback that gets a block, and its number of healthy GPUs before and after a change."""
+    recovery: float
+    """The stall after a failure is detected."""
+    rejoin: float
+    """The stall for taking repaired GPUs back."""
+    second_stall = 0.0
+    """The additional stall that the latest `layout` needs after the recovery."""
+    replica_restart = 0.0
+    """The time for which a failed replica is missing, even if there is a spare."""
+    has_snapshots = False
+    """Whether the state survives a failure that ends every rank."""
+    step_ratio = 1.0
+    """The step time relative to stock Megatron."""
 
     @abstractmethod
     def layout(self, replicas: int) -> Layout:
-        """The best layout now. During a `replica_restart`, only so many `replicas` can run."""
+        """Return the best current layout. During a `replica_restart`, at most `replicas` run."""
 
     @abstractmethod
     def grows(self, present: Layout, possible: Layout) -> bool:
-        """Whether the job stalls to change its layout, although nothing has failed."""
+        """Return whether the job stalls to change its layout, although nothing has failed."""
 
     @abstractmethod
     def loses_state(self, failures: Collection[Failure], present: Layout) -> bool:
-        """Whether these failures, all within one recovery, take every copy of some state."""
+        """Return whether these failures within one recovery destroy every copy of some state."""
 
 
 class EverstepLoop(Strategy):
-    """The surviving ranks continue in place, at a reduced TP degree."""
+    """The policy of everstep's loop: surviving ranks continue in place at a reduced TP degree."""
 
     def __init__(self, scenario: Scenario, shape: JobShape) -> None:
         costs, self._shape = scenario.all_costs, shape
@@ -65,7 +78,7 @@ class EverstepLoop(Strategy):
         gain = max(0.0, final.throughput - first.throughput)
         if gain < self._least_gain:
             final, gain = first, 0.0
-        # What was consolidated before stays so, and takes no further stall.
+        # Failures that were consolidated earlier stay consolidated, and cost no further stall.
         self.second_stall, self._gain = self.rejoin if gain > self._gain else 0.0, gain
         return final
 
@@ -81,7 +94,7 @@ class EverstepLoop(Strategy):
         elif ep_groups and ep_groups.atoms:
             copies = -(-running // ep_groups.size) + ep_groups.mirrors
             shards = max(1, ep_groups.size // (1 + ep_groups.mirrors))
-        if len(failures) < copies and all(each.gpus <= shape.tensor for each in failures):
+        if len(failures) < copies and all(failure.gpus <= shape.tensor for failure in failures):
             return False
         ranks = (rank_of(shape, gpu) for gpu in _gpus(failures))
         lost = Counter((replica % shards, stage, rank) for replica, stage, rank in ranks)
@@ -89,7 +102,10 @@ class EverstepLoop(Strategy):
 
 
 class MegatronLoop(Strategy):
-    """All ranks restart from a snapshot in host memory, and damaged replicas may become guests."""
+    """The policy of Megatron's loop: all ranks restart from a snapshot in host memory.
+
+    Replicas that lost a GPU may become guests.
+    """
 
     def __init__(self, scenario: Scenario, shape: JobShape) -> None:
         costs, self._scenario, self._shape = scenario.all_costs, scenario, shape
@@ -105,7 +121,7 @@ class MegatronLoop(Strategy):
         return self._layouts().final
 
     def grows(self, present: Layout, possible: Layout) -> bool:
-        """The rule of `elastic.planning.megatron_choice.is_worth_a_restart`."""
+        """Apply the rule of `elastic.planning.megatron_choice.is_worth_a_restart`."""
         shape, gain = self._shape, possible.throughput - present.throughput
         if rules_of(shape).keeps_every_guest:
             return possible.gpus > present.gpus
@@ -114,18 +130,22 @@ class MegatronLoop(Strategy):
         return gain > 0 or (gain == 0 and len(present.degrees) > 1)
 
     def loses_state(self, failures: Collection[Failure], present: Layout) -> bool:
-        """The copy of a node's snapshot is in another rack, here half of the cluster away."""
+        """Return whether a node and its buddy, assumed to be half the cluster away, both failed.
+
+        Without snapshots, every failure loses the state.
+        """
         node, nodes = self._scenario.node, self._scenario.nodes
         lost = {gpu // node for gpu in _gpus(e for e in failures if e.gpus >= node and e.seconds)}
-        is_lost = any((each + nodes // 2) % nodes in lost for each in lost)
+        is_lost = any((number + nodes // 2) % nodes in lost for number in lost)
         return is_lost or not self.has_snapshots
 
 
 class WholeReplicas(Strategy):
-    """DROP and RESTART give up a node with a failed GPU, and make replicas of all other nodes.
+    """The policies DROP and RESTART, which run only full replicas on fully healthy nodes.
 
-    DROP's other replicas continue while the failed one restarts, as in torchft. RESTART loads the
-    last checkpoint, as with nvidia-resiliency-ext, and saves one before it restarts to grow.
+    With DROP, the other replicas continue while the failed one restarts, as in torchft. RESTART
+    loads the last checkpoint, as with nvidia-resiliency-ext, and saves one before it restarts to
+    grow.
     """
 
     def __init__(self, scenario: Scenario, policy: Policy) -> None:
@@ -156,20 +176,23 @@ class WholeReplicas(Strategy):
         return Layout.of(shape, Counter({shape.tensor: replicas}), throughput)
 
     def grows(self, present: Layout, possible: Layout) -> bool:
-        """A restart must pay off before the next failure, which restarts the job anyway."""
+        """Return whether growing pays off before the next failure restarts the job anyway."""
         return possible.throughput - present.throughput > self._least_gain
 
     def loses_state(self, failures: Collection[Failure], present: Layout) -> bool:
         size = self._shape.tensor * self._shape.stages * self._together
-        return self._restarts or len({each.gpu // size for each in failures}) >= present.gpus / size
+        return (
+            self._restarts
+            or len({failure.gpu // size for failure in failures}) >= present.gpus / size
+        )
 
 
 def _gpus(failures: Iterable[Failure]) -> set[int]:
-    return {gpu for each in failures for gpu in range(each.gpu, each.gpu + each.gpus)}
+    return {gpu for failure in failures for gpu in range(failure.gpu, failure.gpu + failure.gpus)}
 
 
 def strategy(scenario: Scenario, policy: Policy) -> Strategy:
-    """The policy on a cluster without damage."""
+    """Create the strategy of a policy, for a cluster without failures."""
     if policy is Policy.EVERSTEP and (shape := scenario.on_everstep):
         return EverstepLoop(scenario, shape)
     if policy is Policy.MEGATRON:
@@ -178,7 +201,7 @@ def strategy(scenario: Scenario, policy: Policy) -> Strategy:
 
 
 def why_not(scenario: Scenario, policy: Policy) -> str:
-    """Why the job cannot run under this policy even with all its GPUs; empty if it can."""
+    """Explain why a policy cannot run the job even with all GPUs, or return "" if it can."""
     if policy is not Policy.EVERSTEP:
         return whole_memory_problem(scenario.on_megatron, scenario.shape.replicas)
     if (shape := scenario.on_everstep) is None:
@@ -189,7 +212,7 @@ def why_not(scenario: Scenario, policy: Policy) -> str:
 
 
 def layout_after(scenario: Scenario, policy: Policy, lost: Iterable[int]) -> Layout:
-    """The layout of a job that has lost the GPUs with these numbers, if changes are free."""
+    """Return the layout of a job that has lost these GPUs, assuming that changes are free."""
     job = strategy(replace(scenario, costs=FREE), policy)
     failures = [Failure(0, gpu, 1, inf) for gpu in lost]
     for _, block, before, after, _ in changes(scenario, failures, job.block):

@@ -1,4 +1,4 @@
-"""All that a simulation depends on: the job, its cluster, the failures and the costs. Pure."""
+"""The inputs of a simulation: the job, its cluster, the failures and the costs. Pure."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from everstep.elastic.simulation.failures import DAY, PRESETS, Failure, Poisson,
 MOST_FAILURES = 2_000_000
 """The most failures in one seed. More would take several GB of memory."""
 PLANNED_GPUS, PLANNED_FAILURES = 2048, 100
-"""Up to so many GPUs and failures in a seed, the real planner is fast enough for every layout."""
+"""The most GPUs, and failures per seed, for which the real planner is fast enough."""
 
 
 class Policy(StrEnum):
-    """What a job does about a failure (`elastic.simulation.policies`)."""
+    """The way in which a job recovers from a failure (`elastic.simulation.policies`)."""
 
     EVERSTEP = "everstep-loop"
     MEGATRON = "megatron-loop"
@@ -29,8 +29,12 @@ class Policy(StrEnum):
 
 
 class Batch(StrEnum):
-    """What DROP and RESTART do without all replicas: shrink the batch with them, or keep it and run
-    more microbatches. With PAUSE no policy trains below full speed, nor does everstep."""
+    """The handling of the global batch while replicas are missing.
+
+    With SHRINK, the policies DROP and RESTART shrink the batch with the replicas. With KEEP, they
+    run more microbatches instead. With PAUSE, no policy trains below full speed, including
+    everstep's.
+    """
 
     SHRINK = "shrink"
     KEEP = "keep"
@@ -39,7 +43,7 @@ class Batch(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """Raises ValueError for what cannot be simulated."""
+    """The inputs of a simulation. Construction raises ValueError if they cannot be simulated."""
 
     shape: JobShape  # the job on the loop that its file names
     failures: Poisson | Trace = PRESETS["llama3"]
@@ -60,34 +64,43 @@ class Scenario:
         source, share = self.failures, self.single_gpu_share
         most = round(1 - source.share(Scope.JOB), 2)
         if not 0 <= source.rate < inf:
-            raise ValueError(f"--rate {source.rate:g} must be 0 or more; Llama 3 had 3.79")
+            raise ValueError(f"--rate {source.rate:g} must be 0 or more. Llama 3's rate was 3.79.")
         for name, value in {"days": self.days, "interval": self.interval}.items():
             if value is not None and not 0 < value < inf:
-                raise ValueError(f"--{name} {value:g} must be above 0")
+                raise ValueError(f"--{name} {value:g} must be above 0.")
         if share is not None and not 0 <= share <= most:
-            why = f", as {1 - most:.0%} of these failures are of the whole job" * (most < 1)
-            raise ValueError(f"--single-gpu-share {share:g} must be from 0 to {most:g}{why}")
+            why = f", because {1 - most:.0%} of these failures affect the whole job" * (most < 1)
+            raise ValueError(f"--single-gpu-share {share:g} must be from 0 to {most:g}{why}.")
         for name, value in self.costs.items():
             if name not in FREE:
-                raise ValueError(f"--cost {name}: there is no such cost; use {', '.join(FREE)}")
+                raise ValueError(
+                    f"--cost {name}: There is no such cost. Use one of {', '.join(FREE)}."
+                )
             if not 0 <= value < inf or (FREE[name] and not value):
-                raise ValueError(f"--cost {name}={value:g}: use seconds from 0, or a ratio above 0")
+                raise ValueError(
+                    f"--cost {name}={value:g}: A time must be 0 seconds or more, and a ratio must "
+                    "be above 0."
+                )
         if (expected := source.rate / 1000 * self.nodes * max(self.days, 7)) > MOST_FAILURES:
-            limit = f"a seed can have {MOST_FAILURES:,}; lower --days or --rate, or use fewer GPUs"
-            raise ValueError(f"{self.gpus:,} GPUs would fail {expected:,.0f} times, and {limit}")
+            raise ValueError(
+                f"{self.gpus:,} GPUs would fail {expected:,.0f} times, but a seed can have at most "
+                f"{MOST_FAILURES:,} failures. Lower --days or --rate, or use fewer GPUs."
+            )
         trace = source if isinstance(source, Trace) and source.replayed else None
         if trace and (self.nodes > trace.nodes or self.days * DAY > trace.seconds):
-            needed = f"{self.nodes} nodes and {self.days:g} days; leave --replay out to resample it"
-            raise ValueError(f"{trace.source}. That is too little for {needed}")
+            raise ValueError(
+                f"{trace.source}. This trace is too small for {self.nodes} nodes and "
+                f"{self.days:g} days. Remove --replay to resample it."
+            )
 
     @property
     def gpus(self) -> int:
-        """All GPUs of the cluster. The spares are the last ones."""
+        """The number of GPUs in the cluster. The spares are the last ones."""
         return self.shape.workers + self.spares
 
     @property
     def nodes(self) -> int:
-        """All nodes of the cluster."""
+        """The number of nodes in the cluster."""
         return ceil(self.gpus / self.node)
 
     @property
@@ -97,7 +110,7 @@ class Scenario:
 
     @property
     def asks_planner(self) -> bool:
-        """Whether everstep's layouts are the real planner's. Otherwise they are estimated."""
+        """Whether the real planner chooses everstep's layouts. Otherwise they are estimated."""
         failures = self.failures_per_second * self.days * DAY
         is_fast = (
             max(self.shape.workers, self.spares) <= PLANNED_GPUS and failures <= PLANNED_FAILURES
@@ -105,27 +118,30 @@ class Scenario:
         return is_fast if self.planner is None else self.planner
 
     def for_sweeps(self) -> Scenario:
-        """The scenario for one of many runs, in which only small jobs have time for the planner."""
+        """Return the scenario for one run of a sweep, in which only small jobs use the planner."""
         is_small = self.shape.workers <= PLANNED_GPUS // 4
         return replace(self, planner=None if is_small and self.planner is not False else False)
 
     @property
     def all_costs(self) -> Costs:
-        """The published costs at this size, and `costs`."""
+        """The published costs for this job size, overridden by `costs`."""
         return costs_at(self.shape.workers, self.costs)
 
     @property
     def on_everstep(self) -> JobShape | None:
-        """The job on everstep's loop, if that is known."""
+        """The job's shape on everstep's loop, if it is known."""
         return self.other if self.shape.megatron else self.shape
 
     @property
     def on_megatron(self) -> JobShape:
-        """The job on Megatron's loop."""
+        """The job's shape on Megatron's loop."""
         return self.shape if self.shape.megatron else self.other or megatron_twin(self.shape)
 
     def resized(self, replicas: int) -> Scenario:
-        """The job with so many replicas; batch and spares grow with it. A trace is resampled."""
+        """Return the scenario with this number of replicas.
+
+        The batch and the spares are scaled in proportion, and a trace is resampled.
+        """
         factor = replicas / self.shape.replicas
 
         def scaled(shape: JobShape) -> JobShape:
@@ -142,7 +158,8 @@ class Scenario:
         return replace(self, shape=shape, other=other, spares=spares, failures=source)
 
     def draw(self, seed: int) -> list[Failure]:
-        """The failures of one seed, by time. Spare, idle and failed GPUs fail like all others."""
+        """Draw the failures of one seed, in time order. Spare, idle and failed GPUs can fail
+        too."""
         rng, node, share = default_rng(seed), self.node, self.single_gpu_share
         outages = sorted(self.failures.outages(self.nodes, self.gpus, self.days * DAY, rng))
         widths = {Scope.GPU: 1, Scope.NODE: node, Scope.TWO_NODES: 2 * node, Scope.JOB: 0}
@@ -158,7 +175,7 @@ class Scenario:
 
 
 def megatron_twin(shape: JobShape) -> JobShape:
-    """The job on Megatron's loop, if the sizes of its model are unknown. Any degree is allowed."""
+    """Return the job's shape on Megatron's loop without model sizes, allowing any TP degree."""
     together, context = (
         (shape.ep_groups.size, shape.ep_groups.context) if shape.ep_groups else (1, 1)
     )

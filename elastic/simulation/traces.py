@@ -1,4 +1,4 @@
-"""The text of a trace of failures, in InfiniteHBD's JSON format or as CSV. Pure."""
+"""The parser of failure traces, in InfiniteHBD's JSON format or as CSV. Pure."""
 
 from __future__ import annotations
 
@@ -12,24 +12,32 @@ from math import inf
 from everstep.elastic.simulation.failures import DAY, Outage, Scope, Trace
 
 Record = tuple[str, float, float, Scope]
-"""A node's name, the days on which its outage starts and ends, and what is out."""
+"""A node's name, the days on which its outage starts and ends, and the outage's scope."""
 
 
 def read_trace(text: str, name: str, nodes: int, days: float | None = None) -> Trace:
-    """The trace of so many `nodes` in the file `name`. Without `days`, it ends with its last event.
-    An outage without an end lasts until the trace ends. Raises ValueError with the line."""
+    """Parse the trace in `text`, which comes from the file `name` and observed `nodes` nodes.
+
+    Without `days`, the trace ends with its last event. An outage without an end lasts until the
+    trace ends. Raises ValueError with the line number of a malformed entry.
+    """
     is_json = text.lstrip().startswith(("[", "{"))
-    records = sorted((_from_json if is_json else _from_csv)(text, name), key=lambda each: each[1])
+    records = sorted(
+        (_from_json if is_json else _from_csv)(text, name), key=lambda record: record[1]
+    )
     last = max((end if end < inf else start for _, start, end, _ in records), default=0.0)
     if not records or not (days := days or last):
-        raise ValueError(f"{name} has no failures, or all its events are on day 0")
+        raise ValueError(f"{name} has no failures, or all its events are on day 0.")
     if not last <= days < inf:
-        raise ValueError(f"{name} has events until day {last:g}; raise --trace-days from {days:g}")
-    numbers = {node: n for n, node in enumerate(dict.fromkeys(each[0] for each in records))}
+        raise ValueError(
+            f"{name} has events until day {last:g}, but --trace-days is {days:g}. Give a number "
+            f"of at least {last:g}."
+        )
+    numbers = {node: n for n, node in enumerate(dict.fromkeys(record[0] for record in records))}
     if nodes < len(numbers):
         raise ValueError(
-            f"{name} has failures on {len(numbers)} nodes. Give the number of all nodes that were "
-            "observed as --trace-nodes, including those that never failed (InfiniteHBD has 400)"
+            f"{name} has failures on {len(numbers)} nodes. Set --trace-nodes to the number of all "
+            "observed nodes, including those that never failed (InfiniteHBD has 400)."
         )
     outages = (
         Outage(start * DAY, numbers[node], scope, (min(end, days) - start) * DAY)
@@ -43,24 +51,24 @@ def _from_csv(text: str, name: str) -> Iterator[Record]:
     rows = csv.DictReader(text.splitlines(), restval="", skipinitialspace=True)
     try:
         if not {"node", "start_day", "end_day"} <= set(rows.fieldnames or ()):
-            raise ValueError("the header must be node,start_day,end_day and optionally scope")
+            raise ValueError("The header must be node,start_day,end_day and optionally scope.")
         for row in rows:
             start = _day(row["start_day"], 0.0)
             end = _day(row["end_day"], start) if row["end_day"] else inf
             if (scope := row.get("scope") or Scope.NODE) not in list(Scope):
-                raise ValueError(f"the scope {scope!r} is not one of {', '.join(Scope)}")
+                raise ValueError(f"The scope {scope!r} is not one of {', '.join(Scope)}.")
             yield row["node"], start, end, Scope(scope)
     except (ValueError, csv.Error) as error:
         raise ValueError(f"{name}, line {max(1, rows.line_num)}: {error}") from None
 
 
 def _from_json(text: str, name: str) -> Iterator[Record]:
-    """A fault of the class GPU is taken to cost one GPU, and any other one its node."""
+    """Parse a JSON trace. A fault of the class GPU takes one GPU, and any other takes its node."""
     started: defaultdict[tuple[str, Scope], list[float]] = defaultdict(list)
     decoder, separator, at, day = json.JSONDecoder(), re.compile(r"[\s,]*"), text.find("[") + 1, 0.0
     try:
         if not text.lstrip().startswith("["):
-            raise ValueError("a JSON trace must be an array of events")
+            raise ValueError("A JSON trace must be an array of events.")
         # Events are decoded one by one, so that an error can name its line.
         while (gap := separator.match(text, at)) and not text.startswith("]", at := gap.end()):
             event, following = decoder.raw_decode(text, at)
@@ -71,12 +79,12 @@ def _from_json(text: str, name: str) -> Iterator[Record]:
             elif event["event_type"] == "fault_end" and started[node, scope]:
                 yield node, started[node, scope].pop(0), day, scope
             else:
-                raise ValueError("event_type must be fault_start, or fault_end after such a start")
+                raise ValueError("event_type must be fault_start, or fault_end after such a start.")
             at = following
     except json.JSONDecodeError as error:
-        raise ValueError(f"{name}, line {error.lineno}: this is not JSON: {error.msg}") from None
+        raise ValueError(f"{name}, line {error.lineno}: This is not JSON: {error.msg}.") from None
     except (ValueError, KeyError, TypeError) as error:
-        needs = "an event needs node_id, event_time, event_type, and fault_type with a Class"
+        needs = "An event needs node_id, event_time, event_type, and fault_type with a Class."
         line, why = text.count("\n", 0, at) + 1, error if isinstance(error, ValueError) else needs
         raise ValueError(f"{name}, line {line}: {why}") from None
     yield from ((node, day, inf, scope) for (node, scope), days in started.items() for day in days)
@@ -88,4 +96,4 @@ def _day(value: str | float, earliest: float) -> float:
             return float(value)
     except ValueError:
         pass
-    raise ValueError(f"the time {value!r} must be a number of days, and at least {earliest:g}")
+    raise ValueError(f"The time {value!r} must be a number of days, and at least {earliest:g}.")

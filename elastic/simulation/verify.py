@@ -1,4 +1,4 @@
-"""The simulator's layouts, compared with the real planner's in random states of a cluster. Pure."""
+"""A comparison of the simulator's layouts with the real planner's, after random failures. Pure."""
 
 from __future__ import annotations
 
@@ -20,12 +20,14 @@ from everstep.elastic.simulation.policies import layout_after, why_not
 from everstep.elastic.simulation.scenario import Policy, Scenario
 
 MOST_DAMAGED = 0.03
-"""The share of nodes that a state may damage. InfiniteHBD's trace has 2.3 % out on average."""
+"""The largest fraction of nodes with failures in a check. InfiniteHBD's mean is 2.3%."""
 
 
 class Check(NamedTuple):
-    """The layouts of one loop without the `lost` GPUs: the real planner's, the one that the
-    simulation of this job uses, and the estimate."""
+    """Three layouts of one loop without the `lost` GPUs: planned, simulated and estimated.
+
+    `planned` is the real planner's, and `simulated` is the one that this job's simulation uses.
+    """
 
     loop: Policy
     lost: frozenset[int]
@@ -35,12 +37,12 @@ class Check(NamedTuple):
 
 
 def agree(one: Layout, other: Layout) -> bool:
-    """Whether both have the same degrees and the same throughput."""
+    """Return whether two layouts have the same TP degrees and the same throughput."""
     return one.degrees == other.degrees and isclose(one.throughput, other.throughput)
 
 
 def verify(scenario: Scenario, seeds: Iterable[int]) -> Iterator[Check]:
-    """For each seed a random state, on each loop that can run the job."""
+    """Yield a check of random failures for each seed and each loop that can run the job."""
     shapes = {Policy.MEGATRON: scenario.on_megatron}
     if scenario.on_everstep and not why_not(scenario, Policy.EVERSTEP):
         shapes = {Policy.EVERSTEP: scenario.on_everstep, **shapes}
@@ -56,7 +58,7 @@ def verify(scenario: Scenario, seeds: Iterable[int]) -> Iterator[Check]:
 
 
 def _random_state(scenario: Scenario, random: Generator) -> frozenset[int]:
-    """The GPUs that are out after some failures, of which two in three take a single GPU."""
+    """Return the GPUs lost to some random failures, of which two in three take a single GPU."""
     lost = set[int]()
     for _ in range(1 + random.integers(max(3, round(MOST_DAMAGED * scenario.nodes)))):
         gpu = int(random.integers(scenario.gpus))
@@ -67,8 +69,11 @@ def _random_state(scenario: Scenario, random: Generator) -> frozenset[int]:
 
 
 def _last_plan(shape: JobShape, planner: Planner, lost: frozenset[int]) -> Layout:
-    """The layout after the plans that the controller of everstep's loop asks for: one for the
-    failures, one for the workers that then idle, and one that consolidates the failures."""
+    """Return the layout after all plans that the controller of everstep's loop asks for.
+
+    One plan handles the failures, one uses the workers that are then idle, and one consolidates the
+    failures.
+    """
     everyone, workers, homes = planner.workers(), planner.workers(lost), planner.homes
     full = plan_generation(shape, Situation(1, everyone, Answers(), {}, "", homes))
     assert isinstance(full, Plan), full.reason

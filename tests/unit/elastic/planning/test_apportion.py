@@ -96,10 +96,10 @@ def test_even_the_slowest_takes_a_sample() -> None:
 @pytest.mark.parametrize(
     ("total", "costs", "message"),
     [
-        (2, [1, 1, 1], "2 samples cannot give each of 3 replicas 1 or more; use 1 to 2"),
+        (2, [1, 1, 1], "2 samples cannot give each of 3 replicas at least 1. Use 1 to 2"),
         (2, [], "cannot give each of 0 replicas"),
-        (2, [1, 0], r"costs \(1, 0\) must all be above 0"),
-        (2, [1, float("nan")], "must all be above 0"),
+        (2, [1, 0], r"above 0, but they are \(1, 0\)"),
+        (2, [1, float("nan")], "costs must be above 0"),
     ],
 )
 def test_what_cannot_be_split_is_refused(total: int, costs: list[float], message: str) -> None:

@@ -39,7 +39,7 @@ def test_two_nodes_trade_places_and_one_replica_is_whole_again():
     assert recovered.plan.degrees() == ((3, 3), (3, 3), (4, 4)) and not recovered.plan.movers
     gathered = recovered.with_settings(gathers=True).advance()
     plan = gathered.plan
-    assert plan.action is Action.GROW_TP and "the damage is gathered" in plan.reason
+    assert plan.action is Action.GROW_TP and "failed GPUs are consolidated" in plan.reason
     assert plan.degrees() == ((4, 4), (3, 3), (4, 4)) and plan.kept_replicas == (2,)
     assert plan.throughput == recovered.plan.throughput * (1 + gain(recovered))
     assert groups_by_node(plan) == {**groups_by_node(recovered.plan), 0: (1, 0), 2: (0, 0)}

@@ -132,7 +132,7 @@ def test_a_spare_comes_first_then_adoption_then_the_ep_group_is_left_out():
     assert len(after(700, 0).placement) == 7
     out = after(650, 0)
     assert list(out.by_ep_group) == [1] and out.throughput == 0.5
-    assert "3 slots of team 0 need 700 bytes" in out.alternatives[0].why_not
+    assert "3 ranks of EP group 0 need 700 bytes" in out.alternatives[0].why_not
     assert "need 700 bytes" in adoption_problem(shape_of(8, 4, 650))
     assert adoption_problem(shape_of(8, 4, 700)) is None
 
@@ -141,7 +141,7 @@ def test_the_warning_counts_the_shards_that_a_ep_group_hands_over():
     shape = shape_of(8, 4, 850)
     rules = replace(shape.rules, element_bytes=9, guest_bytes=1, part_bytes=8)
     problem = adoption_problem(replace(shape, optimizer_copies=2, rules=rules))
-    assert "a whole replica needs 900 bytes a device with 1/2 of the optimizer state" in problem
+    assert "a full replica needs 900 bytes per GPU with 1/2 of the optimizer state" in problem
     assert "optimizer" not in adoption_problem(shape_of(8, 4, 650))
 
 
@@ -161,7 +161,10 @@ def test_a_worker_has_no_memory_for_the_experts_of_two_places():
 def test_one_ep_group_needs_a_mirror_and_memory():
     devices = cluster_devices(1, 4)
     assert plans_after(shape_of(4, 4, mirrors=1), devices, FIRST).after.throughput > 0.6
-    assert "nobody alive holds experts 0-3" in plans_after(shape_of(4, 4), devices, FIRST).reason
+    assert (
+        "no surviving worker holds experts 0-3"
+        in plans_after(shape_of(4, 4), devices, FIRST).reason
+    )
     tight = plans_after(shape_of(4, 4, 650, mirrors=1), devices, FIRST)
     assert isinstance(tight, NoPlan) and "need 700 bytes" in tight.reason
 
@@ -255,9 +258,9 @@ def test_the_forecast_shows_ep_groups_placements_and_too_little_memory(tmp_path)
     assert "1 slot, each with 32 of 32 expert blocks, positions 3" in output
     assert "cluster.placement=packed a stage of a team is on 1 node" in output
     _, output = command(tmp_path, "plan", EXPERTS, parallel, "--set", f"{memory}=380000")
-    assert "WARNING after the loss of one device the 1 slots of team 0 need" in output
+    assert "WARNING After the loss of one GPU, the 1 ranks of EP group 0 need" in output
     code, output = command(tmp_path, "run", EXPERTS, parallel, "--set", f"{memory}=300000")
-    assert code == 2 and "the 2 slots of team 0 need" in output
+    assert code == 2 and "the 2 ranks of EP group 0 need" in output
 
 
 @pytest.mark.parametrize("placement", ["spread", "packed"])

@@ -61,7 +61,8 @@ def test_a_lost_slot_in_figures() -> None:
     assert found.after.action is Action.REDUCE_TP and found.after.degrees() == ((4,), (3,))
     # Not which step follows: the forecast has none.
     assert found.after.reason == (
-        "replica 1 slot 2 is vacant, replica 1 goes to TP3; 5 to 7 samples a replica, by degree"
+        "replica 1 slot 2 is vacant, replica 1 changes to TP3; 5 to 7 samples per "
+        "replica, split by TP degree"
     )
     assert found.least == found.moved == 234
     assert found.sent() == {SlotRef(0, 2): 234}
@@ -100,7 +101,8 @@ def test_a_job_that_would_halt_says_why() -> None:
     devices = devices_of(shape)
     found = forecast(shape, devices, failed_places(("0.3", "1.3"), shape, devices))
     assert isinstance(found, NoPlan) and found.reason == (
-        "nobody alive holds KV groups 6-7, MLP columns 9-11 and vocabulary rows 12-15, and there "
+        "no surviving worker holds KV groups 6-7, MLP columns 9-11 and vocabulary "
+        "rows 12-15, and there "
         "are no checkpoints"
     )
     found = forecast(shape, devices, tuple(Coordinate(r, 0, s) for r in range(2) for s in range(4)))
@@ -158,12 +160,18 @@ def test_imbalance_is_the_largest_load_over_the_mean() -> None:
 @pytest.mark.parametrize(
     ("name", "message"),
     [
-        ("1", r"1: write it as REPLICA\.SLOT, such as 1\.2, or as a device, such as node0/3"),
-        ("-1.2", "write it as"),
-        ("2.0", r"2\.0: there is no such slot; replicas are 0\.\.1, and each has slots 0\.\.1"),
-        ("0.2", r"0\.2: there is no such slot"),
-        ("node0/2", "node0/2: the device is a spare, which holds no slot"),
-        ("node7/0", "node7/0: the device does not exist; those of slots are node0/0 to node1/1"),
+        (
+            "1",
+            r"1: Write the failure as REPLICA\.SLOT, such as 1\.2, or as a device, such as node0/3",
+        ),
+        ("-1.2", "Write the failure as"),
+        ("2.0", r"2\.0: There is no such slot\. The replicas are 0\.\.1, .* \(TP ranks\) 0\.\.1"),
+        ("0.2", r"0\.2: There is no such slot"),
+        ("node0/2", "node0/2: This device is a spare, which has no rank"),
+        (
+            "node7/0",
+            "node7/0: This device does not exist. The job's ranks are on node0/0 to node1/1",
+        ),
     ],
 )
 def test_a_slot_that_is_not_there_is_refused(name: str, message: str) -> None:

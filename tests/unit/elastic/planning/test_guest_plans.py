@@ -116,7 +116,7 @@ def test_interleaved_pipelines_run_full_groups_of_microbatches():
         (
             with_guests(guests=GuestRules((4,), "heads cannot be padded")),
             {},
-            "TP3 is not possible, as heads cannot be padded",
+            "TP3 is not possible, because heads cannot be padded",
             False,
         ),
     ],
@@ -176,7 +176,7 @@ def test_memory_counts_optimizer_shards_buffers_and_the_guests_larger_shards():
     [
         (12, 1, "runs as a guest at TP7"),
         (12, 4, "no guest: a guest of 1 x TP4 needs"),
-        (11, 1, "no guest: with buffers for guests, the whole replicas need"),
+        (11, 1, "no guest: with buffers for guests, the full replicas need"),
         (9.5, 1, "cannot run with 3 replicas: with larger optimizer shards"),
     ],
 )

@@ -221,7 +221,7 @@ class World:
         for process in answering:
             known = f"{process.member} knows of step {process.furthest}, but {plan.reason}"
             assert process.furthest < plan.resume_step, known
-        if "to be avoided take part" not in plan.reason:
+        if "leaving GPUs are used" not in plan.reason:
             assert self.leaving.isdisjoint(member.device for _, member in plan.placement)
         if previous and (published := difference(previous, plan)):
             assert changed(previous, published) == plan

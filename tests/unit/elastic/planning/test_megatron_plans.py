@@ -66,14 +66,16 @@ def test_there_is_no_plan_below_the_fewest_replicas():
 def test_a_quarantined_device_is_used_only_if_the_job_cannot_do_without(fewest, is_used):
     cluster = Cluster(shape_of(replicas=2, fewest_replicas=fewest))
     plan = cluster.plan(quarantined=frozenset(cluster.devices[:1]))
-    assert (0 in cluster.ranks()) == ("devices to be avoided take part" in plan.reason) == is_used
+    assert (
+        (0 in cluster.ranks()) == ("quarantined or leaving GPUs are used" in plan.reason) == is_used
+    )
 
 
 def test_the_batch_is_split_in_whole_microbatches_and_padded():
     shape = replace(shape_of(tensor=1, stages=2, replicas=4, batch=16), micro_batch_size=2)
     plan = Cluster(shape).plan(0)
     assert (plan.batch_split, plan.throughput) == ((6, 6, 4), (2 + 1) / (3 + 1))
-    assert plan.reason.endswith("3 microbatches a replica, with 1 of all 9 as padding")
+    assert plan.reason.endswith("3 microbatches per replica (1 of 9 are dummy microbatches)")
 
 
 def test_a_context_parallel_group_counts_its_samples_once():

@@ -122,7 +122,7 @@ def test_a_replica_is_not_given_up_for_too_little() -> None:
     plan = plan_of(start(shape, per_node=4).without_places((2, 0, 1), (2, 0, 2), (2, 0, 3)))
     assert plan.degrees() == ((4,), (4,), (1,))
     assert plan.alternatives[0].throughput > plan.throughput
-    assert "for less than 130% of what a replica does" in plan.alternatives[0].why_not
+    assert "gains less than 130% of one replica's throughput" in plan.alternatives[0].why_not
 
 
 def test_a_search_that_is_cut_short_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -132,7 +132,7 @@ def test_a_search_that_is_cut_short_says_so(monkeypatch: pytest.MonkeyPatch) -> 
     whole = plan_of(lost)
     assert whole.degrees() == ((3, 3), (3, 3), (4, 4)) and "cut short" not in whole.reason
     monkeypatch.setattr(plan_choice, "MOST_TRIALS", 1)
-    assert "the search for better degrees was cut short" in plan_of(lost).reason
+    assert "the search for better TP degrees was cut short" in plan_of(lost).reason
 
 
 def test_the_idle_stages_of_a_slot_heal_another_replica() -> None:
@@ -173,7 +173,7 @@ def test_the_second_last_replica_is_kept_however_slow_it_is() -> None:
     assert plan.action is Action.REDUCE_TP and plan.throughput == 0.25
     dropped = next(each for each in plan.alternatives if each.action is Action.DROP_REPLICA)
     assert dropped.throughput == 0.5
-    assert dropped.why_not == "leaves out replica 1, a copy of the state"
+    assert dropped.why_not == "dropping replica 1 loses a copy of the state"
 
 
 # Memory.
@@ -191,13 +191,15 @@ def test_a_replica_that_would_not_fit_reduced_is_left_out() -> None:
     assert plan.action is Action.DROP_REPLICA and plan.degrees() == ((4,),)
     assert plan.alternatives[0].throughput > plan.throughput
     assert plan.alternatives[0].why_not == (
-        "replica 1: TP3 needs 3011 bytes a device, above cluster.device_memory_bytes (3010)"
+        "replica 1: TP3 needs 3011 bytes per GPU, above cluster.device_memory_bytes (3010)"
     )
 
 
 def test_a_job_that_does_not_fit_says_what_it_needs() -> None:
     rules = PlacementRules(device_memory_bytes=2000, element_bytes=1)
-    with pytest.raises(AssertionError, match=r"no replica fits: TP4 needs 2009 bytes a device"):
+    with pytest.raises(
+        AssertionError, match=r"no replica fits into memory: TP4 needs 2009 bytes per GPU"
+    ):
         start(replace(eight_groups(), rules=rules))
 
 
@@ -229,7 +231,8 @@ def test_every_missing_part_is_named_with_its_stage() -> None:
     cluster = start(job_shape(stages=2), per_node=4)
     halt = cluster.without_places((0, 0, 0), (1, 0, 0), (0, 1, 1), (1, 1, 1)).next_plan()
     assert isinstance(halt, NoPlan) and halt.reason == (
-        "nobody alive holds KV groups 0-1, MLP columns 0-2 and vocabulary rows 0-2 of stage 0; "
+        "no surviving worker holds KV groups 0-1, MLP columns 0-2 and vocabulary "
+        "rows 0-2 of stage 0; "
         "KV groups 2-3, MLP columns 3-5 and vocabulary rows 3-4 of stage 1, and there are no "
         "checkpoints"
     )
@@ -239,4 +242,4 @@ def test_too_few_workers_for_a_slot_in_every_stage_end_the_job() -> None:
     cluster = start(job_shape(stages=2, tensor=1, replicas=1), per_node=2)
     halt = cluster.without_places((0, 1, 0)).next_plan()
     assert isinstance(halt, NoPlan)
-    assert halt.reason == "no slot has a worker in each of the 2 pipeline stages"
+    assert halt.reason == "no slot (TP rank) has a worker in each of the 2 pipeline stages"

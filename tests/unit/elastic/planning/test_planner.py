@@ -107,7 +107,7 @@ def test_a_lost_slot_is_taken_over_by_its_replica_and_the_other_keeps_its_group(
     assert {move.target.replica for move in plan.moves_of(0).moves} == {0}
     assert {(m.source.replica, m.source.slot) for m in plan.moves_of(0).moves} == {(1, 1)}
     assert (plan.resume_step, plan.redone, plan.apply_vote) == (3, True, None)
-    assert "replica 0 slot 1 is vacant, replica 0 goes to TP1; step 3 is redone" in plan.reason
+    assert "replica 0 slot 1 is vacant, replica 0 changes to TP1; step 3 is redone" in plan.reason
 
 
 @pytest.mark.parametrize(
@@ -159,14 +159,14 @@ def test_a_returned_slot_takes_its_home_back_and_only_that_moves() -> None:
     assert isinstance(plan, Plan)
     assert plan.action is Action.GROW_TP and plan.layout == full_layout(SHAPE.counts, 2, 2)
     assert {(m.target.replica, m.target.slot) for m in plan.moves_of(0).moves} == {(0, 1)}
-    assert "replica 0 slot 1 returned, replica 0 goes to TP2" in plan.reason
+    assert "replica 0 slot 1 returned, replica 0 changes to TP2" in plan.reason
 
 
 def test_a_worker_replaced_in_place_gets_all_its_state_anew() -> None:
     alive = without((0, 1)) | {Coordinate(0, 0, 1): Member(DeviceId(0, 1), 2)}
     plan = next_plan(alive, committed(3))
     assert isinstance(plan, Plan)
-    assert plan.action is Action.CONTINUE and "1 workers replaced in place" in plan.reason
+    assert plan.action is Action.CONTINUE and "1 worker replaced in place" in plan.reason
     assert {(m.target.replica, m.target.slot) for m in plan.moves_of(0).moves} == {(0, 1)}
     assert any(move.axis is None for move in plan.moves_of(0).moves)
     assert plan.kept_replicas == (1,)
@@ -185,7 +185,8 @@ def test_a_replica_without_devices_is_dropped_and_its_batch_goes_to_the_others()
         ({}, "no worker is left"),
         (
             without((0, 0), (1, 0)),
-            "nobody alive holds KV groups 0-1, MLP columns 0-2 and vocabulary rows 0-2, and there "
+            "no surviving worker holds KV groups 0-1, MLP columns 0-2 and vocabulary "
+            "rows 0-2, and there "
             "are no checkpoints",
         ),
     ],
@@ -200,7 +201,7 @@ def test_nothing_to_be_done_is_said_with_a_reason(
 def test_newcomers_alone_hold_no_state() -> None:
     fresh = {place: Member(member.device, 2) for place, member in workers().items()}
     plan = next_plan(fresh, committed(3))
-    assert isinstance(plan, NoPlan) and "no survivor holds any state" in plan.reason
+    assert isinstance(plan, NoPlan) and "no surviving worker holds any state" in plan.reason
 
 
 def test_a_layout_that_one_survivor_passed_to_is_where_all_go_on_from() -> None:
@@ -253,14 +254,14 @@ def test_what_leavers_still_hold_counts_as_long_as_no_step_is_committed_without_
     assert (third.source_generation, third.resume_step, third.redone) == (1, 4, True)
     assert third.newcomers == (workers()[Coordinate(1, 0, 0)],), "what it holds is of no use"
     assert {m.device for _, m in third.donors} == leaving
-    assert "on the state in the layout of generation 1" in third.reason
+    assert "using the state in the layout of generation 1" in third.reason
     change = difference(second, third)
     assert change is not None and changed(second, change) == third
 
 
 def test_what_leavers_still_hold_is_of_no_use_once_a_step_is_committed_without_them() -> None:
     third = plan_generation(SHAPE, left_behind(4)[0])
-    assert isinstance(third, NoPlan) and "nobody alive holds" in third.reason
+    assert isinstance(third, NoPlan) and "no surviving worker holds" in third.reason
 
 
 @pytest.mark.parametrize("had_begun", [True, False])
@@ -340,19 +341,29 @@ def test_a_wounded_replica_takes_fewer_samples_and_the_plan_says_so() -> None:
     assert isinstance(plan, Plan)
     # TP1 beside TP2: 3 samples take its slot as long as 6 would take the others'.
     assert plan.batch_split == (3, 5)
-    assert plan.reason.endswith("; step 4 follows; 3 to 5 samples a replica, by degree")
-    assert first_plan().reason.endswith("; 4 samples a replica")
+    assert plan.reason.endswith("; step 4 follows; 3 to 5 samples per replica, split by TP degree")
+    assert first_plan().reason.endswith("; 4 samples per replica")
 
 
 @pytest.mark.parametrize(
     ("by", "seconds_per_sample", "split", "why"),
     [
-        (SplitBatchBy.EQUAL, {}, (4, 4), "4 samples a replica"),
-        (SplitBatchBy.SPEED, {}, (3, 5), "3 to 5 samples a replica, by degree, as no speed"),
+        (SplitBatchBy.EQUAL, {}, (4, 4), "4 samples per replica"),
+        (
+            SplitBatchBy.SPEED,
+            {},
+            (3, 5),
+            "3 to 5 samples per replica, split by TP degree until speeds",
+        ),
         # Measured at TP2, replica 0 was three times as fast; at TP1 it is still ahead.
-        (SplitBatchBy.SPEED, {0: 1.0, 1: 3.0}, (5, 3), "3 to 5 samples a replica, by speed"),
+        (
+            SplitBatchBy.SPEED,
+            {0: 1.0, 1: 3.0},
+            (5, 3),
+            "3 to 5 samples per replica, split by speed",
+        ),
         (SplitBatchBy.SPEED, {0: 1.0}, (3, 5), "by speed"),
-        (SplitBatchBy.DEGREE, {0: 1.0, 1: 3.0}, (3, 5), "by degree"),
+        (SplitBatchBy.DEGREE, {0: 1.0, 1: 3.0}, (3, 5), "by TP degree"),
     ],
 )
 def test_the_batch_follows_what_the_job_says(

@@ -214,7 +214,7 @@ def test_what_holds_for_every_plan(case: Case, data: st.DataObject) -> None:
     plan = case.after.with_settings(quarantined=quarantined).next_plan()
     if not isinstance(plan, Plan):
         return
-    if "to be avoided take part" in plan.reason:
+    if "leaving GPUs are used" in plan.reason:
         without = case.after.without(quarantined).next_plan()
         if isinstance(without, Plan):
             assert len(without.layout.replicas) == 1 < len(plan.layout.replicas)
@@ -306,7 +306,7 @@ def test_leaving_workers_hand_over_what_they_hold_and_get_no_place(
     staying = [member for device, member in case.after.workers.items() if device not in leaving]
     if leaving & {member.device for _, member in plan.placement}:
         assert len(staying) < shape.stages or not shape.rules.tensor_across_nodes
-        assert "to be avoided take part" in plan.reason
+        assert "leaving GPUs are used" in plan.reason
         return
     handing_over = {p: m for p, m in holders(case).items() if m.device in leaving}
     if plan.source_layout is not None:

@@ -60,7 +60,10 @@ def test_a_quarantined_worker_that_holds_the_state_is_better_than_a_checkpoint()
     held = frozenset({DeviceId(1, 1)})
     plan = running.with_settings(checkpoint=SAVED, quarantined=held).next_plan()
     assert isinstance(plan, Plan) and not plan.rolls_back
-    assert plan.state_source is StateSource.PEERS and "as otherwise nobody alive" in plan.reason
+    assert (
+        plan.state_source is StateSource.PEERS
+        and "because otherwise no surviving worker" in plan.reason
+    )
 
 
 @pytest.mark.parametrize("checkpoint", [None, INITIAL])
@@ -77,7 +80,7 @@ def test_a_job_that_is_started_again_goes_on_from_its_checkpoint() -> None:
     new = replace(start(job_shape(), per_node=2), history={}).with_settings(checkpoint=SAVED)
     plan = restored(new)
     assert (plan.resume_step, plan.checkpoint, plan.source_generation) == (4, SAVED, 0)
-    assert "the job is started again; step 3 is restored" in plan.reason
+    assert "the job was restarted; step 3 is restored" in plan.reason
     again = replace(new, history={1: plan}).next_plan()
     assert isinstance(again, Plan)
 
@@ -86,7 +89,7 @@ def test_the_start_is_the_last_resort() -> None:
     plan = restored(forgotten().with_settings(checkpoint=INITIAL))
     assert (plan.resume_step, plan.state_source) == (0, StateSource.INITIALIZE)
     assert plan.checkpoint is None and plan.source_layout is None and not plan.moves_of(0).moves
-    assert "the job begins again with step 0" in plan.reason
+    assert "the job restarts from step 0" in plan.reason
 
 
 @pytest.mark.parametrize("checkpoint", [SAVED, INITIAL])

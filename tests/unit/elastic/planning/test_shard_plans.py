@@ -147,7 +147,7 @@ def test_losses_and_returns_give_each_worker_its_shard_once(data, copies, stages
         }
         before, plan = plan, plan_generation(shape, stopped(plan, workers, homes))
         if isinstance(plan, NoPlan):
-            assert len(gone) >= min(copies, replicas) and "nobody alive holds" in plan.reason
+            assert len(gone) >= min(copies, replicas) and "no surviving worker holds" in plan.reason
             assert ("of optimizer shard" in plan.reason) == bool(before.holders)
             return
         assert changed(before, difference(before, plan)) == plan
@@ -178,7 +178,7 @@ def test_the_journal_has_the_roles():
     fields = plan_entry(plan, None, sharded(8).sizes, 0).fields
     assert fields["holders"] == ((0, 4), (2, 6), (3, 7))
     assert "has 3 shards instead of 4, and replicas 1, 5 are guests" in fields["reason"]
-    assert "every replica holds all of the optimizer state" in after(sharded(4), (1, 2)).reason
+    assert "every replica holds the full optimizer state" in after(sharded(4), (1, 2)).reason
 
 
 def test_a_lost_shard_is_named():
@@ -237,8 +237,8 @@ def test_a_plan_that_exceeds_the_limit_warns_and_keeps_its_mirrors():
     plan = after(sharded(8, limit=300 * 13 - 1), *lost)
     assert list(map(len, plan.holders)) == [2, 2, 2]
     assert plan.reason.endswith(
-        "WARNING: replica 2 needs 3000 bytes a device with 1/3 of the optimizer state, and 3900 "
-        "while that is resharded, above cluster.device_memory_bytes (3899), so it may run out of "
+        "WARNING: replica 2 needs 3000 bytes per GPU with 1/3 of the optimizer state (3900 "
+        "during resharding), above cluster.device_memory_bytes (3899), so it may run out of "
         "memory; raise cluster.spare_devices, parallel.replicas or parallel.pipeline, or lower "
         "train.optimizer_mirrors"
     )
@@ -269,7 +269,7 @@ def test_everstep_plan_warns_of_a_loss_that_would_not_fit():
     parameters = int(roomy.split("the model has ")[1].split()[0].replace(",", ""))
     # In float64 an element takes 28 bytes at full strength, and 44 during the recut.
     tight = output(parameters // 2 * 36)
-    assert "WARNING after the loss of one device without a spare, a whole replica needs" in tight
+    assert "WARNING After the loss of one GPU without a spare, a full replica needs" in tight
 
 
 def test_a_plan_of_protocol_3_with_moves_of_parts_can_be_read():

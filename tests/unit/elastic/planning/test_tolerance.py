@@ -41,7 +41,7 @@ def test_the_step_in_flight_keeps_its_samples_and_later_ones_follow_it():
     reduced = full.without_places((3, 0, 1)).advance()
     plan = reduced.plan
     assert plan.batch_split == (4, 4, 4, 2, 4, 4, 4, 4) and plan.throughput == 30 / 32
-    assert plan.reason.endswith("a step leaves 2 of 32 to the next")
+    assert plan.reason.endswith("each step defers 2 of 32 samples")
     assert [(plan.first_of(n), plan.size_of(n)) for n in (6, 7, 8)] == [
         (192, 32),
         (224, 30),

@@ -89,7 +89,7 @@ def test_a_trace_is_replayed_or_resampled(tmp_path):
     assert replayed["interruptions"] == 2
     assert replayed["lost"]["degraded"] == pytest.approx(3 / 10 / 64, rel=0.02)
     assert answer(*options, "--days", 100)["policies"]["drop"]["interruptions"] == 20
-    assert "leave --replay out" in simulate(*options, "--days", 11, "--replay").stderr
+    assert "Remove --replay" in simulate(*options, "--days", 11, "--replay").stderr
 
 
 def test_a_job_whose_mirrors_do_not_fit_is_simulated_without_everstep_s_loop():
@@ -128,15 +128,15 @@ def test_a_job_of_megatron_s_loop_is_simulated_on_both_loops(tmp_path):
         ("--failures .", "Is a directory"),
         ("--rate -1", "--rate -1 must be 0 or more"),
         ("--rate nan", "--rate nan must be 0 or more"),
-        ("--rate 1e9", "lower --days or --rate"),
-        ("--rate 1e4 --up-to 131072", "lower --days or --rate"),
+        ("--rate 1e9", "Lower --days or --rate"),
+        ("--rate 1e4 --up-to 131072", "Lower --days or --rate"),
         ("--days 0", "--days 0 must be above 0"),
         ("--interval inf", "--interval inf must be above 0"),
-        ("--single-gpu-share 64", "must be from 0 to 0.85, as 15% of these failures"),
+        ("--single-gpu-share 64", "must be from 0 to 0.85, because 15% of these failures"),
         ("--single-gpu-share 0.3 --single-gpu-share 0.9", "0.9 must be from 0 to 0.85"),
         ("--cost restart", "write a name and a number, as restart=600"),
-        ("--cost reboot=5", "there is no such cost; use step,"),
-        ("--cost everstep_ratio=0", "a ratio above 0"),
+        ("--cost reboot=5", "There is no such cost. Use one of step,"),
+        ("--cost everstep_ratio=0", "a ratio must be above 0"),
         ("--target nan", "--target nan must be from 0 to 1"),
         ("--price -2", "--price -2 must be 0 or more"),
         ("--replay", "need --failures FILE"),
