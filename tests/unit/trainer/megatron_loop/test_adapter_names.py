@@ -62,7 +62,10 @@ def test_whether_a_name_exists(entry, exists):
 
 @pytest.mark.parametrize(
     ("minor", "words"),
-    [(18, "0.18.3 in .* is too old"), (30, "0.30.3 in .* lacks names .*: megatron.training:gone;")],
+    [
+        (18, "0.18.3 in .* is too old"),
+        (30, r"0.30.3 in .* lacks names .*: megatron.training:gone\. Use"),
+    ],
 )
 def test_another_version_is_named_with_what_it_lacks(monkeypatch, minor, words):
     core, info = ModuleType("megatron.core"), Namespace(MAJOR=0, MINOR=minor, __file__=__file__)
