@@ -53,7 +53,7 @@ def test_all_three_change_nothing_and_the_job_goes_on_at_another_layout(tmp_path
     assert [e["sample_digest"] for e in run.steps] == [e["sample_digest"] for e in calm.steps]
     *_, recovered, gathered = (each for each in run.journal if each["event"] == "plan")
     assert recovered["degrees"] == [[1, 1], [1, 1], [2, 2]]
-    assert gathered["degrees"] == [[2, 2], [1, 1], [2, 2]] and "gathered" in gathered["reason"]
+    assert gathered["degrees"] == [[2, 2], [1, 1], [2, 2]] and "consolidated" in gathered["reason"]
     assert not gathered["redone"] and gathered["throughput"] > recovered["throughput"]
 
     saved, was = list_checkpoints(str(run.directory / "checkpoints"))[-1].manifest, run.steps[45]

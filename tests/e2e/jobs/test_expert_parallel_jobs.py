@@ -95,7 +95,7 @@ def test_a_ep_group_that_loses_owner_and_mirror_rolls_back_to_a_checkpoint(tmp_p
     check_like_calm(run_job(tmp_path / "node", [node], job), calm, tolerance=1e-9, failures=2)
     run = run_job(tmp_path / "pair", [fault(12, "optimizer", n) for n in (0, 2)], job)
     assert run.exit_code == 0, run.output
-    assert "nobody alive holds expert blocks" in plans(run)[-1]["reason"]
+    assert "no surviving worker holds expert blocks" in plans(run)[-1]["reason"]
     check_comparison(run.directory, calm.directory, 1e-9)
 
 

@@ -165,7 +165,7 @@ def test_the_loss_of_every_holder_halts_with_a_reason(tmp_path: Path) -> None:
     before = run.journal[: run.journal.index(halt)]
     lost = {entry["member"] for entry in before if entry["event"] == "failure"}
     # The first losses may reach a worker before its own fault does: it lives to answer in vain.
-    reason = "no worker is left" if len(lost) == 8 else "nobody alive holds"
+    reason = "no worker is left" if len(lost) == 8 else "no surviving worker holds"
     assert halt["reason"].startswith(reason), (halt, lost)
     assert run.left_over == (), run.left_over
 

@@ -34,7 +34,7 @@ def test_a_job_that_lost_all_copies_of_a_shard_rolls_back_in_its_living_processe
     restored = summary["restored_steps"]
     assert (restore["step"], restore["tier"]) == (restored - 1, "shared")
     assert restored in range(5, LOST_IN + 1, 5) and summary["lost_steps"] == LOST_IN - restored
-    assert restore["seconds"] > 0 and "nobody alive holds" in restore["reason"]
+    assert restore["seconds"] > 0 and "no surviving worker holds" in restore["reason"]
 
     # No process was started for it.
     ready = [entry["ready"] for entry in run.journal if entry["event"] == "workers_ready"]

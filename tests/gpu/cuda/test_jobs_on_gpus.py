@@ -45,6 +45,6 @@ def test_a_job_that_lost_all_copies_of_a_shard_rolls_back_to_a_checkpoint(tmp_pa
     assert run.exit_code == 0, run.output
     check_comparison(run.directory, run_on_one_cpu(tmp_path / "cpu", settings).directory, 1e-9)
     assert [step["step"] for step in run.steps] == list(range(STEPS))
-    assert "nobody alive holds" in run.summary["restores"][-1]["reason"]
+    assert "no surviving worker holds" in run.summary["restores"][-1]["reason"]
     assert run.summary["restores"][-1]["step"] == 1
     assert run.steps[-1]["degrees"] == run.steps[0]["degrees"]

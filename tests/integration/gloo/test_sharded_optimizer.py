@@ -103,7 +103,7 @@ def test_owner_and_mirror_lost_at_once_are_restored(tmp_path: Path) -> None:
     run = run_job(tmp_path / "job", faults, overrides)
     assert run.exit_code == 0, run.output
     (restore,) = run.summary["restores"]
-    assert "nobody alive holds KV groups 2-3, MLP columns 85-169" in restore["reason"]
+    assert "no surviving worker holds KV groups 2-3, MLP columns 85-169" in restore["reason"]
     assert "of 2, which replicas 0 and 2 held" in restore["reason"]
     assert restore["step"] in (3, 7)
 

@@ -514,7 +514,7 @@ class Oracle:
         check("recoveries" not in finished.reason, f"gave up: {finished.reason}")
         layouts = _layouts(workers, newest_return(self.plans))
         whole = any(self._is_held(layout, workers) for layout in layouts)
-        whole = whole and "no slot has a worker" not in finished.reason
+        whole = whole and "no slot (TP rank) has a worker" not in finished.reason
         if "its last checkpoint could not be saved" in finished.reason:
             whole = whole and not self.saves.location_has_failed
         check(not whole, f"halted although all is held: {finished.reason}")

@@ -85,7 +85,7 @@ def test_damage_is_gathered_whatever_fails_and_nothing_flaps(half):
     for seed in range(half * SEEDS // 2, (half + 1) * SEEDS // 2):
         ended = (world := DamagedWorld(seed)).run()
         plans = world.oracle.plans
-        gathering = [plan for plan in plans.values() if "gathered" in plan.reason]
+        gathering = [plan for plan in plans.values() if "consolidated" in plan.reason]
         for plan in gathering:
             before = plans[plan.source_generation]
             assert all(len(plan.rows[r]) >= len(row) for r, row in before.rows.items()), seed

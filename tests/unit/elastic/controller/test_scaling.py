@@ -119,7 +119,12 @@ TIGHT = PlacementRules(device_memory_bytes=150, element_bytes=9, guest_bytes=1, 
         (shape_of(), ReplicaRange(3, 2, 4), 5, "at most 4 replicas; ask for 4 or fewer"),
         (shape_of(), ReplicaRange(3, 2, 4), 1, "at least 2 replicas; ask for 2 or more"),
         (shape_of(replicas=4, replicas_together=2), ReplicaRange(4, 1, 4), 3, "ask for 2 or 4"),
-        (shape_of(), ReplicaRange(3, 1, 3, why_fixed="FSDP"), 2, "only with its 3 replicas: FSDP"),
+        (
+            shape_of(),
+            ReplicaRange(3, 1, 3, why_fixed="FSDP"),
+            2,
+            "only run with its 3 replicas: FSDP",
+        ),
         (replace(SHARDED, rules=TIGHT), SHARDED.scaling, 1, "above cluster.device_memory_bytes"),
     ],
 )

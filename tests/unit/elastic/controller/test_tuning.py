@@ -53,7 +53,7 @@ def test_shares_follow_the_pace_that_a_reduced_replica_really_has(slower, split)
             entry = stage.effects[0]
             assert isinstance(entry, JournalEntry) and entry.fields["paces"] == {"TP1": 0.75}
             stage.answers(dict.fromkeys(stage.placed, committed(step - 1)))
-            assert "as measured" in stage.plan.reason
+            assert "measured speed of each TP degree" in stage.plan.reason
             break
         done = (
             step_done(2, m, step, stage.now, compute_seconds=seconds[m.device.node])

@@ -188,14 +188,14 @@ def test_a_drawing_that_cannot_be_written_is_refused_before_anything_is_printed(
 @pytest.mark.parametrize(
     ("arguments", "code", "message"),
     [
-        (("--fail", "7.0"), 2, "refused: --fail 7.0: there is no such slot; replicas are 0..1"),
-        (("--fail", "x"), 2, "refused: --fail x: write it as REPLICA.SLOT"),
-        (("--fail", "node4/0"), 2, "refused: --fail node4/0: the device does not exist"),
+        (("--fail", "7.0"), 2, "refused: --fail 7.0: There is no such slot. The replicas are 0..1"),
+        (("--fail", "x"), 2, "refused: --fail x: Write the failure as REPLICA.SLOT"),
+        (("--fail", "node4/0"), 2, "refused: --fail node4/0: This device does not exist"),
         (("--set", "train.steps=x"), 2, "train.steps: 'x' given; must be a whole number"),
         (
             ("--fail", "0.3", "--fail", "1.3"),
             3,
-            "the job would halt: nobody alive holds KV groups 6-7, MLP columns 258-343 and",
+            "the job would halt: no surviving worker holds KV groups 6-7, MLP columns 258-343 and",
         ),
         (("--svg", "/nowhere/x.svg"), 2, "refused: --svg /nowhere/x.svg cannot be written"),
     ],
