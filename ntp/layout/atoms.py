@@ -127,11 +127,7 @@ class TensorSpec:
         return replace(self, axis=WHOLE[self.axis], shape=tuple(shape), pieces=1)
 
     def boxes(self, owned: Sequence[Range]) -> Iterator[tuple[int, Box]]:
-        """Yield the boxes of the `saved` tensor that hold the atoms `owned`, with their atom
-        counts.
-
-        The boxes come in the order of the local atom dimension.
-        """
+        """Yield the atoms `owned` as (atom count, box of the `saved` tensor), in storage order."""
         whole: list[tuple[Range, ...]] = [(Range(0, size),) for size in self.shape]
         if self.pieces == 1:
             if self.axis is not None:

@@ -144,8 +144,7 @@ def get_active_ranks_for_dp(
 def ntp_splits(
     num_shards: int, local_extent: int, tp_base: int, tp_spares: int
 ) -> tuple[list[list[int]], list[list[int]]]:
-    """Return the (send_splits, recv_splits) that move a full replica's gradients to its first
-    slots.
+    """Return (send_splits, recv_splits) that move a full replica's gradients to its first slots.
 
     ``send_splits[i][j]`` is the extent along the partition dimension that slot i sends to slot j,
     and ``recv_splits[j][i]`` is the same number. Only the last `tp_spares` slots send, and only the

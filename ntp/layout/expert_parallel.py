@@ -129,6 +129,5 @@ class ExpertMap:
         return self._shards[ep_rank.replica].owned[ep_rank.slot]
 
     def is_first(self, ref: SlotRef) -> bool:
-        """Return whether a slot is in the first EP group, which is used where one copy is
-        needed."""
+        """Return whether a slot is in the first EP group, which serves if one copy is needed."""
         return self.held[ref][0].replica == self.layout.replicas[0].replica

@@ -218,9 +218,7 @@ class ParallelLayout:
         )
 
     def slots(self) -> tuple[SlotRef, ...]:
-        """Return the active slots, sorted by replica and slot. A slot's index is its rank in a
-        stage.
-        """
+        """Return the active slots, sorted by replica and slot, which is a stage's rank order."""
         slots = (product((replica.replica,), replica.active) for replica in self.replicas)
         return tuple(starmap(SlotRef, chain.from_iterable(slots)))
 

@@ -83,8 +83,7 @@ def merged(ranges: Iterable[Range]) -> tuple[Range, ...]:
 
 
 def runs_of(ranges: Iterable[Range], size: int) -> Iterator[tuple[int, Range]]:
-    """Split `ranges` at the multiples of `size`, into (block index, range within the block)
-    pairs."""
+    """Split `ranges` into blocks of `size`, as (block index, range within the block) pairs."""
     for atoms in ranges:
         for whole in range(atoms.start // size, (atoms.stop - 1) // size + 1):
             first = whole * size
@@ -143,8 +142,7 @@ class EvenParts:
         return [self.bound(part + 1) - self.bound(part) for part in range(self.parts)]
 
     def part_of(self, atom: int) -> int:
-        """Return the part that contains `atom`, which is the last part that starts at or before
-        it."""
+        """Return the number of the part that contains `atom`."""
         return ((atom + 1) * self.parts - self._phase - 1) // self.length
 
     @property

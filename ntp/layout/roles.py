@@ -32,8 +32,7 @@ entry the optimizer is not sharded, and every replica holds all of its state."""
 
 @dataclass(frozen=True, slots=True)
 class Roles:
-    """The replicas of each optimizer instance, in shard order, and the guests, which are in
-    none."""
+    """The replicas of each optimizer instance, in shard order, and the remaining guests."""
 
     instances: tuple[tuple[int, ...], ...]
     guests: tuple[int, ...]
@@ -51,8 +50,7 @@ class Roles:
         return next((instance for instance in self.instances if replica in instance), ())
 
     def copies_of(self, replica: int) -> tuple[int, ...]:
-        """Return the replicas that hold the same optimizer shard as `replica`, or () for a
-        guest."""
+        """Return all replicas with the same optimizer shard as `replica`, or () for a guest."""
         own = self.instance_of(replica)
         return tuple(instance[own.index(replica)] for instance in self.instances if own)
 
@@ -62,8 +60,7 @@ class Roles:
 
 
 def alike_replicas(layout: ParallelLayout) -> tuple[int, ...]:
-    """Return the largest set of replicas with the same layout. The highest TP degree breaks
-    ties."""
+    """Return the largest set of replicas with the same layout. Ties go to the higher degree."""
     classes: defaultdict[ShardMap | None, list[int]] = defaultdict(list)
     for replica in layout.replicas:
         # Hashing a map is slow, and all full replicas have the same map.

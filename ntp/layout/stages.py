@@ -52,8 +52,7 @@ class Chunk:
         return self.first_layer <= layer < self.first_layer + self.layers
 
     def global_name(self, name: str, tied: bool) -> str:
-        """Translate a parameter name of this chunk, whose layers count from 0, to its global
-        name."""
+        """Return the global name of a parameter of this chunk, whose layers count from 0."""
         if name.endswith(EMBEDDING) or (tied and name == OUTPUT):
             return EMBEDDING
         if (layer := _layer_of(name)) is not None:
@@ -129,8 +128,7 @@ def stage_work(model: ModelMetadata, chunks: tuple[Chunk, ...], length: int) -> 
 
 
 def copied_names(model: ModelMetadata, chunks: tuple[Chunk, ...]) -> frozenset[str]:
-    """Return the tensors of a stage that an earlier stage also holds: at most the tied
-    embedding."""
+    """Return the names of a stage's tensors that an earlier stage also holds (tied weights)."""
     first = any(chunk.has_embedding for chunk in chunks)
     last = any(chunk.has_output for chunk in chunks)
     return frozenset({EMBEDDING}) if model.shares_embedding and last and not first else frozenset()

@@ -102,15 +102,13 @@ class ContextParallel:
         return whole.index_select(1, self.positions)
 
     def whole(self, own: Tensor) -> Tensor:
-        """Gather a ``[batch, own positions, ...]`` tensor from all replicas to the whole
-        sequence."""
+        """Gather a ``[batch, own positions, ...]`` tensor to the whole sequence."""
         empty = own.new_zeros(len(own), self.whole_length, *own.shape[2:])
         at, own = self.positions[: self.length], own[:, : self.length]
         return self.sum(empty.index_copy(1, at, own)).index_copy(1, at, own)
 
     def sum(self, values: Tensor) -> Tensor:
-        """Sum `values` over the replicas, without a gradient. A replica's slots pass equal
-        values."""
+        """Sum `values`, which are equal within a replica, over the CP group, without gradient."""
         ones = [1] * len(self.partners.peers)
         arrived = self.partners.start(values.detach().expand(len(ones), *values.shape), ones, ones)
         return arrived()[self._one_of_each].sum(dim=0)

@@ -36,8 +36,7 @@ class Place(IntEnum):
     AFTER_MLP = 3
 
     def of(self, layer: int) -> int:
-        """Return the dropout site of this point in a layer, given the global layer number from
-        0."""
+        """Return the dropout site of this point in a global `layer`, counted from 0."""
         return layer * len(Place) + self
 
 

@@ -109,8 +109,7 @@ class ExpertShard(nn.Module):
     def _ep_group_experts(
         self, tokens: Tensor, gates: Tensor, experts: Tensor
     ) -> Callable[[], Tensor]:
-        """Return a function that computes the EP group's output for this slot's part of
-        `tokens`."""
+        """Return a function that computes the EP group's output for this slot's tokens."""
         dispatch, parts = self._slot.dispatch, EvenParts(len(tokens), self._group.size())
         assert dispatch is not None
         start, stop = (parts.bound(self._group.rank() + n) * experts.shape[-1] for n in (0, 1))
@@ -142,8 +141,7 @@ class ExpertShard(nn.Module):
         return added
 
     def _compute(self, values: Tensor, counts: list[int], sizes: Tensor | None = None) -> Tensor:
-        """Apply each local expert to its `counts` rows of `values`. `sizes` is `counts` on the
-        GPU."""
+        """Apply each local expert to its `counts` rows. `sizes` is `counts` on the GPU."""
         if self._slot.blocks == 1:
             return self._by_atoms(values, counts, sizes)
         rows = values.split(counts)
@@ -199,8 +197,7 @@ class ExpertShard(nn.Module):
         return values
 
     def _enter(self, hidden: Tensor) -> Tensor:
-        """Return all tokens of the replica. The backward pass sums their gradients over the
-        slots."""
+        """Return all tokens of the replica. Backward sums their gradients over the slots."""
         from megatron.core.tensor_parallel.mappings import (
             copy_to_tensor_model_parallel_region,
             gather_from_sequence_parallel_region,

@@ -65,8 +65,7 @@ class _NormAcrossHeads(nn.Module):
 
 
 class _Summed(torch.autograd.Function):
-    """An all-reduce whose gradient is all-reduced too, since each slot applies it to other
-    heads."""
+    """An all-reduce whose gradient is all-reduced too, since slots apply it to other heads."""
 
     @staticmethod
     def forward(ctx: Any, part: Tensor, group: Any) -> Tensor:

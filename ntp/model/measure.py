@@ -197,8 +197,7 @@ def _sizes(model: Any) -> dict[str, _Built]:
 
 
 def _saved_blocks(model: Any) -> Iterator[tuple[str, list[int]]]:
-    """Yield each mixer or MLP parameter that megatron-core saves in blocks, with their row
-    counts."""
+    """Yield the mixer and MLP parameters that megatron-core saves in blocks, with row counts."""
     for prefix, module in model.named_modules():
         if prefix.endswith((".self_attention", ".mlp")) and hasattr(module, "sharded_state_dict"):
             metadata = {"dp_cp_group": model.pg_collection.dp_cp}

@@ -183,8 +183,7 @@ def _with_delta_nets(config: Any) -> Any:
 
 
 def _hybrid_layer(stack: Any, config: Any, symbol: str) -> Any:
-    """Return the spec of one layer of a hybrid model, taken from the `stack` spec if there is
-    one."""
+    """Return the spec of one layer of a hybrid model, from the `stack` spec if there is one."""
     from megatron.core.transformer.identity_op import IdentityFuncOp, IdentityOp
 
     if symbol not in HYBRID_LAYERS:

@@ -93,15 +93,14 @@ class ForwardBackward:
         length: int,
         scale: float = 1.0,
     ) -> Tensor:
-        """Accumulate the gradients of all microbatches, and return this stage's sum of token
-        losses.
+        """Accumulate the gradients of all microbatches, and return this stage's summed loss.
 
         The gradients are those of the loss times `scale`. `batches` is called once per chunk, and
         yields all microbatches each time. `sizes` are their numbers of samples, and may be empty if
         they are empty on all stages. `length` is the sequence length.
 
-        The sum is 0 on all stages but the last. It is a float64 tensor on the GPU, and this method
-        does not wait for it.
+        The sum of token losses is 0 on all stages but the last. It is a float64 tensor on the GPU,
+        and this method does not wait for it.
         """
         self._begin()
         self._scale = scale
@@ -192,9 +191,7 @@ class ForwardBackward:
         return self._forward(model, batch)
 
     def _forward(self, model: nn.Module, batch: MicroBatch) -> Tensor:
-        """Return losses ``[batch, sequence]`` if the chunk has the output layer, else hidden
-        states.
-        """
+        """Return the losses ``[batch, sequence]`` in the last chunk, else hidden states."""
         length = batch.inputs.shape[1]
         inputs, labels = batch.inputs, batch.labels
         # Empty padding would still copy, and an empty slice would add a backward operation.

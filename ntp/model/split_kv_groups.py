@@ -74,9 +74,7 @@ class SplitKvGroups:
         }
 
     def projection(self, spec: Any, inputs: int, outputs: int, **options: Any) -> nn.Module:
-        """Build a `linear_qkv` that holds the slot's rows and returns the `outputs` attention
-        needs.
-        """
+        """Build a `linear_qkv` that holds the slot's rows and returns the requested `outputs`."""
         from megatron.core.transformer.spec_utils import ModuleSpec, build_module
 
         degree, shared = self.group.size(), 2 * options["config"].kv_channels

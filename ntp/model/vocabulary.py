@@ -125,8 +125,7 @@ def split_padding(rows: Tensor, token_ids: int | None) -> tuple[Tensor, Tensor |
 
 
 def mask_padding(logits: Tensor, padding: Tensor | None) -> None:
-    """Exclude the `padding` rows from the softmax of logits ``[..., local vocabulary]``, in
-    place."""
+    """Exclude `padding` rows from the softmax of logits ``[..., local vocabulary]``, in place."""
     if padding is not None:
         # Autograd would copy the whole gradient to zero what the cross-entropy leaves zero anyway.
         logits.data.index_fill_(-1, padding, NO_PROBABILITY)

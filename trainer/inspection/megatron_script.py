@@ -118,8 +118,7 @@ def _guests(args: Namespace) -> dict[str, Any]:
 
 
 def _state_bytes(args: Namespace) -> int:
-    """Estimate a lower bound on the bytes of weights and optimizer state, from the large
-    matrices."""
+    """Return a low estimate of the bytes of weights and optimizer state, from large matrices."""
     flags = vars(args)
     if args.skip_train or flags.get("freeze_all_layers") or flags.get("peft"):
         return 0

@@ -24,8 +24,7 @@ from everstep.trainer.script import snapshot
 
 
 def main() -> None:
-    """Validate the update on standard input, and print the result as the last line of the
-    output."""
+    """Validate the update on standard input, and print the result as the last output line."""
     snapshot.install()
     payload, order = msgspec.json.decode(sys.stdin.buffer.read(), type=tuple[str, CheckUpdate])
     checked = check_stages(Payload.model_validate_json(payload), order)

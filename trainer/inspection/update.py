@@ -96,8 +96,10 @@ def _as_asked(config: RunConfig, request: UpdateRequested) -> RunConfig:
     arguments = request.arguments
     if not request.replaces_all:
         arguments = command_line.amended(before, request.arguments)
-    for change in filter(_OF_A_START.match, command_line.differences(before, arguments)):
-        if not change.endswith("is removed"):
+    flags = {word.partition("=")[0] for word in arguments}
+    for change in command_line.differences(before, arguments):
+        # Removing such a flag is harmless.
+        if (match := _OF_A_START.match(change)) and f"--{match[1]}" in flags:
             raise ValueError(
                 f"The change '{change}' would have no effect, because the job continues from its "
                 "current state. To load a checkpoint, start a new run with another --save."

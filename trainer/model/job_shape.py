@@ -218,8 +218,7 @@ def _mirrors(config: RunConfig) -> int:
 
 
 def cluster_devices(config: RunConfig) -> tuple[DeviceId, ...]:
-    """Return all GPUs of the cluster in order. The ones that the layout does not need are
-    spares."""
+    """Return all GPUs of the cluster in order. GPUs beyond the layout's needs are spares."""
     return devices_of(config.cluster.nodes, config.cluster.devices_per_node)
 
 

@@ -130,9 +130,7 @@ def _activation(name: str) -> Any:
 
 
 def _configured(options: dict[str, Any]) -> Any:
-    """Build a configuration from the `options` that are its fields, and remove these from
-    `options`.
-    """
+    """Build a configuration from the `options` that are its fields, and pop these options."""
     from megatron.core.transformer import MLATransformerConfig, TransformerConfig
 
     kind = MLATransformerConfig if options.get("multi_latent_attention") else TransformerConfig

@@ -25,8 +25,7 @@ from everstep.trainer.config.stages import TrainingStage, stage_at
 
 
 class StageRecord(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A run's training stages, as JSON values of the settings in
-    `trainer.config.changes.STAGED`."""
+    """A run's training stages, as JSON values of the settings in `config.changes.STAGED`."""
 
     trained: dict[str, Any]
     """The settings that the workers were started with."""
@@ -49,8 +48,7 @@ class StageRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         return StageRecord(self.trained | settings, sources, asked, self.update["step"])
 
     def moved(self, found: Mapping[str, str]) -> StageRecord:
-        """Return the record with the new paths of moved data. `found` maps paths to
-        fingerprints."""
+        """Return the record with the new paths of moved data, given the fingerprints `found`."""
         free = [path for path in found if path not in self.sources]
         names = {}
         for path, fingerprint in self.sources.items():
