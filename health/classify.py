@@ -1,7 +1,4 @@
-"""Signals -> failures.
-
-Pure: a signal goes in, a FailureEvent comes out.
-"""
+"""The classification of signals about worker processes as failure events. This module is pure."""
 
 from __future__ import annotations
 
@@ -14,30 +11,31 @@ from everstep.health.heartbeat import Activity
 from everstep.health.policy import Deadline
 
 RAISED = "; it raised "
-"""In the evidence of a failure, before the exception that ended the worker."""
+"""The text that precedes the worker's exception in the evidence of a failure."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProcessExited:
-    """A worker process ended without having been asked to.
-
-    `status` is its exit code, or minus the number of the signal.
-    `last_words` is the end of its log, empty where it left none; `raised` the exception that ended
-    it, as its error file has it, and `log` the lines that say where.
-    """
+    """The signal that a worker process ended without being asked to."""
 
     device: DeviceId
     incarnation: int
     status: int
+    """The exit code, or the negated number of the signal that killed the process."""
     last_words: str
+    """The last line of the worker's log, or empty if there is none."""
     raised: str = ""
+    """The exception that ended the worker, from its error file."""
     log: tuple[str, ...] = field(default=(), compare=False)
+    """The log lines that show where the worker failed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Fenced:
-    """A worker was killed for what it did, or for what happened to its device: the `evidence` of a
-    failure of this `kind`. For the rest see `FailureEvent`."""
+    """The signal that a worker was killed because of its behavior or a fault of its device.
+
+    The fields have the same meaning as in `FailureEvent`.
+    """
 
     device: DeviceId
     incarnation: int
@@ -50,7 +48,7 @@ class Fenced:
 
 @dataclass(frozen=True, slots=True)
 class NotReady:
-    """A worker process sent no heartbeat at all in the `waited_seconds` since its start."""
+    """The signal that a worker has sent no heartbeat in the `waited_seconds` since its start."""
 
     device: DeviceId
     incarnation: int
@@ -59,7 +57,7 @@ class NotReady:
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatLost:
-    """A worker's heartbeats ceased for `silent_seconds`; the last reported `activity` in `step`."""
+    """The signal that a worker's heartbeats stopped. `activity` and `step` are from the last."""
 
     device: DeviceId
     incarnation: int
@@ -71,7 +69,7 @@ class HeartbeatLost:
 
 @dataclass(frozen=True, slots=True)
 class Stopped:
-    """A worker process is stopped, by SIGSTOP or a debugger, and has been for too long."""
+    """The signal that SIGSTOP or a debugger has stopped a worker process for too long."""
 
     device: DeviceId
     incarnation: int
@@ -81,9 +79,9 @@ class Stopped:
 
 @dataclass(frozen=True, slots=True)
 class NoProgress:
-    """A worker is alive and does not wait, but its activity takes longer than its deadline.
+    """The signal that a live worker has exceeded an activity's deadline without waiting for others.
 
-    `own_seconds` is the activity's own time (see `health.heartbeat`).
+    `own_seconds` is the time spent in the activity, excluding waits (see `health.heartbeat`).
     """
 
     device: DeviceId
@@ -96,7 +94,7 @@ class NoProgress:
 
 @dataclass(frozen=True, slots=True)
 class NodeGone:
-    """The agent of the worker's node is gone, and the worker with it."""
+    """The signal that a worker was lost together with its node's agent."""
 
     device: DeviceId
     incarnation: int
@@ -107,9 +105,10 @@ Signal = ProcessExited | Fenced | NotReady | HeartbeatLost | Stopped | NoProgres
 
 
 def classify(signal: Signal, *, device_healthy: bool, now: float) -> FailureEvent:
-    """The failure that `signal` means. `now` becomes its time.
+    """Return the failure event for `signal`, with `now` as its time.
 
-    `device_healthy`: no probe holds anything against the device, so only the process failed.
+    `device_healthy` means that no probe reports a problem with the device, so only the process
+    failed.
     """
     kind, evidence = _kind_and_evidence(signal)
     failure = FailureEvent(
@@ -138,7 +137,10 @@ def _kind_and_evidence(signal: Signal) -> tuple[FaultKind, str]:
         case Fenced(kind=kind, evidence=evidence):
             return kind, evidence
         case NotReady():
-            return FaultKind.HANG, f"not ready {duration(signal.waited_seconds)} after its start"
+            return (
+                FaultKind.HANG,
+                f"no first heartbeat {duration(signal.waited_seconds)} after start",
+            )
         case HeartbeatLost():
             return (
                 FaultKind.HEARTBEAT_LOST,
@@ -157,14 +159,14 @@ def _kind_and_evidence(signal: Signal) -> tuple[FaultKind, str]:
         case NoProgress():
             return (
                 FaultKind.HANG,
-                f"{signal.activity} in step {signal.step} took {duration(signal.own_seconds)} of "
-                "its own time, without waiting for anybody; deadline "
+                f"{signal.activity} in step {signal.step} took {duration(signal.own_seconds)} "
+                "without waiting for other ranks, over the deadline of "
                 f"{duration(signal.deadline.seconds)} ({signal.deadline.basis})",
             )
 
 
 def describe_exit(status: int) -> str:
-    """How a process ended; `status` is its exit code, or minus the number of a signal."""
+    """Describe how a process ended. `status` is its exit code, or a negated signal number."""
     if status >= 0:
         return f"process exited with code {status}"
     try:

@@ -1,9 +1,9 @@
-"""What can go wrong with hardware and processes, as data.
+"""Data types for failures of hardware and processes.
 
-A probe reads one source and reports signals. `health.classify` turns those of processes into
-FailureEvents, `health.hardware` those of hardware. An event names the device, what happened, how
-bad it is, who is hurt, when it was seen, and the evidence, so that a decision made on it can be
-explained afterwards.
+A probe reads one source and reports signals. `health.classify` turns signals about processes into
+FailureEvents, and `health.hardware` does the same for hardware. An event records the device, the
+kind of failure, its severity, scope and time, and the evidence. Any decision based on the event can
+thus be explained afterwards.
 """
 
 from __future__ import annotations
@@ -14,9 +14,10 @@ from typing import NamedTuple
 
 
 class DeviceId(NamedTuple):
-    """One accelerator, or one CPU worker of a local run: `index` counts within `node`.
+    """The identity of a GPU, or of a CPU worker in a local run. `index` counts within `node`.
 
-    A named tuple, as tens of thousands are hashed and compared in every plan of a large job.
+    This is a named tuple for speed, because each plan of a large job hashes and compares tens of
+    thousands of them.
     """
 
     node: int
@@ -27,7 +28,7 @@ class DeviceId(NamedTuple):
 
 
 class FaultKind(StrEnum):
-    """Kinds of failure the runtime distinguishes."""
+    """The kinds of failure that everstep distinguishes."""
 
     PROCESS_EXIT = "process_exit"
     HEARTBEAT_LOST = "heartbeat_lost"
@@ -45,61 +46,65 @@ class FaultKind(StrEnum):
 
 
 class Severity(StrEnum):
-    """TRANSIENT: the process failed, the device may be used again at once. DEGRADED: usable but
-    impaired. FATAL: the device is out until something declares it healthy."""
+    """The severity of a failure, from the mildest to the worst."""
 
     TRANSIENT = "transient"
+    """The process failed, and the device may be used again at once."""
     DEGRADED = "degraded"
+    """The device is usable but impaired."""
     FATAL = "fatal"
+    """The device is not used until it is declared healthy."""
 
 
 RANK = {severity: rank for rank, severity in enumerate(Severity)}
-"""How bad a severity is, beside the others."""
+"""The position of each severity for comparisons. A higher number is worse."""
 
 
 class Scope(StrEnum):
-    """Who is hurt by a failure: a process, a device, a link of it, the node, all devices behind a
-    switch, or whoever runs the program, so that no device is to blame."""
+    """The extent of a failure: a process, a device, one of its links, a node, or more."""
 
     PROCESS = "process"
     DEVICE = "device"
     LINK = "link"
     NODE = "node"
     DOMAIN = "domain"
+    """All devices that share a switch."""
     WORKLOAD = "workload"
+    """An error of the training program, for which no device is to blame."""
 
     @property
     def has_all_devices(self) -> bool:
-        """Whether all devices of a node are hurt."""
+        """Whether the failure affects all devices of a node."""
         return self in (Scope.NODE, Scope.DOMAIN)
 
 
 @dataclass(frozen=True, slots=True)
 class FailureEvent:
-    """One classified failure.
-
-    `id` is unique within a run; `incarnation` is the worker process that failed, 0 if it is not
-    about one; `at` is when it was seen, by the job's clock; `evidence` is what a person would want
-    to read. With the scope of a node, `device` is one of its devices. `signals` are the names of
-    the signs behind it. `same_as` are earlier failures that turned out to be the same one. `log`
-    are the lines of the worker that say it.
-    """
+    """A classified failure of a process, a device or a node."""
 
     id: str
+    """The failure's identifier, which is unique within a run."""
     device: DeviceId
+    """The failed device, or one of the node's devices if the whole node failed."""
     incarnation: int
+    """The worker process that failed, or 0 if the failure is not about a process."""
     kind: FaultKind
     severity: Severity
     at: float
+    """The time of detection, on the job's clock."""
     evidence: str
+    """A description of what was observed, for users."""
     scope: Scope = Scope.PROCESS
     signals: tuple[str, ...] = ()
+    """The names of the hardware signals that caused this event."""
     same_as: tuple[str, ...] = ()
+    """The identifiers of earlier failures that turned out to be the same failure."""
     log: tuple[str, ...] = ()
+    """The lines of the worker's log that show the failure."""
 
     @property
     def subject(self) -> str | None:
-        """What failed, as people name it; None if no device is to blame."""
+        """The name of the failed device or node, or None if no device is to blame."""
         if self.scope is Scope.WORKLOAD:
             return None
         return f"node{self.device.node}" if self.scope.has_all_devices else str(self.device)

@@ -1,4 +1,4 @@
-"""How durations, counts and the errors of other programs are put into sentences. Pure."""
+"""The formatting of durations, counts and other programs' errors for messages. Pure."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ import re
 _UNITS = (("d", 86_400), ("h", 3_600), ("min", 60), ("s", 1))
 GIST_CHARACTERS = 300
 _SOURCE = re.compile(r"\[\S+\.\w+:\d+\]\s*")
-"""Where in the source of gloo or torch an error was raised, as they begin their messages."""
+"""The source location with which gloo and torch begin their error messages."""
 
 
 def duration(seconds: float) -> str:
-    """A duration as people write it: 0.25 s, 4.2 s, 60 s, 2 min 5 s, 1 h, 3 d 4 h."""
+    """Format a duration, such as 0.25 s, 4.2 s, 60 s, 2 min 5 s, 1 h or 3 d 4 h."""
     if seconds < 9.95:
         return f"{round(seconds, 3):.2g} s"
     left = round(seconds)
@@ -24,17 +24,17 @@ def duration(seconds: float) -> str:
 
 
 def counted(count: int, noun: str) -> str:
-    """A number of things: 1 slot, 2 slots."""
+    """Format a count with its noun, such as "1 slot" or "2 slots"."""
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
 def gist(error: str) -> str:
-    """The first line of an error, without its place in the source; if it is long, its beginning."""
+    """Return the first line of an error without its source location, shortened if it is long."""
     line = next(iter(_SOURCE.sub("", error).strip().splitlines()), "")
     if len(line) <= GIST_CHARACTERS:
         return line
     beginning = line[:GIST_CHARACTERS]
     if not line[GIST_CHARACTERS].isspace():
-        # Half an address would be worse than none.
+        # Cut between words, because half an address would be worse than none.
         beginning = re.sub(r"\s\S*$", "", beginning)
     return f"{beginning} ..."

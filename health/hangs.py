@@ -1,19 +1,20 @@
-"""Who is to blame when all wait. Pure.
+"""Hang diagnosis: finding the worker at fault when all workers wait. This module is pure.
 
-Each worker says how many operations it has begun on each *channel*, which are the collectives of a
-group or the messages of one worker to another, and in which it waits. An operation waits for those
-who have not begun it, and so for the operations in which these wait. What comes first of these is
-the cause:
+Each worker reports how many operations it has started on each *channel*, and which operation it is
+waiting in. A channel is either the collectives of a group, or the messages from one worker to
+another. An operation waits for the workers that have not started it, and thus for the operations in
+which those workers wait. The first of these cases that applies is the cause:
 
-- Workers are in different operations of one number, or operations wait for each other in a circle.
-  No device or network does that: the code has taken different paths. Named is who strayed from its
-  own last step, or else the minority.
-- A worker has not come, and waits for nobody.
-- All have come, and it does not end: the network has lost a message, or a device stands still.
+- Workers are in different operations with the same sequence number, or operations wait for each
+  other in a cycle. No GPU or network causes that, so the code has taken different paths. The
+  diagnosis names the workers that deviated from their own previous step, or else the minority.
+- A worker has not reached the operation, and is not waiting for any other worker.
+- All workers have reached the operation, but it does not finish. The network has lost a message, or
+  a GPU is stuck.
 
-Ranks of Megatron's loop do not know in which operation they wait, but only whether they do. Named
-are those that do not (`_among_ranks`). The ranks of a guest are among them, though they have
-process groups of their own, and between two steps wait for rank 0 to order the next.
+Ranks on Megatron's loop know only whether they are waiting, and not in which operation. The
+diagnosis names the ranks that are not waiting (`_among_ranks`). The ranks of a guest are included,
+although they have their own process groups and wait between steps for rank 0 to start the next one.
 """
 
 from __future__ import annotations
@@ -25,76 +26,87 @@ from enum import StrEnum
 
 from everstep.health.events import DeviceId
 
-INNERMOST_FIRST = (
-    "tensor",
-    "team",
-    "pipeline",
-    "instance",
-    "home",
-    "expert",
-    "stage",
-    "world",
-    "meeting",
-)
-"""With what names of channels begin. Who waits in the one mostly holds up the next."""
+GROUP_TITLES = {
+    "tensor": "tensor-parallel",
+    "team": "expert-parallel",
+    "pipeline": "pipeline-parallel",
+    "instance": "optimizer instance",
+    "home": "data-parallel",
+    "expert home": "expert data-parallel",
+    "stage": "pipeline stage",
+    "world": "world",
+    "meeting": "reshard",
+}
+"""The kinds of process group as channel names have them, each with its name in reports."""
+INNERMOST_FIRST = tuple(kind.split()[0] for kind in GROUP_TITLES)
+"""The first words of channel names. A wait in one kind of group usually blocks the next kind."""
 MOST_NAMED = 8
 
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """The operation `number` of a channel. `peer` is the other device of a message. The backend
-    gives it up after `limit_seconds`."""
+    """The operation that a worker is waiting in."""
 
     channel: str
     number: int
+    """The operation's sequence number on its channel."""
     operation: str
     peer: str = ""
+    """The other device of a point-to-point message, or empty for a collective."""
     limit_seconds: float | None = None
+    """The backend's timeout for the operation."""
 
     def __str__(self) -> str:
-        return f"{self.operation}, number {self.number} of {self.channel}"
+        kind, group, rest = self.channel.partition(" group")
+        channel = GROUP_TITLES.get(kind, kind) + group + rest
+        return f"{self.operation}, number {self.number} of {channel}"
 
 
 @dataclass(frozen=True, slots=True)
 class StackSnapshot:
-    """Where a worker stands. `stack` has the innermost frames of its Python first, and `recorded`
-    what NCCL's flight recorder says. `is_rare`: it does what few steps do, such as compiling.
-
-    A `rank` of Megatron's loop has no `wait`. It `is_waiting` if its GPU has unfinished work, or it
-    is in a call that needs other ranks. Its channels are process groups. The ranks of a `guest`,
-    which is known by its first replica, are numbered after those of Megatron's world.
-    """
+    """A worker's position in its code and in its collectives."""
 
     device: DeviceId
     stack: tuple[str, ...] = ()
+    """The Python frames of the training thread, innermost first."""
     wait: Wait | None = None
+    """The operation that the worker is waiting in. Ranks on Megatron's loop have none."""
     begun: Mapping[str, int] = field(default_factory=dict)
+    """The number of operations started on each channel. On Megatron's loop, a channel is a process
+    group."""
     strays: bool = False
+    """Whether this step's collectives differ from those of the worker's previous step."""
     is_rare: bool = False
+    """Whether the worker is doing something that few steps do, such as compiling."""
     recorded: str = ""
+    """A remark for the report, such as the finding of NCCL's flight recorder."""
     rank: int | None = None
+    """The rank on Megatron's loop. The ranks of guests are numbered after Megatron's world."""
     is_waiting: bool = False
+    """Whether a rank's GPU has unfinished work, or the rank is in a call that needs other ranks."""
     step: int | None = None
-    """That of a rank, which is ahead of the steps that the controller knows as committed."""
+    """The rank's current step, which is ahead of the steps that the controller knows as committed.
+    """
     guest: int | None = None
+    """The guest that the rank belongs to, identified by its first replica."""
     next_step: int = 0
-    """The first step that a rank has not begun."""
+    """The first step that the rank has not started."""
     awaits_step: bool = False
-    """Whether the rank of a guest waits for the order to begin `next_step`."""
+    """Whether a guest's rank is waiting for rank 0 to start `next_step`."""
 
     @property
     def name(self) -> str:
-        """Its device, and its rank in Megatron."""
+        """The worker's name in reports: its device, and its rank on Megatron's loop."""
         kind = "rank" if self.guest is None else "guest rank"
         return str(self.device) if self.rank is None else f"{kind} {self.rank} ({self.device})"
 
     def __str__(self) -> str:
-        waits = f"waits in {self.wait}," if self.wait else "waits" if self.is_waiting else "stands"
+        waits = f"waits in {self.wait}," if self.wait else "waits" if self.is_waiting else "is"
         return " ".join((self.name, waits, "at", *self.stack[:1], self.recorded)).strip()
 
 
 class Cause(StrEnum):
-    """Why nobody goes on. SILENT: a process is stopped, or holds Python's lock."""
+    """The cause of a hang. SILENT means that a process is stopped or holds Python's GIL."""
 
     MISMATCH = "mismatch"
     STUCK = "stuck"
@@ -104,7 +116,8 @@ class Cause(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Hang:
-    """The workers that are `named`, and `others` who wait for them."""
+    """A diagnosed hang, with the workers `named` as its cause and the `others` that wait for
+    them."""
 
     cause: Cause
     named: tuple[StackSnapshot, ...]
@@ -112,16 +125,19 @@ class Hang:
 
     def __str__(self) -> str:
         nearest = sorted(
-            self.others, key=lambda each: _depth(each.wait.channel) if each.wait else 0
+            self.others, key=lambda worker: _depth(worker.wait.channel) if worker.wait else 0
         )
-        names = ", ".join(each.name for each in self.named) or "one of them"
+        names = ", ".join(worker.name for worker in self.named) or "an unidentified worker"
         words = {
-            Cause.MISMATCH: f"{names} took another path through the code than the others",
-            Cause.STUCK: f"{names} did not arrive",
-            Cause.SILENT: f"{names} did not arrive, and gives no sign of life",
-            Cause.NETWORK: f"all arrived, and the network or the device of {names} does not go on",
+            Cause.MISMATCH: f"{names} took a different code path than the other workers",
+            Cause.STUCK: f"{names} did not reach the collective",
+            Cause.SILENT: f"{names} did not reach the collective and does not respond",
+            Cause.NETWORK: (
+                f"all workers reached the collective, but the network or the GPU of {names} is "
+                "stuck"
+            ),
         }
-        shown = (str(each) for each in (*self.named[:1], *nearest[:1]) if each.stack)
+        shown = (str(worker) for worker in (*self.named[:1], *nearest[:1]) if worker.stack)
         return "; ".join((words[self.cause], *shown))
 
 
@@ -130,24 +146,26 @@ _Workers = Mapping[_Number, Sequence[StackSnapshot]]
 
 
 def diagnose(workers: Sequence[StackSnapshot]) -> Hang | None:
-    """The cause, from all workers of a job; None: they do not say enough."""
-    if any(each.rank is not None for each in workers):
-        return _among_ranks(sorted(workers, key=lambda each: each.rank or 0))
+    """Return the cause of a hang from all workers' snapshots, or None if they are inconclusive."""
+    if any(worker.rank is not None for worker in workers):
+        return _among_ranks(sorted(workers, key=lambda worker: worker.rank or 0))
     waiting, absent = _operations(workers)
-    order = sorted(waiting, key=lambda each: (_depth(each[0]), each))
+    order = sorted(waiting, key=lambda operation: (_depth(operation[0]), operation))
     circle = _in_circles(absent)
     for number in order:
         kinds = {
-            each.wait.operation for each in waiting[number] if each.wait and not each.wait.peer
+            worker.wait.operation
+            for worker in waiting[number]
+            if worker.wait and not worker.wait.peer
         }
         if number in circle or len(kinds) > 1:
             return _mismatch([*waiting[number], *absent[number]])
-    if hang := _behind_its_group([each for each in workers if each.wait is None]):
+    if hang := _lagging_in_group([worker for worker in workers if worker.wait is None]):
         return hang
     for number in order:
-        if stuck := [each for each in absent[number] if each.wait is None]:
+        if stuck := [worker for worker in absent[number] if worker.wait is None]:
             return _hang(Cause.STUCK, stuck, waiting[number])
-    by_name = {str(each.device): each for each in workers}
+    by_name = {str(worker.device): worker for worker in workers}
     held = [
         [
             *waiting[n],
@@ -156,79 +174,92 @@ def diagnose(workers: Sequence[StackSnapshot]) -> Hang | None:
         for n in order
         if not absent[n]
     ]
-    # A node that is cut off has a part in all of them.
-    times = Counter(node for each in held for node in {worker.device.node for worker in each})
+    # A node that is cut off from the network takes part in all of these operations.
+    times = Counter(node for group in held for node in {worker.device.node for worker in group})
     most = max(times.values(), default=0)
-    named = {w.device: w for each in held for w in each if times[w.device.node] == most}
+    named = {w.device: w for group in held for w in group if times[w.device.node] == most}
     if len({device.node for device in named}) > 2:
-        # To name the first few of many would blame them.
+        # Naming the first few of many workers would wrongly blame them.
         return _hang(Cause.NETWORK, (), held[0])
     return _hang(Cause.NETWORK, [*named.values()], ()) if named else None
 
 
 def _among_ranks(ranks: Sequence[StackSnapshot]) -> Hang:
-    """Whoever is named is fenced, so in doubt nobody is. `others` then show where to look."""
-    ahead, behind = _compare_groups(ranks)
-    ranks = [replace(each, recorded=behind.get(each.device, "")) for each in ranks]
-    ordered = next((each.next_step for each in ranks if each.rank == 0), 0)
-    ranks = [_unless_ordered(each, ordered) if each.awaits_step else each for each in ranks]
-    # First come those for which others wait in a collective, and which wait for nobody in one.
-    ranks.sort(key=lambda each: (each.awaits_step, each.device in ahead, each.device not in behind))
-    step_progress = [each for each in ranks if not each.is_waiting]
-    waiting = [each for each in ranks if each.is_waiting]
-    if not step_progress:
+    """Diagnose a hang on Megatron's loop.
+
+    Named ranks are killed, so none is named unless the cause is clear. `others` then shows where to
+    look.
+    """
+    ahead, lagging = _compare_groups(ranks)
+    ranks = [replace(rank, recorded=lagging.get(rank.device, "")) for rank in ranks]
+    ordered = next((rank.next_step for rank in ranks if rank.rank == 0), 0)
+    ranks = [_unless_ordered(rank, ordered) if rank.awaits_step else rank for rank in ranks]
+    # Sort those ranks first that block others in a collective and are not waiting in one.
+    ranks.sort(
+        key=lambda rank: (rank.awaits_step, rank.device in ahead, rank.device not in lagging)
+    )
+    not_waiting = [rank for rank in ranks if not rank.is_waiting]
+    waiting = [rank for rank in ranks if rank.is_waiting]
+    if not not_waiting:
         return _hang(Cause.NETWORK, (), waiting)
-    # An idle GPU is no fault in a rank whose host waits for a collective that it has begun.
-    stuck = [each for each in step_progress if each.device not in ahead] or step_progress
-    # What stops ranks on several nodes, or all ranks, is the script or a file system.
-    is_local = len({each.device.node for each in stuck}) == 1
+    # An idle GPU is not a fault if the rank's host is waiting for a collective that it started.
+    stuck = [rank for rank in not_waiting if rank.device not in ahead] or not_waiting
+    # If ranks on several nodes or all ranks are stuck, the cause is the script or a file system.
+    is_local = len({rank.device.node for rank in stuck}) == 1
     if is_local and (len(stuck) < len(ranks) or len(ranks) == 1):
         return _hang(Cause.STUCK, stuck, waiting)
     return _hang(Cause.STUCK, (), [*stuck, *waiting])
 
 
 def _unless_ordered(guest: StackSnapshot, ordered: int) -> StackSnapshot:
-    """A guest that awaits a step waits for others, unless that is among the `ordered` steps."""
+    """Mark a guest that awaits a step as waiting, unless rank 0 has already started that step."""
     if guest.next_step >= ordered:
         return replace(guest, is_waiting=True)
-    remark = f"and has not taken up step {guest.next_step}, which rank 0 has begun"
+    remark = f"and has not started step {guest.next_step}, which rank 0 has started"
     return replace(guest, is_waiting=False, recorded=remark, step=guest.next_step)
 
 
 def _compare_groups(ranks: Sequence[StackSnapshot]) -> tuple[set[DeviceId], dict[DeviceId, str]]:
-    """The ranks that have begun more collectives than another member of one of their groups, and
-    those that have begun fewer, each with a remark that says so."""
+    """Compare the number of collectives that the members of each group have started.
+
+    Returns the ranks that are ahead of another member, and the ranks that lag, each with a remark
+    for the report.
+    """
     groups: defaultdict[tuple[int | None, str], list[StackSnapshot]] = defaultdict(list)
-    for each in ranks:
-        for group in each.begun:
-            # Every world of torch.distributed gives its groups the same names.
-            groups[each.guest, group].append(each)
+    for rank in ranks:
+        for group in rank.begun:
+            # Each guest has its own torch.distributed world, with the same group names.
+            groups[rank.guest, group].append(rank)
     ahead: set[DeviceId] = set()
-    behind: dict[DeviceId, str] = {}
-    # The smallest group says most.
-    for (_, group), members in sorted(groups.items(), key=lambda each: len(each[1])):
-        counts = [each.begun[group] for each in members]
+    lagging: dict[DeviceId, str] = {}
+    # The smallest group is the most informative.
+    for (_, group), members in sorted(groups.items(), key=lambda item: len(item[1])):
+        counts = [member.begun[group] for member in members]
         fewest, most = min(counts), max(counts)
         first = members[counts.index(most)]
-        for each, count in zip(members, counts, strict=True):
+        for member, count in zip(members, counts, strict=True):
             if count > fewest:
-                ahead.add(each.device)
+                ahead.add(member.device)
             if count < most:
-                remark = f"after {count} collectives in {group}, of which rank {first.rank} began"
-                behind.setdefault(each.device, f"{remark} {most}")
-    return ahead, behind
+                remark = f"after {count} collectives in {group}, while rank {first.rank} started"
+                lagging.setdefault(member.device, f"{remark} {most}")
+    return ahead, lagging
 
 
-def _behind_its_group(step_progress: Sequence[StackSnapshot]) -> Hang | None:
-    """On GPUs the mates of a stuck worker go on until their queues are full, and stand too."""
+def _lagging_in_group(not_waiting: Sequence[StackSnapshot]) -> Hang | None:
+    """Find the workers that have started fewer collectives than their tensor-parallel peers.
+
+    On GPUs the peers of a stuck worker continue until their queues are full, and then look stuck
+    too.
+    """
     groups: defaultdict[str, list[StackSnapshot]] = defaultdict(list)
-    for each in step_progress:
-        for channel in (name for name in each.begun if not _depth(name)):
-            groups[channel].append(each)
+    for worker in not_waiting:
+        for channel in (name for name in worker.begun if not _depth(name)):
+            groups[channel].append(worker)
     for channel, mates in groups.items():
-        fewest = min(each.begun[channel] for each in mates)
-        if ahead := [each for each in mates if each.begun[channel] > fewest]:
-            return _hang(Cause.STUCK, [each for each in mates if each not in ahead], ahead)
+        fewest = min(worker.begun[channel] for worker in mates)
+        if ahead := [worker for worker in mates if worker.begun[channel] > fewest]:
+            return _hang(Cause.STUCK, [worker for worker in mates if worker not in ahead], ahead)
     return None
 
 
@@ -237,27 +268,33 @@ def _depth(channel: str) -> int:
 
 
 def _operations(workers: Sequence[StackSnapshot]) -> tuple[_Workers, _Workers]:
-    """Who waits in each operation, and who has not begun it."""
-    by_name = {str(each.device): each for each in workers}
+    """Return the workers that wait in each operation, and the workers that have not started it."""
+    by_name = {str(worker.device): worker for worker in workers}
     members: defaultdict[str, dict[DeviceId, StackSnapshot]] = defaultdict(dict)
     waiting: defaultdict[_Number, list[StackSnapshot]] = defaultdict(list)
-    for each in workers:
-        for channel in each.begun:
-            members[channel][each.device] = each
-        if each.wait is not None:
-            waiting[each.wait.channel, each.wait.number].append(each)
-            if peer := by_name.get(each.wait.peer):
-                members[each.wait.channel][peer.device] = peer
+    for worker in workers:
+        for channel in worker.begun:
+            members[channel][worker.device] = worker
+        if worker.wait is not None:
+            waiting[worker.wait.channel, worker.wait.number].append(worker)
+            if peer := by_name.get(worker.wait.peer):
+                members[worker.wait.channel][peer.device] = peer
     return waiting, {
-        (channel, n): [each for each in members[channel].values() if each.begun.get(channel, 0) < n]
+        (channel, n): [
+            worker for worker in members[channel].values() if worker.begun.get(channel, 0) < n
+        ]
         for channel, n in waiting
     }
 
 
 def _in_circles(absent: _Workers) -> Collection[_Number]:
-    """What is left of the operations without all that wait for none, or that none waits for."""
+    """Return the operations that wait for each other in cycles.
+
+    Operations that wait for no other, or that no other waits for, are removed until none is left to
+    remove.
+    """
     needs = {
-        number: {(each.wait.channel, each.wait.number) for each in late if each.wait}
+        number: {(worker.wait.channel, worker.wait.number) for worker in late if worker.wait}
         for number, late in absent.items()
     }
     while True:
@@ -269,17 +306,18 @@ def _in_circles(absent: _Workers) -> Collection[_Number]:
 
 
 def _mismatch(involved: Sequence[StackSnapshot]) -> Hang:
-    named = [each for each in involved if each.strays]
+    named = [worker for worker in involved if worker.strays]
     if len(named) in (0, len(involved)):
-        # Those who went on wait in groups of their own, at the same place.
+        # Workers that continued wait in different groups, but at the same place in the code.
         ways = [
-            each.wait and (each.wait.channel.split()[0], each.wait.operation.split()[0], each.stack)
-            for each in involved
+            worker.wait
+            and (worker.wait.channel.split()[0], worker.wait.operation.split()[0], worker.stack)
+            for worker in involved
         ]
         times = Counter(ways)
         fewest = min(times.values())
-        named = [each for each, way in zip(involved, ways, strict=True) if times[way] == fewest]
-    others = [each for each in involved if each not in named[:MOST_NAMED]]
+        named = [worker for worker, way in zip(involved, ways, strict=True) if times[way] == fewest]
+    others = [worker for worker in involved if worker not in named[:MOST_NAMED]]
     return _hang(Cause.MISMATCH, named, others or named[1:])
 
 

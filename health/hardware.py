@@ -1,26 +1,25 @@
-"""What is wrong with the devices of a node: signals of its hardware in, failures out.
+"""The health of a node's devices, which turns hardware signals into failure events.
 
-Pure. Signals of one moment are judged together, in an order of their own, so the order in which
-they arrive changes nothing. `health.rules` says what follows from each. Beyond that:
+This module is pure. Signals read at the same moment are sorted and evaluated together, so their
+order of arrival does not matter. `health.rules` defines the effect of each signal. In addition:
 
-- **One failure.** A device that has failed has no second failure of the same or a lower severity.
-  More signs may make it worse, never better. Whoever reads the events joins those that name each
-  other (`FailureEvent.same_as`).
-- **Ends of processes.** A process that ends within `ONE_FAILURE_SECONDS` of a sign for its device,
-  before or after it, failed of the same.
-- **Many at once.** If most devices of a node fail together, the node failed, or what their links
-  have in common. Program errors wait for `TOGETHER_SECONDS`: if most devices report one, the
-  program is wrong, and no device.
-- **Repetition.** What keeps happening to a device is worse than what happened once, unless others
-  have it too. An error may write several lines, and several probes report it: within
-  `ONE_FAILURE_SECONDS` it happened once.
-- **Storms.** There are only so many events an hour, whatever arrives; the rest is counted. A device
-  that fails is always reported.
-- **The past.** Of what happened before anybody watched, only what lasts until the node boots again
-  still counts.
-- **The end.** If its rule says so, a degraded device is well after `QUIET_SECONDS` without a sign,
-  and one that failed may be checked after `RETURN_SECONDS`. Otherwise a device that failed may be
-  checked when the driver says that it needs nothing any more.
+- **One failure per device.** A failed device has no second failure of the same or a lower severity.
+  Further signals can make the failure worse, but never better. Readers merge the events that refer
+  to each other (`FailureEvent.same_as`).
+- **Process exits.** If a process exits within `ONE_FAILURE_SECONDS` before or after a signal for
+  its device, both count as the same failure.
+- **Simultaneous failures.** If most devices of a node fail together, the node or their shared
+  interconnect has failed. Program errors are held back for `TOGETHER_SECONDS`. If most devices
+  report the same one, the program is to blame and no device is.
+- **Repetition.** An error that recurs on one device is worse than a single error, unless other
+  devices have it too. One error may write several lines and be reported by several probes, so
+  reports within `ONE_FAILURE_SECONDS` count once.
+- **Rate limit.** The number of events per hour is limited, and further events are only counted. A
+  fatal failure is always reported.
+- **Old errors.** An error from before monitoring started counts only if it lasts until a reboot.
+- **Recovery.** If the rule has ``ends: quiet``, a degraded device is healthy after `QUIET_SECONDS`
+  without a signal, and a failed device may be tested after `RETURN_SECONDS`. Otherwise a failed
+  device may be tested once the driver requests no more recovery action.
 """
 
 from __future__ import annotations
@@ -38,30 +37,30 @@ from everstep.health.trend import Trend
 
 ONE_FAILURE_SECONDS = 5.0
 LASTING_SECONDS = 300.0
-"""What is reported of a node again within this time still lasts, and is no news."""
+"""The time within which a repeated report about a node counts as the same ongoing problem."""
 TOGETHER_SECONDS = {Severity.TRANSIENT: 1.0, Severity.DEGRADED: 30.0, Severity.FATAL: 1.0}
-"""How close signs for several devices are, if they have one cause."""
+"""For each severity, the time within which signals for several devices have a common cause."""
 SETTLED_SECONDS = 1.0
-"""How soon it is known how bad a memory error is."""
+"""The time within which a follow-up XID shows how severe a memory error is."""
 QUIET_SECONDS = 3600.0
 RETURN_SECONDS = 60.0
 HOUR_SECONDS = 3600.0
 DEVICE_EVENTS, NODE_EVENTS = 10, 40
-"""Events an hour, beside those of devices that fail."""
+"""The maximum number of events per hour for a device and for a node, apart from fatal ones."""
 LONGEST_TEXT = 200
 MOST_REPEATS = 100
 
 
 @dataclass(frozen=True, slots=True)
 class Dropped:
-    """So many events an hour are enough: `count` more were not reported."""
+    """The notice that `count` events were not reported because of the hourly limit."""
 
     count: int
 
 
 @dataclass(frozen=True, slots=True)
 class Cleared:
-    """A device that had failed may be used again, if it passes its checks."""
+    """The notice that a failed device may be used again if it passes its burn-in."""
 
     device: DeviceId
 
@@ -70,7 +69,7 @@ Outcome = FailureEvent | Dropped | Cleared
 
 
 class _Sign(NamedTuple):
-    """A signal with what follows from it; `device` is None for the whole node."""
+    """A signal together with its rule's verdict. `device` is None for the whole node."""
 
     device: DeviceId | None
     severity: Severity
@@ -83,7 +82,7 @@ class _Sign(NamedTuple):
 
 @dataclass(slots=True)
 class _Trouble:
-    """What is wrong with a device `since` a time, and when that was last reported."""
+    """A device's current problem, which began at `since` and was last reported `at`."""
 
     id: str
     severity: Severity
@@ -95,7 +94,7 @@ class _Trouble:
 
 @dataclass(frozen=True, slots=True)
 class _Waiting:
-    """A message whose meaning is known at `due`."""
+    """A message that is held back until `due`, when its meaning is known."""
 
     message: Message
     rule: Rule
@@ -104,25 +103,31 @@ class _Waiting:
 
 @dataclass(slots=True)
 class _Device:
-    """What is known of a device. `codes` has when each XID came last, `times` when each sign did,
-    and `exited` the newest end of a process, with its failure."""
+    """The health record of one device."""
 
     trouble: _Trouble | None = None
     codes: dict[int | str, float] = field(default_factory=dict)
+    """The last time that each XID or other code was reported."""
     times: defaultdict[str, deque[float]] = field(
         default_factory=lambda: defaultdict(lambda: deque(maxlen=MOST_REPEATS))
     )
+    """The times of each signal within the last day, by label."""
     events: deque[float] = field(default_factory=deque)
+    """The times of the events reported within the last hour."""
     exited: tuple[float, str] | None = None
+    """The time and the failure identifier of the latest process exit."""
 
     def has_any(self, codes: Iterable[int | str], since: float) -> bool:
-        """Whether one of `codes` came since then."""
+        """Return whether any of `codes` was reported at or after the time `since`."""
         return any(self.codes.get(code, -math.inf) >= since for code in codes)
 
 
 class HardwareHealth:
-    """The devices of a node, as long as the process of its agent runs; `life` is its first life.
-    Times are of one monotonic clock."""
+    """The health of a node's devices, for as long as its agent's process runs.
+
+    `life` is the number of the agent's first life in this process. All times are from one monotonic
+    clock.
+    """
 
     def __init__(self, node: int, life: int, devices: Collection[DeviceId], rules: Rules) -> None:
         self._prefix = f"!{life}."
@@ -130,7 +135,7 @@ class HardwareHealth:
         self._rules = rules
         self._devices = {device: _Device() for device in sorted(devices)}
         self._trends: dict[tuple[str, DeviceId | None, str], Trend] = {}
-        # When each sign of the whole node came last.
+        # The last time that each signal about the whole node was reported.
         self._lasting: dict[str, float] = {}
         self._waiting: list[_Waiting] = []
         self._recent: deque[tuple[float, DeviceId, _Sign, str]] = deque(maxlen=4 * len(devices))
@@ -140,22 +145,22 @@ class HardwareHealth:
 
     @property
     def degraded(self) -> frozenset[DeviceId]:
-        """Devices that can be used, and should not be if there are others."""
+        """The devices that are usable, but should be replaced if others are available."""
         return self._with(Severity.DEGRADED)
 
     @property
     def failed(self) -> frozenset[DeviceId]:
-        """Devices that must not be used."""
+        """The devices that must not be used."""
         return self._with(Severity.FATAL)
 
     @property
     def is_waiting(self) -> bool:
-        """Whether time alone may change something."""
+        """Whether the passing of time alone may change a device's health."""
         troubles = (device.trouble for device in self._devices.values())
         return bool(self._waiting) or any(trouble is not None for trouble in troubles)
 
     def observe(self, signals: Iterable[HardwareSignal], now: float) -> list[Outcome]:
-        """Judge `signals` that were read at the same moment, and what waited until `now`."""
+        """Evaluate `signals` that were read at the same moment, and messages that are due `now`."""
         outcomes: list[Outcome] = []
         signs: list[_Sign] = []
         for device in self._devices:
@@ -172,7 +177,7 @@ class HardwareHealth:
         return [*outcomes, *self._judge(signs, now)]
 
     def exited(self, device: DeviceId, failure: str, now: float) -> tuple[str, ...]:
-        """The process on `device` ended by itself. Returns the failures that explain it."""
+        """Record that the process on `device` exited, and return the failures that explain it."""
         known = self._devices[device]
         known.exited = now, failure
         trouble = known.trouble
@@ -180,10 +185,10 @@ class HardwareHealth:
         return (trouble.id,) if trouble is not None and is_that else ()
 
     def readmit(self, device: DeviceId) -> None:
-        """The device is well again, whatever its rule says."""
+        """Declare the device healthy again, regardless of its rule."""
         self._devices[device].trouble = None
 
-    # From signals to signs.
+    # Applying the rules to signals.
 
     def _read(self, reading: Reading, now: float) -> Iterator[_Sign]:
         rule = self._rules.readings.get(reading.name)
@@ -222,23 +227,23 @@ class HardwareHealth:
             yield self._sign_of(message, rule, now)
 
     def _settle(self, message: Message) -> None:
-        """`message` says more of what waits, or is the cause of it."""
+        """Drop the held-back messages that `message` explains or has caused."""
         self._waiting = [
-            each
-            for each in self._waiting
-            if each.message.device != message.device
-            or not (each.rule.follows or message.code in each.rule.settled_by)
+            waiting
+            for waiting in self._waiting
+            if waiting.message.device != message.device
+            or not (waiting.rule.follows or message.code in waiting.rule.settled_by)
         ]
 
     def _due(self, now: float) -> Iterator[_Sign]:
-        due = [each for each in self._waiting if each.due <= now]
+        due = [waiting for waiting in self._waiting if waiting.due <= now]
         errors: defaultdict[int | str, dict[DeviceId, _Waiting]] = defaultdict(dict)
-        for each in self._waiting:
-            if each.rule.scope is Scope.WORKLOAD and each.message.device is not None:
-                errors[each.message.code][each.message.device] = each
+        for waiting in self._waiting:
+            if waiting.rule.scope is Scope.WORKLOAD and waiting.message.device is not None:
+                errors[waiting.message.code][waiting.message.device] = waiting
         together = {code for code, on in errors.items() if self._are_most(on)}
-        for each in due:
-            message, rule = each.message, each.rule
+        for waiting in due:
+            message, rule = waiting.message, waiting.rule
             if rule.scope is not Scope.WORKLOAD or message.code not in together:
                 yield self._sign_of(message, rule, now)
             elif message.code in errors:
@@ -248,10 +253,12 @@ class HardwareHealth:
                 yield _Sign(
                     None, rule.severity, rule.scope, kind, rule.ends, message.label, evidence
                 )
-        # What belongs to a program's error is over with it.
-        said = {each.message.code for each in due} & together
+        # Drop the other devices' reports of a program error that was just reported.
+        said = {waiting.message.code for waiting in due} & together
         self._waiting = [
-            each for each in self._waiting if each.due > now and each.message.code not in said
+            waiting
+            for waiting in self._waiting
+            if waiting.due > now and waiting.message.code not in said
         ]
 
     def _sign_of(self, message: Message, rule: Rule, now: float) -> _Sign:
@@ -294,7 +301,7 @@ class HardwareHealth:
             evidence,
         )
 
-    # From signs to events.
+    # Turning the verdicts into events.
 
     def _judge(self, signs: Iterable[_Sign], now: float) -> Iterator[Outcome]:
         about_devices: dict[DeviceId, _Sign] = {}
@@ -312,7 +319,7 @@ class HardwareHealth:
     def _judge_together(
         self, severity: Severity, signs: dict[DeviceId, _Sign], now: float
     ) -> Iterator[Outcome]:
-        """Signs of one severity, one for each device."""
+        """Yield the events for signals of one severity, of which each device has at most one."""
         signs = {device: sign for device, sign in signs.items() if self._is_news(device, sign, now)}
         if not signs:
             return
@@ -345,7 +352,7 @@ class HardwareHealth:
                 yield from self._drop()
 
     def _fail_all(self, sign: _Sign, same_as: tuple[str, ...], now: float) -> Iterator[Outcome]:
-        """A sign that is about the whole node, or about no device."""
+        """Yield the event for a signal that concerns the whole node, or no device."""
         first = next(iter(self._devices))
         lasted = now - self._lasting.get(sign.label, -math.inf) <= LASTING_SECONDS
         self._lasting[sign.label] = now
@@ -409,10 +416,10 @@ class HardwareHealth:
             same_as=same_as,
         )
 
-    # The bounds, and the end.
+    # Rate limits and recovery.
 
     def _may_report(self, device: DeviceId | None, now: float) -> bool:
-        """Whether there is room for one more event, which is then counted."""
+        """Return whether the hourly limits allow another event, and count the event if so."""
         own = self._devices[device].events if device is not None else deque[float]()
         for events in (self._events, own):
             while events and events[0] <= now - HOUR_SECONDS:
@@ -425,7 +432,7 @@ class HardwareHealth:
 
     def _drop(self) -> Iterator[Dropped]:
         self._dropped += 1
-        # 1, 10, 100 and so on: a storm of reports about a storm would help nobody.
+        # Report only the 1st, 10th, 100th and so on, so that these notices are no flood either.
         if str(self._dropped).strip("0") == "1":
             yield Dropped(self._dropped)
 
@@ -441,7 +448,8 @@ class HardwareHealth:
             yield Cleared(id)
 
     def _end_old(self, id: DeviceId, now: float) -> Iterator[Cleared]:
-        """Forget what time has healed."""
+        """Forget a device's expired signals, and end its problem if it has been quiet long
+        enough."""
         device = self._devices[id]
         for times in device.times.values():
             while times and times[0] <= now - DAY_SECONDS:
@@ -473,11 +481,11 @@ def _trouble(event: FailureEvent, sign: _Sign, now: float) -> _Trouble:
 
 
 def _order(signal: HardwareSignal) -> tuple[object, ...]:
-    """The order in which signals of one moment are taken."""
+    """Return the sort key for signals that were read at the same moment."""
     device = signal.device or DeviceId(-1, -1)
     if isinstance(signal, Reading):
         return 1, signal.name, device, signal.part, signal.value, ""
-    # Numbers in their order: a memory error comes before what says how bad it is.
+    # Codes sort numerically, so a memory error precedes the XID that shows how severe it is.
     code = f"{signal.code:09}" if isinstance(signal.code, int) else signal.code
     return (
         0,

@@ -1,20 +1,20 @@
-"""What a worker reports of itself while it runs.
+"""The heartbeats in which a worker reports its progress. This module is pure.
 
-Pure. A heartbeat shows two things. Its arrival shows that the process is alive: a thread of its own
-sends it, so it also arrives while the training thread is blocked. Its content shows whether the
-training thread makes progress: the activity, and for how long.
+A heartbeat's arrival shows that the process is alive. A separate thread sends it, so it arrives
+even while the training thread is blocked. Its content shows whether the training thread makes
+progress: the current activity and its duration.
 
-That time is divided into *own time* and *waits*. A worker waits while only others can let it
-continue: in a collective, in a receive, for the rendezvous store, and also while the host waits for
-its accelerator, which may be inside a collective. Own time is all the rest. A slow or dead worker
-makes all its peers wait, but adds nothing to their own time, so too much own time shows that the
+That duration is divided into *own time* and *waits*. A worker waits while it depends on others: in
+a collective, in a receive, or for the rendezvous store. It also waits while the host waits for its
+GPU, which may be inside a collective. All other time is own time. A slow or dead worker makes all
+its peers wait, but adds nothing to their own time. Too much own time therefore shows that the
 worker itself hangs.
 
-Heartbeats carry ages, never clock readings, so that clocks need not agree.
+Heartbeats carry durations and never timestamps, so clocks need not agree.
 
-`ActivityLog` is the worker's side. The training thread writes to it and the heartbeat's thread
-reads it without a lock: the span under way and its list of readings are replaced in one assignment,
-and to append to a list, to copy it, and to pass finished spans through a deque are atomic.
+`ActivityLog` is the worker's side. The training thread writes to it, and the heartbeat thread reads
+it without a lock. This is safe because the current span and its list of timestamps are replaced in
+one assignment, and because appending to a list, copying it, and deque operations are atomic.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ from everstep.health.events import DeviceId
 from everstep.health.hangs import StackSnapshot
 
 RECENT_SPANS = 64
-"""How many of the latest spans of an activity count."""
+"""The number of an activity's latest spans from which its deadline is learned."""
 
 
 class Activity(StrEnum):
-    """What a training thread does. AWAITING_PLAN has no deadline."""
+    """The activities of a training thread. AWAITING_PLAN has no deadline."""
 
     AWAITING_PLAN = "awaiting_plan"
     VALIDATION = "validation"
@@ -49,48 +49,45 @@ class Activity(StrEnum):
     CALLBACK = "running_callback"
     SAVING = "saving"
     AWAITING_STEP = "awaiting_step"
-    """A guest waits for the whole replicas, which may be evaluating or saving."""
+    """A guest waits for the full replicas, which may be evaluating or saving."""
 
 
 USER_CODE = (Activity.DATA, Activity.CALLBACK)
-"""Activities whose duration is up to the user's code, and says nothing about the GPU."""
+"""The activities whose duration depends on the user's code and says nothing about the GPU."""
 
 
 @dataclass(frozen=True, slots=True)
 class Span:
-    """One uninterrupted stretch of an activity in `generation`, finished or under way.
-
-    `cold`: it belongs to a change of generation or to the first step after one, in which caches are
-    cold and buffers new; its duration cannot predict later ones. `own_seconds` is the time outside
-    of waits, `longest_wait_seconds` the longest single wait that is over (0: none).
-    """
+    """One uninterrupted period of an activity, which is either finished or in progress."""
 
     activity: Activity
     step: int
     generation: int
     cold: bool
+    """Whether the span is part of a recovery or of the first step after one. Caches are cold and
+    buffers are new then, so the span's duration does not predict later ones."""
     own_seconds: float
+    """The time spent outside of waits."""
     longest_wait_seconds: float
+    """The longest single wait that has ended, or 0 if there was none."""
 
 
 class Heartbeat(msgspec.Struct, frozen=True):
-    """A report of process `incarnation` on `device` that it is alive.
-
-    `waiting_seconds` is the age of the wait that the training thread is in, None outside of one.
-    `finished` are the spans that ended since the previous heartbeat, oldest first. Where there
-    are none, it says its `stack_snapshot`.
-    """
+    """A report that the process `incarnation` on `device` is alive."""
 
     device: DeviceId
     incarnation: int
     current: Span
     waiting_seconds: float | None
+    """The duration of the training thread's current wait, or None if it is not waiting."""
     finished: tuple[Span, ...]
+    """The spans that ended since the previous heartbeat, oldest first."""
     stack_snapshot: StackSnapshot | None = msgspec.field(default=None, name="whereabouts")
+    """The worker's position in its code, which is sent if no span has finished."""
 
 
 class _Running(NamedTuple):
-    """The span under way; `began` is a reading of the worker's clock."""
+    """The span in progress. `began` is a time on the worker's clock."""
 
     activity: Activity
     step: int
@@ -100,13 +97,12 @@ class _Running(NamedTuple):
 
 
 _Account = tuple[_Running, list[float]]
-"""The span under way, and when its waits began and were over, in turns: an odd number of readings
-means that one is under way."""
+"""The span in progress, with the alternating start and end times of its waits. An odd number of
+times means that a wait is in progress."""
 
 
 def _span(running: _Running, readings: Sequence[float], until: float) -> Span:
-    """The span as it is at the reading `until`. A wait that is under way counts neither as own time
-    nor as a wait."""
+    """Return the span as of the time `until`. An unfinished wait is neither own time nor a wait."""
     waits = [end - begin for begin, end in zip(readings[::2], readings[1::2], strict=False)]
     own_until = readings[-1] if len(readings) % 2 else until
     return Span(
@@ -120,16 +116,17 @@ def _span(running: _Running, readings: Sequence[float], until: float) -> Span:
 
 
 class ActivityLog:
-    """Keeps track of one training thread. `now` is a monotonic clock of the worker, in seconds.
+    """The log of one training thread's activities. `now` is the worker's monotonic time.
 
-    `begin`, `wait` and `resume` are for one thread at a time, `heartbeat` is for any other. A wait
-    begins with ``wait(now)`` and is over with ``resume(now)``; it has no other within it.
+    Only one thread at a time may call `begin`, `wait` and `resume`, and any other may call
+    `heartbeat`. A wait starts with ``wait(now)`` and ends with ``resume(now)``. Waits are never
+    nested.
     """
 
     def __init__(self, device: DeviceId, incarnation: int, now: float) -> None:
         self._device = device
         self._incarnation = incarnation
-        # Each ended span with its readings and its end: `_span` is called once there is time.
+        # Each finished span with its wait times and its end. `heartbeat` calls `_span` later.
         self._finished: deque[tuple[_Running, list[float], float]] = deque(
             maxlen=RECENT_SPANS * len(Activity)
         )
@@ -138,16 +135,16 @@ class ActivityLog:
     def begin(
         self, activity: Activity, step: int, now: float, *, generation: int, cold: bool
     ) -> None:
-        """The activity under way ends, and another begins."""
+        """End the current activity, and start the given one."""
         running, readings = self._account
         assert len(readings) % 2 == 0, f"{running.activity} ended inside a wait"
         self._finished.append((running, readings, now))
         self._turn_to(_Running(activity, step, generation, cold, now))
 
     def heartbeat(self, now: float) -> Heartbeat:
-        """The heartbeat to send now; finished spans are handed out once."""
+        """Return the heartbeat to send now. Each finished span is reported only once."""
         ended = [self._finished.popleft() for _ in range(len(self._finished))]
-        finished = tuple(_span(*each) for each in ended)
+        finished = tuple(_span(*entry) for entry in ended)
         running, growing = self._account
         readings = growing.copy()
         current = _span(running, readings, now)
@@ -157,7 +154,7 @@ class ActivityLog:
     def _turn_to(self, running: _Running) -> None:
         readings: list[float] = []
         self._account: _Account = running, readings
-        # A step has dozens of waits, and Python that runs between two kernels finds its caches
-        # cold: a function of ours would take several microseconds each time.
+        # A step has dozens of waits, and Python code between two kernels runs with cold caches.
+        # A Python function would take several microseconds for each call.
         self.wait: Callable[[float], None] = readings.append
         self.resume: Callable[[float], None] = readings.append

@@ -1,9 +1,8 @@
-"""Lines of the kernel log -> what they say of hardware.
+"""The parser that turns lines of the kernel log into hardware messages. This module is pure.
 
-Pure. The log mixes messages of the NVIDIA driver (XIDs), of NVSwitches (SXids) and of
-disks with all else, which is passed over. A line may be cut, or be
-rubbish. Only numbers and fixed words are matched, as the prose between them changes with the
-driver.
+It recognizes messages of the NVIDIA driver (XIDs), of NVSwitches (SXids) and of disks, and ignores
+all other lines. A line may be truncated or garbled. Only numbers and fixed words are matched,
+because the text between them changes with the driver version.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ RECOVERY_ACTION_CHANGED = 154
 
 
 def pci_address(text: str) -> str | None:
-    """A PCI address in one form, without the function: ``0000:9b:00``. None if it is none."""
+    """Normalize a PCI address to the form ``0000:9b:00``, or return None if `text` is not one."""
     match = _PCI.fullmatch(text.strip())
     if match is None:
         return None
@@ -43,15 +42,17 @@ def pci_address(text: str) -> str | None:
 
 
 class KernelLines:
-    """Reads lines in their order, as some messages have two. `device_at` knows the devices by their
-    PCI address."""
+    """A parser of kernel log lines, which must come in order because some messages have two.
+
+    `device_at` returns the device that has a given PCI address.
+    """
 
     def __init__(self, device_at: Callable[[str], DeviceId | None]) -> None:
         self._device_at = device_at
         self._named = ""
 
     def read(self, line: str, *, is_old: bool = False) -> Iterator[Message]:
-        """What a line says, if anything. `is_old`: it was written before anybody watched."""
+        """Yield a line's hardware messages. `is_old` marks lines from before monitoring started."""
         if (found := _XID.search(line)) is not None:
             device = self._device(found[1])
             if device is not None:
@@ -59,8 +60,8 @@ class KernelLines:
         elif (found := _SXID.search(line)) is not None:
             switch, code, how, text = found.groups()
             severity = "fatal" if how.lower() == "fatal" else "nonfatal"
-            described = f"{switch}: {code}, {text}"
-            yield Message(Section.SXID, severity, None, SOURCE, described, switch, is_old=is_old)
+            details = f"{switch}: {code}, {text}"
+            yield Message(Section.SXID, severity, None, SOURCE, details, switch, is_old=is_old)
         elif (found := _NAMES_GPU.search(line)) is not None:
             self._named = found[1]
         elif _OFF_BUS.search(line) is not None:
@@ -82,7 +83,7 @@ def _xid(code: int, device: DeviceId, text: str, is_old: bool) -> Message:
     section, number = Section.XID, code
     actions = _ACTION.findall(text)
     if code == RECOVERY_ACTION_CHANGED and actions:
-        # From the former action to the present one.
+        # The line has the previous action first, and then the current one.
         section, number = Section.RECOVERY_ACTION, int(actions[-1], 16)
     link = _LINK.search(text)
     return Message(

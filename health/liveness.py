@@ -1,32 +1,35 @@
-"""Which workers of a node hang: heartbeats in, signals out.
+"""Hang detection for a node's workers, which turns heartbeats into signals.
 
-Pure. The agent reports when a worker process starts and ends, passes on each heartbeat, and asks
-`expired` with each look (`look_seconds`). There are four rules, each with its own setting:
+This module is pure. The agent reports when a worker process starts and ends, passes on each
+heartbeat, and calls `expired` every `look_seconds`. There are four signals, each with its own
+timeout setting:
 
-    NotReady       it sent no heartbeat since it started
-    HeartbeatLost  its heartbeats ceased
-    Stopped        the system shows the process as stopped: no need to wait for the generous
-                   limit of the rule above
-    NoProgress     they arrive, but the training thread is in one activity for too long and does not
-                   wait for others
+    NotReady       The worker has sent no heartbeat since it started.
+    HeartbeatLost  The worker's heartbeats have stopped.
+    Stopped        The operating system shows the process as stopped, so there is no need to wait
+                   for the longer heartbeat timeout.
+    NoProgress     Heartbeats arrive, but the training thread has spent too long in one activity
+                   without waiting for others.
 
-Limits on progress are learned from the spans that the worker finished, see `health.policy`. A cold
-span discards them, as the batch split or the layout may have changed. Waiting for data and running
-a callback have fixed limits instead. A worker that waits for others is never the culprit: another
-one holds it up, perhaps on another node. A node whose workers all wait for too long cannot know
-which one; it reports `stalled`, and the controller judges once all nodes do. A guest that awaits
-its next step learns no limit: those of the ranks that it waits for decide.
+Progress deadlines are learned from the worker's finished spans (see `health.policy`). A cold span
+discards what was learned, because the batch split or the layout may have changed. Waiting for data
+and running a callback have fixed deadlines instead.
 
-A worker may announce a pause in which it cannot send heartbeats, as for the export of a profile.
-Until that is over only `Stopped` applies, and its node is not stalled.
+A waiting worker is never blamed, because another worker is blocking it, perhaps on another node. If
+all workers of a node wait too long, the node cannot know the cause. It reports `stalled`, and the
+controller decides once all nodes have done so. A guest that awaits its next step learns no
+deadline, because the deadlines of the ranks that it waits for decide.
 
-A signal is given once, after which the process is about to be killed. Until it has ended, its node
-is not stalled: the failure will release the workers that wait for it.
+A worker may announce a pause in which it cannot send heartbeats, for example to export a profile.
+During the pause only `Stopped` applies, and the node does not count as stalled.
 
-An agent that was itself held up finds all workers silent, because it did not read. So silence is
-not measured in clock time but in *attention*: of the time between two calls of this object, only
-as much counts as passes for an agent that is not held up. A held-up agent is late, but reports no
-worker for it.
+Each signal is given once, and the process is then about to be killed. Until it has ended, its node
+does not count as stalled, because the failure will release the workers that wait for it.
+
+An agent that was itself delayed would find all workers silent, because it did not read their
+heartbeats. Silence is therefore measured in *attention* instead of clock time. Attention counts the
+time between two calls of this object only up to the interval of an agent that runs normally. A
+delayed agent detects hangs later, but never blames a worker for its own delay.
 """
 
 from __future__ import annotations
@@ -51,10 +54,11 @@ from everstep.health.policy import (
 
 @dataclass(frozen=True, slots=True)
 class Stalled:
-    """All workers of a node wait for others, each longer than it ever should; no failure in itself.
+    """The report that all workers of a node have waited too long. This alone is not a failure.
 
-    The fields are those of the worker that has waited longest in the oldest generation, but for
-    the whereabouts of all `workers`. It is a guest that awaits a step only if all of them are.
+    `workers` has the stack snapshots of all workers. The other fields describe the worker that has
+    waited longest in the oldest generation. That worker is a guest awaiting a step only if all
+    workers are.
     """
 
     device: DeviceId
@@ -68,25 +72,25 @@ class Stalled:
 
     @property
     def awaits_step(self) -> bool:
-        """Whether it is the wait of a guest, which lasts as long as any evaluation or save."""
+        """Whether this is a guest's wait for its next step, which may last a whole save or
+        evaluation.
+        """
         return self.activity is Activity.AWAITING_STEP
 
 
 @dataclass(slots=True)
 class _Worker:
-    """A process under watch. `heard_at`, `stopped_since` and `excused_until` are readings of the
-    attention.
-
-    `heard_at` is that of its start until its first heartbeat. `spans` are warm, by activity.
-    """
+    """A monitored worker process. Its times are measured in attention (see the module)."""
 
     incarnation: int
     heard_at: float
+    """The time of the last heartbeat, or of the process's start before the first one."""
     stopped_since: float | None = None
     newest: Heartbeat | None = None
     excused_until: float = 0.0
     is_signaled: bool = False
     spans: dict[Activity, deque[Span]] = field(default_factory=dict)
+    """The recent spans of each activity, without cold ones."""
 
     def learn(self, span: Span) -> None:
         if span.cold:
@@ -101,9 +105,12 @@ class _Worker:
         taken_seconds: float,
         seconds: Callable[[Span], float],
     ) -> Deadline | None:
-        """The deadline below `taken_seconds`, from the `seconds` of spans like `current`."""
+        """Return the deadline that `taken_seconds` exceeds, or None if it exceeds none.
+
+        The deadline is learned from the `seconds` of earlier spans of the `current` activity.
+        """
         if taken_seconds <= settings.progress_floor_seconds:
-            # No deadline is below it, and to learn one takes a look at all spans.
+            # No deadline is below the floor, and computing one has to scan all spans.
             return None
         if current.activity is Activity.AWAITING_STEP:
             # A limit learned from evaluations and saves would delay the report of every hang.
@@ -121,9 +128,9 @@ class _Worker:
 
 
 class Liveness:
-    """Watch over the workers of one node. `now` is any monotonic clock, in seconds.
+    """The hang detector for one node's workers. `now` is the time of any monotonic clock.
 
-    Each method that takes `now` also counts as attention; `expired` should come after all
+    Every method that takes `now` also advances the attention. Call `expired` after passing on all
     heartbeats that have arrived.
     """
 
@@ -134,17 +141,17 @@ class Liveness:
         self._attention = 0.0
 
     def started(self, device: DeviceId, incarnation: int, now: float) -> None:
-        """Watch this process, in place of an earlier one on its device."""
+        """Start monitoring a process, in place of any earlier one on its device."""
         self._attend(now)
         self._workers[device] = _Worker(incarnation, heard_at=self._attention)
 
     def ended(self, device: DeviceId, incarnation: int) -> None:
-        """Watch this process no longer."""
+        """Stop monitoring a process."""
         if self._watched(device, incarnation) is not None:
             del self._workers[device]
 
     def observe(self, heartbeat: Heartbeat, now: float) -> None:
-        """A heartbeat arrived. One of a process that is not watched is ignored."""
+        """Record a heartbeat, unless it comes from a process that is not monitored."""
         self._attend(now)
         worker = self._watched(heartbeat.device, heartbeat.incarnation)
         if worker is None:
@@ -158,10 +165,10 @@ class Liveness:
             worker.spans.pop(heartbeat.current.activity, None)
 
     def excuse(self, device: DeviceId, incarnation: int, pause: float, now: float) -> None:
-        """The process pauses for up to `pause` times `progress_initial_seconds`; 0: no longer.
+        """Allow a process to pause for up to `pause` times `progress_initial_seconds`.
 
-        A heartbeat from the end of the pause still shows all of it, so the excuse lasts until later
-        ones must have arrived.
+        A `pause` of 0 ends the pause. A heartbeat from its end still shows its whole duration, so
+        the allowance lasts until later heartbeats must have arrived.
         """
         self._attend(now)
         if (worker := self._watched(device, incarnation)) is not None:
@@ -170,13 +177,16 @@ class Liveness:
             worker.excused_until = self._attention + seconds
 
     def hang_of(self, signal: Signal) -> Hang | None:
-        """Where the worker of a signal stands, and who of its node waits; None: it never ran."""
+        """Return the hang report for a signal's worker, or None if that worker never ran.
+
+        The report includes the other workers of the node that are waiting.
+        """
         if isinstance(signal, NotReady):
             return None
         known, is_stuck = self._stack_snapshot(), isinstance(signal, NoProgress)
-        own = tuple(each for each in known if each.device == signal.device and is_stuck)
-        waiting = (each for each in known if each.wait or each.is_waiting)
-        others = tuple(each for each in waiting if each.device != signal.device)
+        own = tuple(snapshot for snapshot in known if snapshot.device == signal.device and is_stuck)
+        waiting = (snapshot for snapshot in known if snapshot.wait or snapshot.is_waiting)
+        others = tuple(snapshot for snapshot in waiting if snapshot.device != signal.device)
         last = next((e for e in known if e.device == signal.device), StackSnapshot(signal.device))
         cause = Cause.STUCK if is_stuck else Cause.SILENT
         return Hang(
@@ -185,10 +195,10 @@ class Liveness:
 
     def _stack_snapshot(self) -> tuple[StackSnapshot, ...]:
         newest = (worker.newest for worker in self._workers.values())
-        return tuple(each.stack_snapshot for each in newest if each and each.stack_snapshot)
+        return tuple(beat.stack_snapshot for beat in newest if beat and beat.stack_snapshot)
 
     def expired(self, now: float, stopped: Collection[DeviceId]) -> list[Signal]:
-        """The processes that hang. `stopped`: the devices whose processes are in state T."""
+        """Return a signal for each newly hung process. `stopped` has the devices in state T."""
         self._attend(now)
         found = []
         for device, worker in self._workers.items():
@@ -203,7 +213,8 @@ class Liveness:
         return found
 
     def stalled(self) -> Stalled | None:
-        """How no worker of this node can continue, by their heartbeats; None: at least one can."""
+        """Return a report if heartbeats show that no worker of this node can continue, else
+        None."""
         workers = self._workers.values()
         verdicts = [
             self._stall(worker, worker.newest)
@@ -234,7 +245,7 @@ class Liveness:
             worker.stopped_since = self._attention
 
     def _silence(self, device: DeviceId, worker: _Worker) -> Signal | None:
-        """The signal for a process whose heartbeats are missing."""
+        """Return the signal for a process whose heartbeats are missing, if any."""
         settings, incarnation = self._settings, worker.incarnation
         silent = self._attention - worker.heard_at
         if worker.stopped_since is not None:
@@ -251,7 +262,7 @@ class Liveness:
         return HeartbeatLost(device, incarnation, silent, limit, last.activity, last.step)
 
     def _standstill(self, worker: _Worker) -> Signal | None:
-        """The signal for a process whose heartbeats show no progress."""
+        """Return the signal for a process whose heartbeats show no progress, if any."""
         newest = worker.newest
         if newest is None or newest.waiting_seconds is not None:
             return None
@@ -268,9 +279,9 @@ class Liveness:
         )
 
     def _stall(self, worker: _Worker, newest: Heartbeat) -> Stalled | None:
-        """The stall that this worker is part of, if all others of the node are in one."""
+        """Return this worker's stall report if it has waited too long, else None."""
         current, waiting = newest.current, newest.waiting_seconds
-        # One that is silent may have gone on since, and its silence has a limit of its own.
+        # A silent worker may have continued since, and its silence has a separate timeout.
         silent = self._attention - worker.heard_at > overdue_seconds(self._settings)
         if waiting is None or silent or self._attention < worker.excused_until:
             return None
@@ -279,7 +290,7 @@ class Liveness:
         )
         wait = newest.stack_snapshot.wait if newest.stack_snapshot and current.cold else None
         if deadline is None and wait and wait.limit_seconds and waiting > 0.8 * wait.limit_seconds:
-            # Afterwards nobody would know any more who was missing.
+            # After the backend's timeout, the missing worker could not be identified anymore.
             deadline = Deadline(0.8 * wait.limit_seconds, "shortly before the collective's timeout")
         if deadline is None:
             return None

@@ -1,15 +1,15 @@
-"""Reads the hardware probes of a node, in one thread for all of them.
+"""The monitor that reads all hardware probes of a node in one thread.
 
-Each probe has its interval, and first readings are spread over it. One that is late is read once
-and not several times. Files that tell when there is news are waited for, so an error in the kernel
-log is known within milliseconds.
+Each probe has its own interval, and the first readings are staggered. An overdue probe is read once
+and does not catch up. The monitor also waits on the files of probes that signal new data, so it
+sees an error in the kernel log within milliseconds.
 
-A driver may hang, and whoever calls it with it. The agent's event loop looks at the thread now and
-then (`check`). If a reading takes longer than `PATIENCE_SECONDS`, another thread goes on with the
-other probes, and the slow one is left out until its call returns, if ever. It counts as silent only
-after the timeout, as some drivers take many seconds to start.
+A driver may hang, and its caller with it. The agent's event loop therefore checks the thread
+periodically (`check`). If a reading takes longer than `PATIENCE_SECONDS`, a new thread continues
+with the other probes, and the slow probe is skipped until its call returns. The probe counts as
+unresponsive only after the timeout, because some drivers take many seconds to start.
 
-Signals and changes of a probe's state are handed over by a callback, in the monitor's thread.
+A callback receives signals and changes of a probe's state, in the monitor's thread.
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ from everstep.health.probes.base import HardwareProbe, ProbeAbsent
 from everstep.health.signals import HardwareSignal, ProbeChange, ProbeState
 
 PATIENCE_SECONDS = 1.0
-"""For which the other probes wait for a slow one."""
+"""The time for which a slow probe may delay the other probes."""
 RETRY_SECONDS = 30.0
-"""Until a probe that failed, or that has nothing to read, is read again, at least."""
+"""The minimum time before a failing or absent probe is read again."""
 MOST_WAIT_SECONDS = 60.0
 
 
 @dataclass(frozen=True, slots=True)
 class Observed:
-    """What a probe read at one moment."""
+    """The signals that a probe read at one moment."""
 
     signals: tuple[HardwareSignal, ...]
 
@@ -46,8 +46,10 @@ News = Observed | ProbeChange
 
 @dataclass(slots=True)
 class _Watched:
-    """A probe, and when it is due; `state` is None until it was read. `since` is when the present
-    reading began."""
+    """A probe and the time at which its next reading is `due`.
+
+    `state` is None before the first reading. `since` is the start time of the current reading.
+    """
 
     probe: HardwareProbe
     due: float
@@ -56,12 +58,13 @@ class _Watched:
 
     @property
     def file(self) -> int | None:
-        """The file to wait for. One that cannot be read may seem to have news all the time."""
+        """The file descriptor to wait on. A failing probe has none, as it may always be
+        readable."""
         return None if self.state is ProbeState.FAILING else self.probe.fileno()
 
 
 class Monitor:
-    """The probes of a node. `deliver` takes what is new; a reading may take `timeout_seconds`."""
+    """The reader of a node's probes. `deliver` gets the results, and readings have a timeout."""
 
     def __init__(
         self,
@@ -75,24 +78,24 @@ class Monitor:
         self._clock = clock
         now = clock()
         self._watched = [
-            _Watched(probe, now + probe.seconds * place / max(1, len(probes)))
-            for place, probe in enumerate(probes)
+            _Watched(probe, now + probe.seconds * index / max(1, len(probes)))
+            for index, probe in enumerate(probes)
         ]
         self._lock = threading.Lock()
         self._is_over = False
         self._woken, self._wakes = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-        # The thread that reads, what it reads, and what others still wait for.
+        # The active thread, the probe that it is reading, and the probes stuck in older threads.
         self._thread: threading.Thread | None = None
         self._reading: _Watched | None = None
         self._slow: list[_Watched] = []
 
     def start(self) -> None:
-        """Begin to read."""
+        """Start a thread that reads the probes."""
         self._thread = threading.Thread(target=self._run, name="health monitor", daemon=True)
         self._thread.start()
 
     def check(self) -> None:
-        """Find out whether a reading hangs; then the others go on without it."""
+        """Detect a reading that hangs, and continue with the other probes in a new thread."""
         now = self._clock()
         with self._lock:
             if self._is_over:
@@ -101,46 +104,49 @@ class Monitor:
             if slow is not None and now - slow.since >= PATIENCE_SECONDS:
                 self._reading = None
                 self._slow.append(slow)
-                self._watched = [each for each in self._watched if each is not slow]
+                self._watched = [watched for watched in self._watched if watched is not slow]
                 self.start()
-            silent = [each for each in self._slow if now - each.since >= self._timeout_seconds]
-        for each in silent:
-            if each.state is not ProbeState.FAILING:
-                reason = f"it has not answered for {duration(now - each.since)}"
-                self._change(each, ProbeState.FAILING, reason)
-                if signals := tuple(each.probe.silent()):
+            silent = [
+                watched for watched in self._slow if now - watched.since >= self._timeout_seconds
+            ]
+        for watched in silent:
+            if watched.state is not ProbeState.FAILING:
+                reason = f"The probe has not responded for {duration(now - watched.since)}."
+                self._change(watched, ProbeState.FAILING, reason)
+                if signals := tuple(watched.probe.silent()):
                     self._deliver(Observed(signals))
 
     def close(self) -> None:
-        """End the thread as soon as it is not reading; nobody waits for it, as it may hang."""
-        # In this order, as the thread closes the pipe once all is over.
+        """Tell the thread to end after its current reading. This does not wait, as it may hang."""
+        # Write first, because the thread closes the pipe once `_is_over` is set.
         os.write(self._wakes, b".")
         self._is_over = True
 
     def join(self, timeout_seconds: float) -> bool:
-        """Wait for the thread to end; returns whether it has."""
-        assert self._thread is not None, "it was started"
+        """Wait for the thread to end, and return whether it has ended."""
+        assert self._thread is not None, "start comes before join"
         self._thread.join(timeout_seconds)
         return not self._thread.is_alive()
 
-    # In the monitor's thread.
+    # The following methods run in the monitor's thread.
 
     def _run(self) -> None:
         while self._read_due():
             continue
         if self._thread is not threading.current_thread():
-            # Another one took over while this one hung.
+            # Another thread took over while this one hung.
             return
-        for each in self._watched:
+        for watched in self._watched:
             with suppress(Exception):
-                # A driver that is gone refuses that too.
-                each.probe.close()
+                # Closing fails too if the driver is gone.
+                watched.probe.close()
         os.close(self._woken)
         os.close(self._wakes)
 
     def _read_due(self) -> bool:
-        """Wait until a probe is due, and read those that are; False when all is over."""
-        due = min((each.due for each in self._watched), default=math.inf)
+        """Wait until a probe is due, and read all due probes. Return False if the thread must
+        end."""
+        due = min((watched.due for watched in self._watched), default=math.inf)
         ready = self._wait(due - self._clock())
         for watched in list(self._watched):
             if self._is_over:
@@ -152,9 +158,9 @@ class Monitor:
         return not self._is_over
 
     def _wait(self, seconds: float) -> set[int | None]:
-        """Wait for news, but not longer than that; returns the files that have some."""
+        """Wait up to `seconds` for new data, and return the file descriptors that have some."""
         poll = select.poll()
-        for file in (self._woken, *(each.file for each in self._watched)):
+        for file in (self._woken, *(watched.file for watched in self._watched)):
             if file is not None:
                 poll.register(file, select.POLLIN)
         timeout = min(max(seconds, 0.0), MOST_WAIT_SECONDS)
@@ -168,14 +174,14 @@ class Monitor:
         signals: list[HardwareSignal] = []
         state, reason, pause = ProbeState.WELL, "", watched.probe.seconds
         try:
-            # What it says before it fails counts.
+            # Signals that the probe yields before it fails still count.
             for signal in watched.probe.read(began):
                 signals.append(signal)
         except ProbeAbsent as error:
             state, reason = ProbeState.ABSENT, str(error)
             pause = max(pause, RETRY_SECONDS)
         except Exception as error:
-            # Whatever a driver or a check of the user raises says nothing about the devices.
+            # An exception from a driver or a user's check says nothing about the devices.
             state, reason = ProbeState.FAILING, gist(str(error)) or type(error).__name__
             pause = max(pause, RETRY_SECONDS)
         watched.due = self._clock() + pause
@@ -183,8 +189,8 @@ class Monitor:
             if self._reading is watched:
                 self._reading = None
             else:
-                # It was slow, and comes back now.
-                self._slow = [each for each in self._slow if each is not watched]
+                # The probe was set aside as slow, and has now returned.
+                self._slow = [other for other in self._slow if other is not watched]
                 self._watched = [*self._watched, watched]
         self._change(watched, state, reason)
         if signals:

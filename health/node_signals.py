@@ -1,8 +1,9 @@
-"""What Kubernetes says of a node, and whether the job is to leave it.
+"""The state of a Kubernetes node, and whether the job should leave it. This module is pure.
 
-Pure. Only what the settings name counts: taints of autoscalers and of handlers of interruptions,
-conditions of the node-problem-detector, the state that NVSentinel gives a node. That a node is not
-ready is no reason to leave it: its agent's lease says earlier and better whether it works.
+Only the signals that the settings list count. They are taints of autoscalers and interruption
+handlers, conditions of the node-problem-detector, and NVSentinel's node state. A node that is not
+ready is no reason to leave, because its agent's lease shows sooner and more reliably whether the
+node works.
 """
 
 from __future__ import annotations
@@ -17,12 +18,12 @@ UNCORDONED = (
     "quarantinedNodeUncordonedManually",
     "k8saas.nvidia.com/quarantinedNodeUncordonedManually",
 )
-"""NVSentinel's annotation of a node that a person took back into service, in both spellings."""
+"""Both spellings of NVSentinel's annotation for a node that was uncordoned manually."""
 NVSENTINEL = "dgxc.nvidia.com/"
 
 
 class Metadata(msgspec.Struct, frozen=True, rename="camel"):
-    """Names an object; `resource_version` is a position in the history of all of them."""
+    """The metadata of a Kubernetes object. `resource_version` is its position in the history."""
 
     name: str = ""
     resource_version: str = ""
@@ -31,27 +32,27 @@ class Metadata(msgspec.Struct, frozen=True, rename="camel"):
 
 
 class Taint(msgspec.Struct, frozen=True, rename="camel"):
-    """Keeps pods away."""
+    """A taint, which keeps pods off a node."""
 
     key: str
 
 
 class Condition(msgspec.Struct, frozen=True, rename="camel"):
-    """`status` is True, False or Unknown."""
+    """A condition of a node or pod. `status` is "True", "False" or "Unknown"."""
 
     type: str
     status: str
 
 
 class Spec(msgspec.Struct, frozen=True, rename="camel"):
-    """What is wanted of a node."""
+    """The desired state of a node."""
 
     taints: list[Taint] = []
     unschedulable: bool = False
 
 
 class Status(msgspec.Struct, frozen=True, rename="camel"):
-    """How a node is."""
+    """The observed state of a node."""
 
     conditions: list[Condition] = []
 
@@ -65,8 +66,10 @@ class KubeNode(msgspec.Struct, frozen=True, rename="camel"):
 
 
 class NodeState(msgspec.Struct, frozen=True):
-    """What matters of the Kubernetes node `name`. `reason` is why the job is to leave it, empty if
-    it is not."""
+    """The state of the Kubernetes node `name`, as far as it matters to the job.
+
+    `reason` says why the job should leave the node, and is empty if the job may stay.
+    """
 
     name: str
     reason: str = ""
@@ -74,15 +77,22 @@ class NodeState(msgspec.Struct, frozen=True):
 
 
 class AllListed(msgspec.Struct, frozen=True):
-    """All Kubernetes nodes were listed, so one of which nothing was told is as others are."""
+    """The notice that all Kubernetes nodes were listed, so any node not reported is healthy."""
 
 
 class Unreachable(Exception):
-    """The API server does not answer, or refuses; the message says what to do."""
+    """The API server does not respond, or rejects a request. The message says what to do.
+
+    `problem` identifies the kind of error, without details that may differ between attempts.
+    """
+
+    def __init__(self, problem: str, details: str = "") -> None:
+        super().__init__(f"{problem} {details}".rstrip())
+        self.problem = problem
 
 
 class NodeSettings(Protocol):
-    """The settings of the section `kubernetes` that are read here; they are described there."""
+    """The settings that this module reads. The `kubernetes` section documents them."""
 
     @property
     def leave_on_taints(self) -> Sequence[str]: ...
@@ -95,8 +105,8 @@ class NodeSettings(Protocol):
 
 
 def node_state(node: KubeNode, settings: NodeSettings) -> NodeState:
-    """What matters of a node."""
-    ready = {each.status for each in node.status.conditions if each.type == "Ready"}
+    """Return the state of a Kubernetes node, as far as it matters to the job."""
+    ready = {condition.status for condition in node.status.conditions if condition.type == "Ready"}
     return NodeState(node.metadata.name, _reason(node, settings), "Unknown" in ready)
 
 
@@ -104,9 +114,9 @@ def _reason(node: KubeNode, settings: NodeSettings) -> str:
     for taint in node.spec.taints:
         if _matches(taint.key, settings.leave_on_taints):
             return f"taint {taint.key}"
-    for each in node.status.conditions:
-        if each.status == "True" and _matches(each.type, settings.leave_on_conditions):
-            return f"condition {each.type}"
+    for condition in node.status.conditions:
+        if condition.status == "True" and _matches(condition.type, settings.leave_on_conditions):
+            return f"condition {condition.type}"
     for key, value in node.metadata.labels.items():
         discarded = key.startswith(NVSENTINEL) and node.metadata.annotations.keys() & UNCORDONED
         if _matches(f"{key}={value}", settings.leave_on_labels) and not discarded:

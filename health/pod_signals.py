@@ -1,7 +1,7 @@
-"""Why the pod of a node has no agent that works, as Kubernetes says it.
+"""Kubernetes' explanation of why a node's pod has no working agent. This module is pure.
 
-Pure. It is looked at only while the agent is missing, so what is over by then may still be the
-reason: a container that was killed for its memory is running again.
+The pod is inspected only while its agent is missing. A problem that has ended by then may still be
+the reason, such as an out-of-memory kill of a container that is running again.
 """
 
 from __future__ import annotations
@@ -13,48 +13,48 @@ import msgspec
 from everstep.health.node_signals import Condition, Metadata
 
 INDEX_LABELS = ("apps.kubernetes.io/pod-index", "batch.kubernetes.io/job-completion-index")
-"""Labels with the number of a pod, which its name ends with in older versions."""
+"""The labels that hold a pod's index. Older Kubernetes versions have it only in the pod's name."""
 USUAL = frozenset({"ContainerCreating", "PodInitializing", ""})
-"""Reasons to wait that are none."""
+"""The waiting reasons of a container that starts normally."""
 
 
 class Waiting(msgspec.Struct, frozen=True, rename="camel"):
-    """A container does not run yet, or not again."""
+    """The state of a container that has not started or restarted yet."""
 
     reason: str = ""
     message: str = ""
 
 
 class Terminated(msgspec.Struct, frozen=True, rename="camel"):
-    """A container ended."""
+    """The state of a container that has ended."""
 
     reason: str = ""
     exit_code: int = 0
 
 
 class ContainerState(msgspec.Struct, frozen=True, rename="camel"):
-    """One of them is there, or none."""
+    """The state of a container. At most one field is set."""
 
     waiting: Waiting | None = None
     terminated: Terminated | None = None
 
 
 class Container(msgspec.Struct, frozen=True, rename="camel"):
-    """How a container is, and how it was before it was started again."""
+    """A container's current state, and its state before the last restart."""
 
     state: ContainerState = ContainerState()
     last_state: ContainerState = ContainerState()
 
 
 class PodCondition(Condition, frozen=True, rename="camel"):
-    """`message` says why it is not so."""
+    """A condition of a pod. `message` explains why the condition is not met."""
 
     reason: str = ""
     message: str = ""
 
 
 class PodStatus(msgspec.Struct, frozen=True, rename="camel"):
-    """How a pod is."""
+    """The observed state of a pod."""
 
     reason: str = ""
     message: str = ""
@@ -70,7 +70,7 @@ class Pod(msgspec.Struct, frozen=True, rename="camel"):
 
 
 def node_of_pod(pod: Pod) -> int | None:
-    """The number of the node that the pod's agent serves."""
+    """Return the number of the node that the pod's agent serves, or None if it is unknown."""
     for label in INDEX_LABELS:
         if label in pod.metadata.labels:
             return int(pod.metadata.labels[label])
@@ -79,7 +79,7 @@ def node_of_pod(pod: Pod) -> int | None:
 
 
 def pod_trouble(pod: Pod) -> str:
-    """Why it does not work; empty if Kubernetes knows of nothing."""
+    """Return why the pod does not work, or an empty string if Kubernetes reports no problem."""
     status = pod.status
     if status.reason:
         return _sentence(status.reason, status.message)

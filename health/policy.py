@@ -1,13 +1,13 @@
-"""How long to wait before something counts as failed, and how much of that is learned.
+"""The deadlines after which a worker counts as failed, and how they are learned.
 
-Pure. What a person may set is declared once, with its unit, in the section `health` of the
-configuration (`HealthConfig`, which this package may not import); its readers here take that object
-as one of the protocols below.
+This module is pure. The settings are declared once, with their units, in the `health` section of
+the configuration (`HealthConfig`). This package may not import that class, so it reads the settings
+through the protocols below.
 
-A fixed limit on an activity of the training thread is either too short for a large model or
-useless for a small one. So the limit follows the run: a multiple of the longest recent duration,
-but at least a floor below which only noise would be measured, and a generous value while nothing
-is known. A false alarm costs a recovery, a late one costs only time: where in doubt, it is late.
+A fixed deadline for an activity of the training thread is either too short for a large model or
+useless for a small one. The deadline is therefore a multiple of the longest recent duration. It has
+a floor, below which it would only measure noise, and a generous initial value. A false alarm costs
+a recovery, while a late alarm only costs time, so the deadlines err on the long side.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from everstep.health.heartbeat import Activity
 
 
 class LivenessSettings(Protocol):
-    """The settings of the section `health` that liveness reads; they are described there."""
+    """The settings for hang detection. The `health` section of the configuration documents them."""
 
     @property
     def heartbeat_seconds(self) -> float: ...
@@ -44,7 +44,7 @@ class LivenessSettings(Protocol):
 
 
 class QuarantineSettings(Protocol):
-    """The settings of the section `health` that quarantine reads; they are described there."""
+    """The settings for quarantine. The `health` section of the configuration documents them."""
 
     @property
     def flap_window_seconds(self) -> float: ...
@@ -55,43 +55,48 @@ class QuarantineSettings(Protocol):
 
 
 def look_seconds(settings: LivenessSettings) -> float:
-    """An agent looks at its workers this often: often enough to see a stop in time."""
+    """Return the interval at which an agent checks its workers, to notice a stopped one in time."""
     return min(settings.heartbeat_seconds, settings.stopped_timeout_seconds / 2)
 
 
 def overdue_seconds(settings: LivenessSettings) -> float:
-    """Silence that one late heartbeat does not explain."""
+    """Return the length of a silence that a single late heartbeat cannot explain."""
     return 2 * settings.heartbeat_seconds
 
 
 @dataclass(frozen=True, slots=True)
 class Deadline:
-    """Seconds that something may take, and where that number comes from, for a person to read."""
+    """A time limit in `seconds`, with a `basis` that tells users where the number comes from."""
 
     seconds: float
     basis: str
 
 
 def user_code_deadline(settings: LivenessSettings, activity: Activity) -> Deadline:
-    """How long a worker may wait for data, or run a callback. It is never learned: a data set may
-    be fast for days, and then open a new shard."""
+    """Return the deadline for waiting for data, or for running a callback.
+
+    This deadline is never learned, because a data set may be fast for days and then open a new
+    shard.
+    """
     if activity is Activity.DATA:
         return Deadline(settings.data_timeout_seconds, "health.data_timeout_seconds")
     return Deadline(settings.callback_timeout_seconds, "health.callback_timeout_seconds")
 
 
 def progress_deadline(settings: LivenessSettings, durations: Collection[float]) -> Deadline:
-    """The deadline that recent `durations` (seconds, any order) of an activity justify.
+    """Return an activity's deadline from its recent `durations`, in seconds and in any order.
 
-    `progress_factor` times the longest of them, but at least `progress_floor_seconds`; without any,
-    `progress_initial_seconds`.
+    The deadline is `progress_factor` times the longest duration, but at least
+    `progress_floor_seconds`. Without any durations it is `progress_initial_seconds`.
     """
     if not durations:
-        return Deadline(settings.progress_initial_seconds, "initial value, nothing learned yet")
+        return Deadline(
+            settings.progress_initial_seconds, "initial value, no duration measured yet"
+        )
     longest = max(durations)
     factor, last = f"{settings.progress_factor:g}", len(durations)
-    basis = f"{factor} x the longest of the last {last}, {duration(longest)}"
+    basis = f"{factor} x {duration(longest)}, the longest of the last {last} durations"
     learned = settings.progress_factor * longest
     if learned < settings.progress_floor_seconds:
-        return Deadline(settings.progress_floor_seconds, f"floor, above {basis}")
+        return Deadline(settings.progress_floor_seconds, f"the minimum, as it exceeds {basis}")
     return Deadline(learned, basis)

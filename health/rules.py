@@ -1,7 +1,7 @@
-"""What follows from each sign of hardware trouble: the rows of health/rules.yaml as values.
+"""The data types for the rules in health/rules.yaml, which give each hardware signal its effect.
 
-Pure. The file explains its fields. It is read by `elastic.config.device_rules`, which also puts a
-user's rows in the place of these.
+This module is pure. The YAML file explains the fields. `elastic.config.device_rules` reads that
+file, and replaces its rules with those of the user.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from everstep.health.events import FaultKind, Scope, Severity
 
 REPEATS = 3
 DAY_SECONDS = 86_400.0
-"""A sign that is older does not count as a repetition."""
+"""The age after which a signal does not count as a repetition anymore."""
 
 
 class Section(StrEnum):
-    """The sections of the rules: what a sign is looked up in."""
+    """The sections of the rules file, in which signals are looked up."""
 
     XID = "xid"
     SXID = "sxid"
@@ -29,7 +29,7 @@ class Section(StrEnum):
 
 
 class Ends(StrEnum):
-    """What ends a trouble: time without another sign, a reset of the device, a reboot."""
+    """The event that ends a problem: a time without further signals, a GPU reset, or a reboot."""
 
     QUIET = "quiet"
     RESET = "reset"
@@ -37,7 +37,7 @@ class Ends(StrEnum):
 
 
 class Rule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A row; health/rules.yaml explains the fields."""
+    """The rule for one hardware signal. health/rules.yaml explains the fields."""
 
     name: str
     severity: Severity
@@ -53,7 +53,7 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 
 
 class ReadingRule(Rule, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A row about a value that is read again and again."""
+    """The rule for a value that is read periodically."""
 
     above: float | None = None
     below: float | None = None
@@ -63,7 +63,7 @@ class ReadingRule(Rule, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
 
 class Rules(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """All rows, by section and code or name."""
+    """All hardware rules, by section and by code or name."""
 
     xid: Mapping[int, Rule] = {}
     sxid: Mapping[str, Rule] = {}
@@ -72,7 +72,7 @@ class Rules(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     readings: Mapping[str, ReadingRule] = {}
 
     def find(self, section: Section, code: int | str) -> Rule:
-        """The row of a sign. What is not known is watched."""
+        """Return the rule for a signal. An unknown code marks its device as degraded."""
         rows: Mapping[int | str, Rule] = getattr(self, section)
         if code in rows:
             return rows[code]
@@ -81,7 +81,7 @@ class Rules(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
 
 NO_RULES = Rules()
-"""With these, all that is reported is watched, and readings mean nothing."""
+"""An empty set of rules, under which every message degrades its device and readings are ignored."""
 
 KINDS: Mapping[Section, FaultKind] = {
     Section.XID: FaultKind.XID,
@@ -90,4 +90,4 @@ KINDS: Mapping[Section, FaultKind] = {
     Section.CONDITION: FaultKind.HOST,
     Section.READING: FaultKind.HOST,
 }
-"""Of rows that name no kind."""
+"""The default kind of failure in each section, for rules that name no kind."""

@@ -1,34 +1,38 @@
-# What everstep concludes from signs of hardware trouble. A file of the same form, named by
-# health.policy in the configuration, replaces single rows of this one, as a whole; docs/hardware.md
-# explains what follows from them.
+# The default rules that decide how everstep reacts to each hardware error. To override rules, set
+# health.policy to a file in this format. Each rule in that file replaces the whole rule with the
+# same key here. See docs/hardware.md for their effects.
 #
-# Fields of a row:
-#   name       what it is, in words
-#   severity   transient: counted only. degraded: the device's work goes to a spare one, if there is
-#              one. fatal: the device is taken out at once.
-#   scope      who is hurt: process, device, link (of a device), node, domain (all devices of the
-#              node, as they share a switch), or workload (a program error; if many devices report it
-#              at once, none is suspected)
-#   kind       as in summary.json: xid, ecc, nvlink, thermal, nic_down, node_lost or host. Left out:
-#              xid for XIDs and recovery actions, nvlink for SXids, host for the others
-#   repeats    times within a day that a device has it until the severity of a transient or degraded
-#              row rises to `repeated`; 0: never. Left out: 3. Within 5 s it counts once.
-#   repeated   degraded, unless it says fatal
-#   ends       what ends the trouble: quiet (the default: a degraded device is well after an hour
-#              without another sign, one that failed may be checked after a minute), reset (of the
-#              device) or reboot (of the node)
-#   nvidia     what NVIDIA's documentation asks for; all other fields are everstep's decisions
-# Of use for XIDs:
-#   by_message   severity is fatal if the message says Fatal
-#   follows      it is a consequence of another code for the device within 5 s, and only counts alone
-#   settled_by   codes that may follow within 1 s and say how bad it is
-# For readings only:
-#   above, below   a value beyond this is wrong, if it lasts for `seconds` (default 0)
-#   rises          a counter that rises by this much within `seconds` is wrong, `windows` times in a
-#                  row (default 1)
+# Fields of a rule:
+#   name       The description of the error in reports.
+#   severity   transient: the error is only counted.
+#              degraded: the GPU's work moves to a spare, if there is one.
+#              fatal: the GPU is removed at once.
+#   scope      The extent of the error: process, device (one GPU), link (of one GPU), node, domain
+#              (all GPUs of the node, which share a switch) or workload (a program error, for which
+#              no GPU is blamed if most GPUs of the node report it at once).
+#   kind       The kind of failure in summary.json: xid, ecc, nvlink, thermal, nic_down, node_lost
+#              or host. The default is xid for XIDs and recovery actions, nvlink for SXids, and
+#              host for all others.
+#   repeats    The number of occurrences on one GPU within a day at which the severity rises to
+#              `repeated`. The default is 3, and 0 means never. Reports within 5 s count once.
+#   repeated   The severity of a repeated error: degraded (the default) or fatal.
+#   ends       The event that ends the problem: quiet (the default), reset (of the GPU) or reboot
+#              (of the node). With quiet, a degraded GPU is healthy after an hour without further
+#              errors, and a failed GPU may be tested again after a minute.
+#   nvidia     The action that NVIDIA's documentation recommends. All other fields are everstep's
+#              own decisions.
+# Further fields for XIDs:
+#   by_message   If true, the error is fatal when its message says "Fatal".
+#   follows      If true, the XID counts only if the GPU has no other error within 5 s, because it
+#                is usually a consequence of another error.
+#   settled_by   The XIDs that may follow within 1 s, and then decide the severity instead.
+# Further fields for readings:
+#   above, below   A value beyond this bound is an error once it has lasted `seconds` (default 0).
+#   rises          A counter is an error if it rises by this much within `seconds`, in `windows`
+#                  consecutive windows (default 1).
 
-# Sources: NVIDIA's catalog of XIDs for Ampere and newer (docs.nvidia.com/deploy/xid-errors), as gpud's
-# copy of 2025-10-29 has it. Codes that are not here are degraded, and keep their text.
+# Source: NVIDIA's XID catalog for Ampere and newer (docs.nvidia.com/deploy/xid-errors), from gpud's
+# copy of 2025-10-29. An XID that is not listed here degrades its GPU, and is reported with its text.
 xid:
   8: {name: engine idle timeout, severity: transient, scope: workload, nvidia: "RESTART_APP, then CONTACT_SUPPORT"}
   11: {name: bad push buffer, severity: transient, scope: workload, nvidia: "RESTART_APP, then CHECK_APP/CUDA"}
@@ -36,7 +40,7 @@ xid:
   25: {name: bad push buffer, severity: transient, scope: workload, nvidia: "RESTART_APP, then CHECK_APP/CUDA"}
   31: {name: page fault in a kernel, severity: transient, scope: workload, repeats: 2, nvidia: "RESTART_APP, then WORKFLOW_XID_31"}
   32: {name: bad push buffer, severity: transient, scope: workload, nvidia: "RESTART_APP, then CHECK_APP/CUDA"}
-  37: {name: firmware method not known, severity: transient, scope: device, repeats: 0, nvidia: "IGNORE, then CHECK_APP/CUDA"}
+  37: {name: unknown firmware method, severity: transient, scope: device, repeats: 0, nvidia: "IGNORE, then CHECK_APP/CUDA"}
   38: {name: firmware watchdog, severity: transient, scope: device, repeats: 0, nvidia: "IGNORE, then CONTACT_SUPPORT"}
   39: {name: copy engine error, severity: transient, scope: workload, repeated: fatal, nvidia: "RESTART_APP, then CONTACT_SUPPORT"}
   40: {name: copy engine error, severity: transient, scope: workload, repeated: fatal, nvidia: "RESTART_APP, then CONTACT_SUPPORT"}
@@ -62,7 +66,7 @@ xid:
   75: {name: copy engine error, severity: transient, scope: workload, repeated: fatal, nvidia: "RESTART_APP, then CONTACT_SUPPORT"}
   76: {name: copy engine error, severity: transient, scope: workload, repeated: fatal, nvidia: "RESTART_APP, then CONTACT_SUPPORT"}
   77: {name: copy engine error, severity: transient, scope: workload, repeated: fatal, nvidia: "RESTART_APP, then CONTACT_SUPPORT"}
-  78: {name: vGPU start, severity: degraded, scope: device, nvidia: UPDATE_SWFW}
+  78: {name: vGPU start error, severity: degraded, scope: device, nvidia: UPDATE_SWFW}
   79: {name: GPU fell off the bus, severity: fatal, scope: device, ends: reboot, nvidia: "RESTART_BM, then CONTACT_SUPPORT"}
   80: {name: push buffer CRC mismatch, severity: transient, scope: workload, nvidia: "RESTART_APP, then CHECK_APP/CUDA"}
   82: {name: "video, JPEG or optical flow engine error", severity: transient, scope: workload, nvidia: "CONTACT_SUPPORT / RESTART_APP, then CONTACT_SUPPORT"}
@@ -74,8 +78,8 @@ xid:
   89: {name: "video, JPEG or optical flow engine error", severity: transient, scope: workload, nvidia: "CONTACT_SUPPORT / RESTART_APP, then CONTACT_SUPPORT"}
   92: {name: many single-bit ECC errors, severity: degraded, scope: device, nvidia: "IGNORE, then CONTACT_SUPPORT"}
   93: {name: InfoROM wear limit, severity: transient, scope: device, repeats: 0, nvidia: "IGNORE, then CONTACT_SUPPORT"}
-  94: {name: "contained memory error, which hurts this program only", severity: transient, scope: workload, nvidia: "RESTART_APP, then IGNORE"}
-  95: {name: "uncontained memory error, which hurts all programs on the device", severity: fatal, scope: device, ends: reset, nvidia: "RESET_GPU, then IGNORE"}
+  94: {name: "contained memory error, which affects only this program", severity: transient, scope: workload, nvidia: "RESTART_APP, then IGNORE"}
+  95: {name: "uncontained memory error, which affects all programs on the GPU", severity: fatal, scope: device, ends: reset, nvidia: "RESET_GPU, then IGNORE"}
   96: {name: "video, JPEG or optical flow engine error", severity: transient, scope: workload, nvidia: "CONTACT_SUPPORT / RESTART_APP, then CONTACT_SUPPORT"}
   97: {name: "video, JPEG or optical flow engine error", severity: transient, scope: workload, nvidia: "CONTACT_SUPPORT / RESTART_APP, then CONTACT_SUPPORT"}
   98: {name: "video, JPEG or optical flow engine error", severity: transient, scope: workload, nvidia: "CONTACT_SUPPORT / RESTART_APP, then CONTACT_SUPPORT"}
@@ -90,7 +94,7 @@ xid:
   107: {name: SMBPBI test message, severity: transient, scope: device, repeats: 0, nvidia: IGNORE}
   109: {name: context switch timeout, severity: fatal, scope: device, ends: reset, nvidia: "RESET_GPU, then CONTACT_SUPPORT"}
   110: {name: security fault, severity: fatal, scope: device, ends: reset, nvidia: "RESET_GPU, then INVESTIGATE_SW"}
-  119: {name: GSP does not answer (RPC timeout), severity: fatal, scope: device, ends: reset, nvidia: "RESET_GPU, then INVESTIGATE_SW"}
+  119: {name: GSP RPC timeout, severity: fatal, scope: device, ends: reset, nvidia: "RESET_GPU, then INVESTIGATE_SW"}
   120: {name: GSP error, severity: fatal, scope: device, ends: reset, nvidia: "RESET_GPU, then INVESTIGATE_SW"}
   121: {name: "chip-to-chip link error, corrected", severity: degraded, scope: link, nvidia: "IGNORE, then CONTACT_SUPPORT"}
   126: {name: copy engine error, severity: transient, scope: workload, repeated: fatal, nvidia: "RESTART_APP, then CONTACT_SUPPORT"}
@@ -110,15 +114,15 @@ xid:
   141: {name: CUDA fast path, severity: transient, scope: device, repeats: 0, nvidia: "IGNORE, then CONTACT_SUPPORT"}
   142: {name: "video, JPEG or optical flow engine error", severity: transient, scope: workload, nvidia: "CONTACT_SUPPORT / RESTART_APP, then CONTACT_SUPPORT"}
   143: {name: GPU did not initialize, severity: fatal, scope: device, ends: reset, nvidia: "RESET_GPU, then CONTACT_SUPPORT"}
-  144: {name: "NVLink 5, unit SAW", severity: degraded, scope: link, by_message: true, nvidia: WORKFLOW_NVLINK5_ERR}
-  145: {name: "NVLink 5, unit RLW", severity: degraded, scope: link, by_message: true, nvidia: WORKFLOW_NVLINK5_ERR}
-  146: {name: "NVLink 5, unit TLW", severity: degraded, scope: link, by_message: true, nvidia: WORKFLOW_NVLINK5_ERR}
-  147: {name: "NVLink 5, unit TREX", severity: degraded, scope: link, by_message: true, nvidia: WORKFLOW_NVLINK5_ERR}
-  148: {name: "NVLink 5, unit NVLPW", severity: degraded, scope: link, by_message: true, nvidia: WORKFLOW_NVLINK5_ERR}
-  149: {name: "NVLink 5, unit NETIR", severity: degraded, scope: link, by_message: true, nvidia: WORKFLOW_NVLINK5_ERR}
-  150: {name: "NVLink 5, unit MSE", severity: degraded, scope: link, by_message: true, nvidia: WORKFLOW_NVLINK5_ERR}
-  151: {name: key rotation, severity: degraded, scope: node, nvidia: "RESTART_VM, then CONTACT_SUPPORT"}
-  152: {name: DLA SMMU, severity: transient, scope: device, repeats: 0, nvidia: "IGNORE, then CONTACT_SUPPORT"}
+  144: {name: NVLink 5 SAW error, severity: degraded, scope: link, by_message: true, nvidia: WORKFLOW_NVLINK5_ERR}
+  145: {name: NVLink 5 RLW error, severity: degraded, scope: link, by_message: true, nvidia: WORKFLOW_NVLINK5_ERR}
+  146: {name: NVLink 5 TLW error, severity: degraded, scope: link, by_message: true, nvidia: WORKFLOW_NVLINK5_ERR}
+  147: {name: NVLink 5 TREX error, severity: degraded, scope: link, by_message: true, nvidia: WORKFLOW_NVLINK5_ERR}
+  148: {name: NVLink 5 NVLPW error, severity: degraded, scope: link, by_message: true, nvidia: WORKFLOW_NVLINK5_ERR}
+  149: {name: NVLink 5 NETIR error, severity: degraded, scope: link, by_message: true, nvidia: WORKFLOW_NVLINK5_ERR}
+  150: {name: NVLink 5 MSE error, severity: degraded, scope: link, by_message: true, nvidia: WORKFLOW_NVLINK5_ERR}
+  151: {name: key rotation error, severity: degraded, scope: node, nvidia: "RESTART_VM, then CONTACT_SUPPORT"}
+  152: {name: DLA SMMU error, severity: transient, scope: device, repeats: 0, nvidia: "IGNORE, then CONTACT_SUPPORT"}
   153: {name: DLA timeout, severity: transient, scope: device, repeats: 0, nvidia: "IGNORE, then CONTACT_SUPPORT"}
   154: {name: recovery action changed; see recovery_action, severity: transient, scope: device, repeats: 0, nvidia: XID_154}
   155: {name: "NVLink: software defined", severity: fatal, scope: link, ends: reset, nvidia: "RESET_GPU, then INVESTIGATE_SW_USER"}
@@ -130,66 +134,68 @@ xid:
   161: {name: channel could not be retired, severity: degraded, scope: device, nvidia: "IGNORE, then INVESTIGATE_SW"}
   162: {name: power smoothing on again, severity: transient, scope: device, repeats: 0, nvidia: no action documented}
   163: {name: power smoothing off, severity: degraded, scope: device, nvidia: no action documented}
-  164: {name: "power smoothing: little life left", severity: transient, scope: device, repeats: 0, nvidia: no action documented}
-  165: {name: "power smoothing: life exhausted", severity: degraded, scope: device, nvidia: no action documented}
+  164: {name: "power smoothing: lifetime nearly exhausted", severity: transient, scope: device, repeats: 0, nvidia: no action documented}
+  165: {name: "power smoothing: lifetime exhausted", severity: degraded, scope: device, nvidia: no action documented}
   166: {name: unencrypted traffic before link set-up, severity: degraded, scope: link, nvidia: no action documented}
   167: {name: PCIe fatal timeout, severity: fatal, scope: device, ends: reset, nvidia: no action documented}
-  168: {name: less device memory than before, severity: degraded, scope: device, nvidia: no action documented}
+  168: {name: less GPU memory than before, severity: degraded, scope: device, nvidia: no action documented}
   169: {name: SEC2 microcontroller halted, severity: fatal, scope: device, ends: reset, nvidia: no action documented}
   170: {name: interrupt in confidential mode, severity: degraded, scope: link, nvidia: no action documented}
   171: {name: "double-bit ECC error, in DRAM", severity: fatal, scope: device, settled_by: [63, 64, 94, 95], ends: reset, nvidia: no action documented}
   172: {name: "double-bit ECC error, in SRAM", severity: fatal, scope: device, settled_by: [63, 64, 94, 95], ends: reset, nvidia: no action documented}
 
-# What the driver itself asks for (field GPU recovery action of NVML, and XID 154). Sources: nvml.h of
-# driver 570 for 0 to 4, nvidia-ml-py 13.615 for 5 to 7.
+# The recovery actions that the driver requests, through NVML or XID 154. Sources: nvml.h of driver
+# 570 for 0 to 4, and nvidia-ml-py 13.615 for 5 to 7.
 recovery_action:
   0: {name: no action is needed, severity: transient, scope: device, repeats: 0, nvidia: NONE}
-  1: {name: the device needs a reset, severity: fatal, scope: device, ends: reset, nvidia: GPU_RESET}
+  1: {name: the GPU needs a reset, severity: fatal, scope: device, ends: reset, nvidia: GPU_RESET}
   2: {name: the node needs a reboot, severity: fatal, scope: node, ends: reboot, nvidia: NODE_REBOOT}
-  3: {name: peer traffic has to end, severity: degraded, scope: link, ends: reset, nvidia: DRAIN_P2P}
-  4: {name: the device needs a reset soon, severity: degraded, scope: device, ends: reset, nvidia: DRAIN_AND_RESET}
-  5: {name: the scale-up domain has to recover, severity: fatal, scope: domain, ends: reset, nvidia: RECOVER_IMEX_DOMAIN}
-  6: {name: the device needs a bus reset, severity: fatal, scope: device, ends: reset, nvidia: BUS_RESET}
+  3: {name: peer-to-peer traffic must be drained, severity: degraded, scope: link, ends: reset, nvidia: DRAIN_P2P}
+  4: {name: the GPU needs a reset soon, severity: degraded, scope: device, ends: reset, nvidia: DRAIN_AND_RESET}
+  5: {name: the NVLink (IMEX) domain needs recovery, severity: fatal, scope: domain, ends: reset, nvidia: RECOVER_IMEX_DOMAIN}
+  6: {name: the GPU needs a bus reset, severity: fatal, scope: device, ends: reset, nvidia: BUS_RESET}
   7: {name: the system needs a reboot, severity: fatal, scope: node, ends: reboot, nvidia: SYSTEM_REBOOT}
 
-# Messages of NVSwitches. Source: NVIDIA, "Fabric Manager User Guide", SXid errors.
+# NVSwitch errors. Source: NVIDIA, "Fabric Manager User Guide", SXid errors.
 sxid:
-  fatal: {name: fatal error of an NVSwitch, severity: fatal, scope: domain, ends: reset, nvidia: restart of the fabric manager}
-  nonfatal: {name: error of an NVSwitch, severity: transient, scope: domain, repeats: 0, nvidia: no action}
+  fatal: {name: fatal NVSwitch error, severity: fatal, scope: domain, ends: reset, nvidia: restart the fabric manager}
+  nonfatal: {name: non-fatal NVSwitch error, severity: transient, scope: domain, repeats: 0, nvidia: no action}
 
+# Conditions that the probes detect.
 conditions:
   fell_off_bus: {name: GPU fell off the bus, severity: fatal, scope: device, kind: xid, ends: reboot}
-  device_lost: {name: the driver lost the device, severity: fatal, scope: device, kind: xid, ends: reboot}
-  device_missing: {name: the driver does not list the device any more, severity: fatal, scope: device, kind: xid, ends: reboot}
-  driver_gone: {name: the driver is not there any more, severity: fatal, scope: node, kind: node_lost, ends: reboot}
-  nvml_silent: {name: NVML does not answer, severity: transient, scope: node, kind: host, repeats: 0}
-  device_unreadable: {name: NVML cannot read the device, severity: degraded, scope: device, kind: xid}
-  too_few_devices: {name: fewer devices than the configuration expects, severity: transient, scope: node, kind: host, repeats: 0}
-  nic_missing: {name: a network card is not there any more, severity: fatal, scope: device, kind: nic_down, ends: reboot}
-  io_error: {name: input or output error of a disk, severity: transient, scope: node, kind: host, repeats: 0}
+  device_lost: {name: the driver lost the GPU, severity: fatal, scope: device, kind: xid, ends: reboot}
+  device_missing: {name: the driver stopped listing the GPU, severity: fatal, scope: device, kind: xid, ends: reboot}
+  driver_gone: {name: the NVIDIA driver is gone, severity: fatal, scope: node, kind: node_lost, ends: reboot}
+  nvml_silent: {name: NVML does not respond, severity: transient, scope: node, kind: host, repeats: 0}
+  device_unreadable: {name: NVML cannot read the GPU, severity: degraded, scope: device, kind: xid}
+  too_few_devices: {name: fewer GPUs than the configuration expects, severity: transient, scope: node, kind: host, repeats: 0}
+  nic_missing: {name: a network card disappeared, severity: fatal, scope: device, kind: nic_down, ends: reboot}
+  io_error: {name: disk I/O error, severity: transient, scope: node, kind: host, repeats: 0}
   read_only: {name: a disk became read-only, severity: degraded, scope: node, kind: host}
-  check_failed: {name: a check of the user failed, severity: degraded, scope: node, kind: host}
+  check_failed: {name: a check in health.extra_checks failed, severity: degraded, scope: node, kind: host}
 
+# Values that the probes read periodically.
 readings:
   uncorrectable_ecc: {name: uncorrectable ECC errors, severity: degraded, scope: device, kind: ecc, rises: 1, seconds: 60, ends: reset}
-  sram_threshold: {name: more SRAM errors than NVIDIA's threshold, severity: degraded, scope: device, kind: ecc, above: 0, ends: reset, nvidia: replace the device}
-  remap_pending: {name: a row is to be remapped by a reset, severity: degraded, scope: device, kind: ecc, above: 0, ends: reset, nvidia: reset when convenient}
-  remap_failure: {name: a row could not be remapped, severity: fatal, scope: device, kind: ecc, above: 0, ends: reset, nvidia: replace the device}
-  retired_pending: {name: pages are to be retired by a reset, severity: degraded, scope: device, kind: ecc, above: 0, ends: reset, nvidia: reset when convenient}
-  unrepairable_memory: {name: memory that cannot be repaired, severity: fatal, scope: device, kind: ecc, above: 0, ends: reset, nvidia: replace the device}
+  sram_threshold: {name: more SRAM errors than NVIDIA's threshold, severity: degraded, scope: device, kind: ecc, above: 0, ends: reset, nvidia: replace the GPU}
+  remap_pending: {name: a row remapping is pending until a reset, severity: degraded, scope: device, kind: ecc, above: 0, ends: reset, nvidia: reset when convenient}
+  remap_failure: {name: a row could not be remapped, severity: fatal, scope: device, kind: ecc, above: 0, ends: reset, nvidia: replace the GPU}
+  retired_pending: {name: page retirements are pending until a reset, severity: degraded, scope: device, kind: ecc, above: 0, ends: reset, nvidia: reset when convenient}
+  unrepairable_memory: {name: unrepairable GPU memory, severity: fatal, scope: device, kind: ecc, above: 0, ends: reset, nvidia: replace the GPU}
   nvlink_down: {name: an NVLink is down, severity: degraded, scope: link, kind: nvlink, above: 0, seconds: 2}
-  nvlink_errors: {name: errors of an NVLink, severity: degraded, scope: link, kind: nvlink, rises: 100, seconds: 60, windows: 3}
+  nvlink_errors: {name: NVLink errors, severity: degraded, scope: link, kind: nvlink, rises: 100, seconds: 60, windows: 3}
   fabric_unhealthy: {name: the NVLink fabric is not healthy, severity: degraded, scope: link, kind: nvlink, above: 0, seconds: 10}
-  thermal_slowdown: {name: seconds slowed down by heat, severity: degraded, scope: device, kind: thermal, rises: 20, seconds: 60, windows: 3}
-  power_brake: {name: seconds slowed down by the power supply, severity: degraded, scope: device, kind: thermal, rises: 20, seconds: 60, windows: 3}
-  temperature_margin: {name: degrees left below the limit, severity: degraded, scope: device, kind: thermal, below: 1, seconds: 15}
-  pcie_replays: {name: repeated transfers on the PCIe bus, severity: degraded, scope: device, kind: xid, rises: 1000, seconds: 60, windows: 3}
-  pcie_lanes_lost: {name: PCIe lanes fewer than the device has, severity: degraded, scope: device, kind: xid, above: 0, seconds: 60}
+  thermal_slowdown: {name: seconds of thermal throttling, severity: degraded, scope: device, kind: thermal, rises: 20, seconds: 60, windows: 3}
+  power_brake: {name: seconds of power brake throttling, severity: degraded, scope: device, kind: thermal, rises: 20, seconds: 60, windows: 3}
+  temperature_margin: {name: degrees below the temperature limit, severity: degraded, scope: device, kind: thermal, below: 1, seconds: 15}
+  pcie_replays: {name: PCIe replays, severity: degraded, scope: device, kind: xid, rises: 1000, seconds: 60, windows: 3}
+  pcie_lanes_lost: {name: inactive PCIe lanes, severity: degraded, scope: device, kind: xid, above: 0, seconds: 60}
   nic_down: {name: a network port is down, severity: fatal, scope: device, kind: nic_down, above: 0, seconds: 3}
   nic_partly_down: {name: one of several network ports is down, severity: degraded, scope: device, kind: nic_down, above: 0, seconds: 3}
   nic_flaps: {name: a network port was down for a moment, severity: transient, scope: device, kind: nic_down, rises: 1, seconds: 1}
-  nic_errors: {name: errors of a network port, severity: degraded, scope: device, kind: nic_down, rises: 1000, seconds: 60, windows: 3}
+  nic_errors: {name: network port errors, severity: degraded, scope: device, kind: nic_down, rises: 1000, seconds: 60, windows: 3}
   memory_pressure: {name: "% of the time that processes wait for memory", severity: degraded, scope: node, kind: host, above: 20, seconds: 60}
-  oom_kills: {name: processes that the system killed for memory, severity: transient, scope: node, kind: host, rises: 1, seconds: 1, repeats: 0}
+  oom_kills: {name: out-of-memory kills, severity: transient, scope: node, kind: host, rises: 1, seconds: 1, repeats: 0}
   disk_full: {name: "% of a disk in use", severity: transient, scope: node, kind: host, above: 98, seconds: 60, repeats: 0}
-  clock_offset: {name: seconds by which the wall clock was set since the start, severity: transient, scope: node, kind: host, above: 1, seconds: 60, repeats: 0}
+  clock_offset: {name: seconds by which the wall clock has shifted since the start, severity: transient, scope: node, kind: host, above: 1, seconds: 60, repeats: 0}

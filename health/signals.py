@@ -1,7 +1,8 @@
-"""What probes say of hardware: messages, which are looked up by their code, and readings.
+"""The signals that hardware probes report: messages with a code, and periodic readings.
 
-Pure. A probe reads, and judges nothing: what follows is in `health.rules`. A device is named by its
-`DeviceId` here; probes know it by its UUID and its PCI address, as its index may change.
+This module is pure. A probe only reads, and `health.rules` decides the effect. Signals name a
+device by its `DeviceId`. Probes identify a GPU by its UUID and PCI address, because its index may
+change.
 """
 
 from __future__ import annotations
@@ -15,32 +16,33 @@ from everstep.health.rules import Section
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """Something happened, or is the case.
-
-    `device` is None where it is not about one. `part` is a link, a port, a switch or a disk.
-    `source` is who said it: the same from another one is no second event. `is_fatal` is what the
-    text itself says of that. `is_old`: it happened before anybody watched.
-    """
+    """A hardware event or condition, whose rule is found by `section` and `code`."""
 
     section: Section
     code: int | str
     device: DeviceId | None
+    """The affected device, or None if the message is not about a single device."""
     source: str
+    """The probe that reported the message. The same report from another probe is not a new event.
+    """
     text: str = ""
     part: str = ""
+    """The affected link, port, switch or disk."""
     is_fatal: bool = False
+    """Whether the message's own text calls the error fatal."""
     is_old: bool = False
+    """Whether the event happened before monitoring started."""
 
     @property
     def label(self) -> str:
-        """The sign, as people name it."""
+        """The signal's name in reports, such as "XID 79"."""
         names = {Section.XID: "XID ", Section.SXID: "SXid ", Section.RECOVERY_ACTION: "action "}
         return f"{names.get(self.section, '')}{self.code}".replace("_", " ")
 
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """The present `value` of something that is read again and again."""
+    """The current `value` of a quantity that is read periodically."""
 
     name: str
     device: DeviceId | None
@@ -49,7 +51,7 @@ class Reading:
 
     @property
     def label(self) -> str:
-        """The sign, as people name it."""
+        """The reading's name in reports, such as "nvlink down"."""
         return self.name.replace("_", " ")
 
 
@@ -57,7 +59,7 @@ HardwareSignal = Message | Reading
 
 
 class ProbeState(StrEnum):
-    """Whether a probe works. `ABSENT`: this host does not have what it reads."""
+    """The working state of a probe. `ABSENT` means that this host lacks the probe's source."""
 
     WELL = "well"
     FAILING = "failing"
@@ -66,7 +68,7 @@ class ProbeState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ProbeChange:
-    """A probe came into a state, for this reason."""
+    """The notice that a probe has entered a new `state`, with the `reason`."""
 
     probe: str
     state: ProbeState

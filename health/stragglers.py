@@ -1,17 +1,20 @@
-"""Which devices are slow: the seconds of their own work in, their slowness out.
+"""Straggler detection, which turns each device's compute time into a slowdown factor.
 
-Pure. Waits are not in these seconds, so what waits is never blamed. A device's *level* in a step is
-the logarithm of its seconds over the median of its peers, which do the same work. So neither an
-uneven shard or share makes a straggler, nor a step that is longer for all. No model of the work is
-needed: it would be wrong by more than is looked for.
+This module is pure. Compute time excludes waits, so a waiting device is never blamed. A device's
+*level* in a step is the logarithm of its time divided by the median time of its peers, which are
+the devices with the same work. Uneven shards, uneven local batches and steps that are longer for
+all devices therefore make no stragglers. No model of the work is needed, and its error would exceed
+the slowdowns to be detected.
 
-A level is held against the device's own past, its *offset*. With peers, that excuses only as much
-as devices scatter, so one that was always slow is found too. A device without peers has only its
-past, beside how the others changed, and learns that anew with each layout.
+A level is compared with the device's own history, called its *offset*. For a device with peers the
+offset is limited by the scatter between devices, so a device that was always slow is found too. A
+device without peers is compared only with its history, relative to how the other devices changed.
+That history is learned again for each layout.
 
-A change counts if the median of a window differs from what is believed by a tenth and by several
-standard errors, or the *spread*: the level that a third of all devices have. A very large change
-needs three steps in a row. A slow device is well again below `WELL`, so none flaps at the limit.
+A change counts if the median of a window differs from the current estimate by a tenth plus a
+margin. The margin is several standard errors, or the *spread* if that is larger. The spread is the
+level that a third of all devices reach. A very large change needs only three consecutive steps. A
+slow device counts as healthy again only below the lower threshold `HEALTHY`, so no device flaps.
 """
 
 from __future__ import annotations
@@ -25,17 +28,18 @@ from statistics import median
 
 from everstep.health.events import DeviceId
 
-SLOW, WELL, FAR = log(1.1), log(1.05), log(1.8)
+SLOW, HEALTHY, FAR = log(1.1), log(1.05), log(1.8)
+"""The levels of a slow device, of a recovered device, and of a very large change."""
 QUICK, LEARNED, WINDOW, LONG = 3, 8, 16, 64
-"""Steps."""
+"""Numbers of steps: LEARNED to learn an offset, and the others as lengths of windows."""
 ERRORS, MOST_SPREAD = 4.0, log(1.5)
 DRIFT = 0.001
-"""By how much an offset follows the levels in a step."""
+"""The amount by which an offset moves toward the observed level in each step."""
 
 
 @dataclass(slots=True)
 class _Device:
-    """`recent` is a moving mean of how its levels differ from the `believed` one."""
+    """A device's estimated level, `believed`. `recent` is a moving mean of deviations from it."""
 
     believed: float = 0.0
     has_peers: bool = True
@@ -45,7 +49,7 @@ class _Device:
 
 
 class Stragglers:
-    """`slow` has how many times as long each slow device takes."""
+    """The straggler detector. `slow` maps each slow device to its slowdown factor."""
 
     def __init__(self) -> None:
         self.slow: dict[DeviceId, float] = {}
@@ -55,35 +59,41 @@ class Stragglers:
         self._first: dict[DeviceId, float] = {}
 
     def begin_layout(self) -> None:
-        """All have other work from now on."""
+        """Discard the learned levels, because a new layout changes the work of all devices."""
         self._first = {}
         self._devices = {}
 
     def forget(self, device: DeviceId) -> None:
-        """Take a device for well, until it shows otherwise."""
+        """Treat a device as healthy until new measurements show otherwise."""
         self.slow.pop(device, None)
         self._devices.pop(device, None)
 
     def has_peers(self, device: DeviceId) -> bool:
-        """Whether its slowness is measured, and not only carried over from another layout."""
+        """Return whether the device's slowdown is measured against peers in the current layout."""
         return device in self._devices and self._devices[device].has_peers
 
     def ranking(self) -> dict[DeviceId, float]:
-        """The slowness of each device of late, be it significant or not."""
-        return {device: exp(each.believed + each.recent) for device, each in self._devices.items()}
+        """Return each device's recent slowdown factor, whether or not it is significant."""
+        return {
+            device: exp(known.believed + known.recent) for device, known in self._devices.items()
+        }
 
     def observe(
         self, seconds: Mapping[DeviceId, float], works: Mapping[DeviceId, Hashable]
     ) -> list[DeviceId]:
-        """Take one step; devices with equal `works` are peers. Returns those whose slowness is
-        another one now."""
+        """Record one step's compute times, and return the devices whose slowdown has changed.
+
+        Devices with equal `works` are peers.
+        """
         levels = self._levels(seconds, works)
         jumps = [abs(level - known.levels[-1]) for _, known, level in levels if known.levels]
-        # For normal noise the median jump is 0.95 standard deviations; a change is only one jump.
+        # For Gaussian noise the median jump is 0.95 standard deviations. A change is only one jump.
         self._scatters += [1.05 * median(jumps)] if jumps else []
         scatter = median(self._scatters) if len(self._scatters) > 1 else 1.0
-        well = sorted(level for _, each, level in levels if each.has_peers and not each.believed)
-        self._spreads.append(well[len(well) * 2 // 3] if len(well) > 3 else 0.0)
+        healthy = sorted(
+            level for _, record, level in levels if record.has_peers and not record.believed
+        )
+        self._spreads.append(healthy[len(healthy) * 2 // 3] if len(healthy) > 3 else 0.0)
         spread = min(MOST_SPREAD, median(self._spreads))
         changed = []
         for device, known, level in levels:
@@ -95,8 +105,8 @@ class Stragglers:
                     del self.slow[device]
                 changed.append(device)
         if any(device not in self.slow for device in changed):
-            # What those without peers are held against has changed.
-            self._devices = {d: each for d, each in self._devices.items() if each.has_peers}
+            # The baseline of the devices without peers has changed.
+            self._devices = {d: record for d, record in self._devices.items() if record.has_peers}
             self._first = {}
         return changed
 
@@ -107,7 +117,7 @@ class Stragglers:
         for device in seconds:
             alike[works[device]].append(device)
         grown = {d: own / self._first.setdefault(d, own) for d, own in seconds.items()}
-        of_job = sorted(each for device, each in grown.items() if device not in self.slow)
+        of_job = sorted(growth for device, growth in grown.items() if device not in self.slow)
         found = []
         for devices in alike.values():
             peers = sorted(seconds[device] for device in devices if device not in self.slow)
@@ -117,7 +127,7 @@ class Stragglers:
                 own, others = (seconds[device], peers) if has_peers else (grown[device], of_job)
                 if len(others) <= is_among:
                     continue
-                # The lower median of the others: half of them may be slow too.
+                # Use the lower median of the others, because half of them may be slow too.
                 middle = (len(others) - is_among - 1) // 2
                 usual = others[middle + (is_among and own <= others[middle])]
                 known = self._devices.get(device)
@@ -129,7 +139,7 @@ class Stragglers:
 
 
 def _judge(known: _Device, scatter: float, spread: float) -> float | None:
-    """The level that is to be believed of a device from now on; None: the same as before."""
+    """Return a device's new estimated level, or None if the estimate stays the same."""
     levels, excused = known.levels, 2 * scatter
     if known.offset is None and len(levels) >= LEARNED:
         known.offset = median(levels) - known.believed
@@ -139,26 +149,26 @@ def _judge(known: _Device, scatter: float, spread: float) -> float | None:
         return None
     else:
         offset = known.offset
-    beside = levels[-1] - offset - known.believed
-    known.recent += (beside - known.recent) / LEARNED
+    deviation = levels[-1] - offset - known.believed
+    known.recent += (deviation - known.recent) / LEARNED
     if not known.believed:
         if known.offset is not None:
             known.offset += DRIFT if levels[-1] > known.offset else -DRIFT
-        # Nearly all end here, in a job of tens of thousands.
-        if known.recent < WELL:
+        # In a job with tens of thousands of devices, nearly all return here.
+        if known.recent < HEALTHY:
             return None
     if len(levels) >= LEARNED:
-        # Its own noise may be more than that of most.
+        # This device may be noisier than most.
         scatter = max(scatter, median(abs(a - b) for a, b in pairwise(levels)))
-    for steps in (each for each in (QUICK, WINDOW, LONG) if each <= len(levels)):
+    for steps in (length for length in (QUICK, WINDOW, LONG) if length <= len(levels)):
         window = [level - offset - known.believed for level in levels][-steps:]
         error = max(spread, ERRORS * 1.25 * scatter / sqrt(steps))
         if steps == QUICK:
             differs = max(min(window), -max(window)) > max(FAR, error)
         else:
-            is_well = known.believed > 0 and known.believed + median(window) < WELL
-            differs = is_well or abs(median(window)) > SLOW + error
-        # The older half of a window may be of the time before the change.
+            is_healthy = known.believed > 0 and known.believed + median(window) < HEALTHY
+            differs = is_healthy or abs(median(window)) > SLOW + error
+        # The older half of a window may date from before the change.
         newer = max(QUICK, steps // 2)
         found = known.believed + median(window[-newer:])
         if differs and (found >= SLOW or known.believed):

@@ -1,8 +1,9 @@
-"""Whether a value that is read again and again is wrong.
+"""The check of whether a periodic reading violates its rule. This module is pure.
 
-Pure. A level is wrong once it has been beyond its bound for some time. Of a counter only the rise
-counts, never the total, which may be from years ago: it is wrong if it rises too much in so many
-windows in a row. A counter that goes back was reset or has wrapped, and begins anew.
+A level violates its rule once it has been beyond its bound for some time. For a counter only the
+increase matters, because the total may date from years ago. A counter violates its rule if it rises
+too much in enough consecutive windows. A counter that decreases was reset or has wrapped around,
+and starts a new window.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from everstep.health.rules import ReadingRule
 
 
 class Trend:
-    """One value, under the rule for it. `now` is a reading of one monotonic clock, in seconds."""
+    """The history of one reading under its rule. `now` is a monotonic time in seconds."""
 
     def __init__(self, rule: ReadingRule) -> None:
         self._rule = rule
@@ -21,7 +22,8 @@ class Trend:
         self._windows = 0
 
     def add(self, value: float, now: float) -> str | None:
-        """The value is read. Returns how it is wrong, in words; None: it is not, or not yet."""
+        """Record a value, and return a description of the violation, or None if there is none
+        yet."""
         if self._rule.rises is not None:
             return self._add_count(value, self._rule.rises, now)
         rule = self._rule
@@ -52,4 +54,4 @@ class Trend:
             self._windows = 0
         if rise < most or self._windows < self._rule.windows:
             return None
-        return f"{rise:g} more within {duration(max(seconds, 0.01))}"
+        return f"rose by {rise:g} within {duration(max(seconds, 0.01))}"

@@ -1,10 +1,9 @@
-"""The ports of probes: each reads one source, and yields signals.
+"""The interfaces of probes, each of which reads one source and yields signals.
 
-There are two kinds. An agent polls those of its processes in its event loop, and turns what they
-yield into failures (`health.classify`). Those of hardware may take long or hang, so the monitor
-reads them in a thread of its own (`health.monitor`). What comes as an event of the system needs no
-polling: that a process ended is read once, when the system reports it
-(`health.probes.process.read_exit`).
+There are two kinds. An agent polls its process probes in its event loop, and turns their signals
+into failures (`health.classify`). Hardware probes may be slow or hang, so the monitor reads them in
+a separate thread (`health.monitor`). A process exit needs no polling. It is read once, when the
+operating system reports it (`health.probes.process.read_exit`).
 """
 
 from __future__ import annotations
@@ -20,40 +19,40 @@ class Probe(Protocol):
     """A reader of one source of signals."""
 
     def poll(self, now: float) -> Sequence[Signal]:
-        """The signals that are new at `now` (seconds of a monotonic clock), each yielded once.
+        """Return the signals that are new at the monotonic time `now`, each only once.
 
-        Returns at once, as an event loop waits for it, and raises nothing where the source cannot
-        be read: that shows nothing about the devices.
+        This must return at once, because an event loop waits for it. It must not raise if the
+        source is unreadable, because that says nothing about the devices.
         """
 
 
 class ProbeAbsent(Exception):
-    """This host does not have what a probe reads; the message says what is missing."""
+    """This host lacks the source that a probe reads. The message says what is missing."""
 
 
 class HardwareProbe(Protocol):
-    """A reader of hardware."""
+    """A reader of one source of hardware signals."""
 
     @property
     def name(self) -> str:
-        """How people know it."""
+        """The probe's name in reports."""
 
     @property
     def seconds(self) -> float:
-        """Between two readings."""
+        """The interval between two readings."""
 
     def fileno(self) -> int | None:
-        """A file that becomes readable when there is news; None: it has to be polled."""
+        """Return a descriptor that becomes readable on new data, or None if the probe is polled."""
 
     def read(self, now: float) -> Iterable[HardwareSignal]:
-        """What there is to say at `now` (seconds of a monotonic clock).
+        """Return the probe's signals at the monotonic time `now`.
 
-        Raises ProbeAbsent if it never will have anything; any other exception is a failure, and it
-        is read again later.
+        Raises ProbeAbsent if this host lacks the source. Any other exception marks the probe as
+        failing, and it is read again later.
         """
 
     def silent(self) -> Iterable[HardwareSignal]:
-        """What it means that `read` does not return."""
+        """Return the signals to report if `read` hangs."""
 
     def close(self) -> None:
-        """Give up what it holds."""
+        """Release the probe's resources."""

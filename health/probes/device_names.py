@@ -1,8 +1,8 @@
-"""Which devices of the job the accelerators of this host are.
+"""The mapping between this host's GPUs and the job's devices.
 
-An accelerator is known by its UUID and its PCI address: its index changes when another one is lost
-or reset. The process that trains on a device says which accelerator it has. Nothing is blamed on a
-device before that, as a host may have accelerators that this job does not use.
+A GPU is identified by its UUID and PCI address, because its index changes when another GPU is lost
+or reset. Each worker reports which GPU it uses. No error is attributed to a device before then,
+because a host may have GPUs that this job does not use.
 """
 
 from __future__ import annotations
@@ -16,47 +16,49 @@ from everstep.health.kernel_lines import pci_address
 
 
 class Accelerator(NamedTuple):
-    """An accelerator of this host; `uuid` is empty where it cannot be read."""
+    """A GPU of this host. `uuid` is empty if it cannot be read."""
 
     pci: str
     uuid: str
 
 
 class DeviceNames:
-    """The accelerators of a node, and the `devices` that they are.
+    """The mapping between a node's GPUs and its `devices` in the job.
 
-    The event loop assigns and the monitor's thread asks, so nothing is changed in place.
+    The event loop writes and the monitor's thread reads, so the mappings are replaced and never
+    changed in place.
     """
 
     def __init__(self, devices: Sequence[DeviceId]) -> None:
         self.devices = tuple(sorted(devices))
         self.listed: Mapping[str, str] = {}
-        """The PCI address of each accelerator that a driver lists, by UUID."""
+        """The PCI address of each GPU that the driver lists, by UUID."""
         self._assigned: Mapping[DeviceId, str] = {}
 
     def learn(self, accelerators: Iterable[Accelerator]) -> None:
-        """These are there."""
+        """Record that these GPUs exist on the host."""
         self.listed = {**self.listed, **{uuid: pci for pci, uuid in accelerators if uuid}}
 
     def assign(self, device: DeviceId, uuid: str) -> None:
-        """The process on `device` uses the accelerator with this UUID; empty: it uses none."""
+        """Record that the worker on `device` uses the GPU with this UUID, or none if it is
+        empty."""
         assigned = self._assigned.items()
-        others = {known: its for known, its in assigned if known != device and its != uuid}
+        others = {known: gpu for known, gpu in assigned if known != device and gpu != uuid}
         self._assigned = {**others, device: uuid} if uuid else others
 
     @property
     def known(self) -> dict[DeviceId, str]:
-        """The PCI address of each device that has an accelerator."""
+        """The PCI address of each device whose GPU is known."""
         listed = self.listed
         return {device: listed[uuid] for device, uuid in self._assigned.items() if uuid in listed}
 
     def at(self, pci: str) -> DeviceId | None:
-        """The device with this PCI address."""
-        return next((device for device, its in self.known.items() if its == pci), None)
+        """Return the device with this PCI address, or None."""
+        return next((device for device, address in self.known.items() if address == pci), None)
 
 
 def driver_accelerators(root: Path) -> tuple[Accelerator, ...]:
-    """What the NVIDIA driver lists under `root`/proc; none without one."""
+    """Return the GPUs that the NVIDIA driver lists under `root`/proc, or none without a driver."""
     found: list[Accelerator] = []
     for entry in sorted((root / "proc/driver/nvidia/gpus").glob("*/information")):
         pci = pci_address(entry.parent.name)

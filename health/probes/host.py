@@ -1,4 +1,4 @@
-"""What the host itself lacks: memory, room on disks, the right time, and devices."""
+"""The probe of the host's memory, disk space, clock and number of GPUs."""
 
 from __future__ import annotations
 
@@ -16,8 +16,11 @@ _OOM_KILLS = re.compile(r"^oom_kill (\d+)", re.MULTILINE)
 
 
 class Host:
-    """The host whose files are under `root`. `disks` are directories that the job writes to, and
-    `wall_ahead` is how far the wall clock is ahead of the job's, in seconds."""
+    """The probe of the host whose files are under `root`.
+
+    `disks` are the directories that the job writes to. `wall_ahead` returns the seconds by which
+    the wall clock is ahead of the job's clock.
+    """
 
     name = "host"
 
@@ -36,13 +39,13 @@ class Host:
         self._wall_ahead = wall_ahead
 
     def fileno(self) -> int | None:
-        """None, as it is polled."""
+        """Return None, because this probe is polled."""
         return None
 
     def read(self, now: float) -> Iterator[HardwareSignal]:
-        """The present figures. What this system does not have is left out."""
-        if (share := self._find("proc/pressure/memory", _PRESSURE)) is not None:
-            yield Reading("memory_pressure", None, share)
+        """Yield the host's current readings, skipping those that this system does not provide."""
+        if (pressure := self._find("proc/pressure/memory", _PRESSURE)) is not None:
+            yield Reading("memory_pressure", None, pressure)
         if (kills := self._find("proc/vmstat", _OOM_KILLS)) is not None:
             yield Reading("oom_kills", None, kills)
         yield Reading("clock_offset", None, abs(self._wall_ahead()))
@@ -54,17 +57,17 @@ class Host:
             yield Message(Section.CONDITION, "too_few_devices", None, self.name, text)
 
     def silent(self) -> Iterable[HardwareSignal]:
-        """Nothing: a disk that hangs shows in what is written to it."""
+        """Return no signals, because a hung disk shows up when the job writes to it."""
         return ()
 
     def close(self) -> None:
-        """Nothing is held."""
+        """Do nothing, because this probe holds no resources."""
 
     def _read_disk(self, disk: Path) -> Iterator[HardwareSignal]:
         try:
             found = os.statvfs(disk)
         except OSError:
-            # It is not there yet, or the job stores nothing there.
+            # The directory does not exist yet, or the job stores nothing there.
             return
         if found.f_blocks:
             used = 100 * (1 - found.f_bavail / found.f_blocks)

@@ -1,8 +1,8 @@
-"""The kernel log as a probe: /dev/kmsg, or journald where that may not be read.
+"""The probe of the kernel log, which reads /dev/kmsg, or journald if that file is unreadable.
 
-What is there at the start happened before anybody watched, and is marked as old. At that time it is
-not known yet which accelerators the job uses, so the driver's old lines are read again when that is
-known. A log that was overwritten before it was read has a gap: the rest still counts.
+Lines that exist at the start date from before monitoring, and are marked as old. The job's GPUs are
+not known yet at that time, so the driver's old lines are parsed again once they are. If the kernel
+overwrites unread lines, the probe continues after the gap.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from everstep.health.probes.device_names import DeviceNames, driver_accelerators
 from everstep.health.signals import HardwareSignal
 
 SECONDS = 1.0
-"""Between two looks, where the file does not say that it has news."""
+"""The polling interval for a log file that does not signal new data."""
 MOST_BYTES = 1 << 20
-"""Read at once: other probes wait meanwhile."""
+"""The maximum size of one reading, during which the other probes have to wait."""
 MOST_LINES = 10_000
 _RECORD = re.compile(r"^\d+,\d+,\d+,[^;]*;")
 """The numbers before the text of a record of /dev/kmsg."""
@@ -33,7 +33,7 @@ JOURNAL = ("journalctl", "--dmesg", "--no-pager", "--output=cat", "--quiet")
 
 
 class KernelLog:
-    """The log of the host whose files are under `root`."""
+    """The probe of the kernel log of the host whose files are under `root`."""
 
     name = "kernel log"
     seconds = SECONDS
@@ -46,17 +46,17 @@ class KernelLog:
         self._journal: subprocess.Popen[bytes] | None = None
         self._rest = b""
         self._is_old = True
-        # What the driver wrote before anybody watched, and the accelerators that were known then.
+        # The driver's lines from before monitoring, and the GPUs known when they were last parsed.
         self._past: deque[str] = deque(maxlen=MOST_LINES)
         self._known: dict[DeviceId, str] = {}
 
     def fileno(self) -> int | None:
-        """The open log, unless it is a plain file, which seems to have news at any time."""
+        """Return the log's descriptor, or None for a regular file, which is always readable."""
         is_plain = self._file is not None and stat.S_ISREG(os.fstat(self._file).st_mode)
         return None if is_plain else self._file
 
     def read(self, now: float) -> Iterator[HardwareSignal]:
-        """What was written since the last time; at first, since the node booted."""
+        """Yield the messages logged since the last reading, or since boot on the first reading."""
         if self._file is None:
             self._names.learn(driver_accelerators(self._root))
             self._known = self._names.known
@@ -66,12 +66,12 @@ class KernelLog:
             for line in self._past:
                 yield from self._lines.read(line, is_old=True)
         for line in self._new_lines():
-            # Properties of a record follow it, and begin with a space.
+            # A record's properties follow it on lines that begin with a space.
             if not line.startswith(" "):
                 yield from self._read_line(_RECORD.sub("", line, count=1))
 
     def silent(self) -> Iterable[HardwareSignal]:
-        """Nothing: a log says nothing about devices by being slow."""
+        """Return no signals, because a slow log says nothing about the devices."""
         return ()
 
     def close(self) -> None:
@@ -97,11 +97,10 @@ class KernelLog:
         except OSError as error:
             if shutil.which(JOURNAL[0]) is None:
                 raise ProbeAbsent(
-                    f"{path}: {error.strerror}; give the agent this file and CAP_SYSLOG "
-                    "(in a pod: make it privileged), or "
-                    "journalctl"
+                    f"Cannot read {path}: {error.strerror}. Give the agent this file and "
+                    "CAP_SYSLOG (in Kubernetes, a privileged pod), or install journalctl."
                 ) from None
-        # First the new lines, then the old ones, so that none is missing.
+        # Follow new lines before reading the old ones, so that no line is missed.
         self._journal = subprocess.Popen(
             [*JOURNAL, "--follow", "--lines=0"], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
         )
@@ -123,13 +122,15 @@ class KernelLog:
                 self._is_old = False
                 return
             except BrokenPipeError:
-                # The kernel has overwritten what was not read yet; the next record is there.
+                # The kernel has overwritten unread records. The next read gets the oldest one left.
                 continue
             if not data:
                 self._is_old = False
                 if self._journal is not None:
                     self.close()
-                    raise OSError("journalctl ended; may it read the kernel's messages?")
+                    raise OSError(
+                        "journalctl exited. Check that the agent may read the kernel's messages."
+                    )
                 return
             size += len(data)
             *lines, self._rest = (self._rest + data).split(b"\n")

@@ -1,10 +1,10 @@
-"""Follows the nodes of a Kubernetes cluster, in a thread of its own; and looks after pods.
+"""The watch of a Kubernetes cluster's nodes, and the inspection and deletion of pods.
 
-All nodes are listed once, page by page, and then one watch brings what changes; the API server is
-never polled. Answers are read as JSON with only the fields that matter, so ten thousand nodes take
-little memory. Where the watch breaks, it is resumed from the last position; if the API server has
-forgotten that (410 Gone), the nodes are listed again. An API server that is away changes nothing:
-what was known of the nodes holds until it is back.
+A separate thread lists all nodes once, page by page, and then receives changes through one watch.
+It never polls the API server. Only the relevant JSON fields are decoded, so ten thousand nodes take
+little memory. A broken watch resumes from the last resource version. If the API server has
+forgotten that version (410 Gone), the nodes are listed again. While the API server is unavailable,
+the last known state of the nodes stays in effect.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ from everstep.health.pod_signals import Pod, node_of_pod, pod_trouble
 Listed = TypeVar("Listed")
 PAGE_OBJECTS = 500
 WATCH_SECONDS = 120
-"""The API server ends a watch after so long, and the next one begins. So a connection that is
-silent for ANSWER_SECONDS more is dead, whether or not bookmarks come each minute."""
+"""The time after which the API server ends a watch, and the next one starts. A connection that is
+silent for ANSWER_SECONDS longer is dead, whether or not bookmarks arrive every minute."""
 ANSWER_SECONDS = 30.0
-"""For an answer to begin, or to go on."""
+"""The timeout for a response to start or to continue."""
 FIRST_DELAY_SECONDS, LONGEST_DELAY_SECONDS = 1.0, 60.0
-"""Between two attempts to reach the API server."""
+"""The range of the delay between two attempts to reach the API server."""
 
 
 class _PageMetadata(msgspec.Struct, frozen=True, rename={"version": "resourceVersion"}):
@@ -60,20 +60,22 @@ class _Change(msgspec.Struct, frozen=True):
 
 
 class _Refused(msgspec.Struct, frozen=True):
-    """What a watch ends with instead of a change."""
+    """The error with which the API server ends a watch."""
 
     code: int = 0
     message: str = ""
 
 
 class _HistoryGone(Exception):
-    """The API server has forgotten the position of the watch."""
+    """The API server has forgotten the watch's resource version."""
 
 
 class KubeNodeWatch:
-    """Calls `tell` with the state of each node that is not as others are, with AllListed behind the
-    first of them, and whenever a state changes; and `complain` with what keeps it from that, once
-    until it is over."""
+    """A thread that watches the state of all Kubernetes nodes.
+
+    It calls `tell` with the state of each unhealthy node, then with AllListed, and then whenever a
+    state changes. It calls `complain` once for each problem that interrupts the watch.
+    """
 
     def __init__(
         self,
@@ -95,37 +97,38 @@ class KubeNodeWatch:
         self._thread = threading.Thread(target=self._run, name="kubernetes nodes", daemon=True)
 
     def start(self) -> None:
-        """Begin to follow them."""
+        """Start watching the nodes."""
         self._thread.start()
 
     def close(self) -> None:
-        """Tell nothing more."""
+        """Stop watching the nodes and reporting changes."""
         self._is_over.set()
         if self._response is not None:
-            # The answer may have ended by itself.
+            # The response may have ended already.
             with suppress(RuntimeError):
                 self._response.shutdown()
 
     def _run(self) -> None:
         while not self._is_over.is_set():
             try:
-                with _asking("list and watch of nodes"):
+                with _asking("list and watch nodes"):
                     self._follow(_connected())
             except _HistoryGone:
                 self._position = None
             except Unreachable as error:
                 if self._is_over.is_set():
                     return
-                # Numbers of ports and attempts may differ.
-                problem = str(error).partition("(")[0]
-                if problem != self._problem:
-                    self._complain(f"{error}; the job goes on without the nodes' signs")
-                self._problem = problem
+                if error.problem != self._problem:
+                    self._complain(
+                        f"Cannot watch the Kubernetes nodes: {error}. Meanwhile the job continues "
+                        "without their taints and conditions."
+                    )
+                self._problem = error.problem
                 self._is_over.wait(self._rng.uniform(self._delay / 2, self._delay))
                 self._delay = min(2 * self._delay, LONGEST_DELAY_SECONDS)
 
     def _follow(self, api: client.CoreV1Api) -> None:
-        """Learn how the nodes are, and of each change, until the API server ends the watch."""
+        """List the nodes if necessary, and follow changes until the API server ends the watch."""
         if self._position is None:
             self._position = self._list(api)
             self._tell(AllListed())
@@ -151,7 +154,7 @@ class KubeNodeWatch:
                 self._learn(node_state(node, self._settings))
 
     def _list(self, api: client.CoreV1Api) -> str:
-        """All nodes as they are; returns the position of that."""
+        """Record the current state of all nodes, and return the list's resource version."""
         there, version = set(), ""
         for page in _pages(api.list_node, _Page[KubeNode]):
             version = page.metadata.version
@@ -173,9 +176,9 @@ class KubeNodeWatch:
 
 
 def pod_troubles(namespace: str, selector: str | None) -> dict[int, str]:
-    """Why pods do not work, by the node of the job that they belong to. Raises Unreachable."""
+    """Return why pods do not work, by the number of the job's node. Raises Unreachable."""
     found: dict[int, str] = {}
-    with _asking(f"list of pods in {namespace}"):
+    with _asking(f"list pods in {namespace}"):
         listed = partial(_connected().list_namespaced_pod, namespace, label_selector=selector)
         for page in _pages(listed, _Page[Pod]):
             for pod in page.items:
@@ -186,9 +189,11 @@ def pod_troubles(namespace: str, selector: str | None) -> dict[int, str]:
 
 
 def delete_pods(namespace: str, selector: str | None, kube_node: str) -> Iterator[str]:
-    """Delete the selected pods on an unreachable node, which nobody there can confirm; yields the
-    name of each. Raises Unreachable."""
-    with _asking(f"list and delete of pods in {namespace}"):
+    """Force-delete the selected pods of an unreachable node, and yield their names.
+
+    The node's kubelet cannot confirm the deletion. Raises Unreachable.
+    """
+    with _asking(f"list and delete pods in {namespace}"):
         pods = _connected()
         found: Any = pods.list_namespaced_pod(
             namespace,
@@ -210,7 +215,7 @@ def delete_pods(namespace: str, selector: str | None, kube_node: str) -> Iterato
 
 
 def _pages(ask: Callable[..., Any], kind: type[_Page[Listed]]) -> Iterator[_Page[Listed]]:
-    """All objects that `ask` lists, in parts."""
+    """Yield all pages of the objects that `ask` lists."""
     following = ""
     while True:
         response = ask(
@@ -227,7 +232,7 @@ def _pages(ask: Callable[..., Any], kind: type[_Page[Listed]]) -> Iterator[_Page
 
 
 def _connected() -> client.CoreV1Api:
-    """The API of the cluster in which this process runs, or of the one that KUBECONFIG names."""
+    """Return a client for the cluster in which this process runs, or that KUBECONFIG names."""
     if "KUBERNETES_SERVICE_HOST" in os.environ and "KUBECONFIG" not in os.environ:
         config.load_incluster_config()
     else:
@@ -237,24 +242,25 @@ def _connected() -> client.CoreV1Api:
 
 @contextmanager
 def _asking(rights: str) -> Iterator[None]:
-    """Raise what goes wrong with the API server as Unreachable, or as _HistoryGone."""
+    """Convert errors of the API server to Unreachable or _HistoryGone."""
     try:
         yield
     except client.ApiException as error:
         if error.status == HTTPStatus.GONE:
             raise _HistoryGone from None
         if error.status in {HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN}:
-            remedy = f"the API server refuses ({error.status} {error.reason}); grant {rights}"
-            raise Unreachable(remedy) from None
-        raise Unreachable(f"the API server fails ({error.status} {error.reason})") from None
+            details = f"({error.status} {error.reason}). Grant permission to {rights}"
+            raise Unreachable("the API server denied access", details) from None
+        details = f"({error.status} {error.reason})"
+        raise Unreachable("the API server returned an error", details) from None
     except (config.ConfigException, HTTPError, OSError) as error:
-        problem = f"the API server is out of reach ({type(error).__name__}: {error})"
-        raise Unreachable(problem) from None
+        details = f"({type(error).__name__}: {error})"
+        raise Unreachable("the API server is unreachable", details) from None
 
 
 def _lines(response: Any) -> Iterator[bytes]:
-    """The lines of an answer, as they arrive."""
-    begun = b""
+    """Yield the lines of a response as they arrive."""
+    unfinished = b""
     for chunk in response.stream(amt=None, decode_content=True):
-        *lines, begun = (begun + chunk).split(b"\n")
+        *lines, unfinished = (unfinished + chunk).split(b"\n")
         yield from filter(None, lines)

@@ -1,8 +1,8 @@
-"""Network cards that serve single devices, as /sys shows them.
+"""The probe of the network cards (NICs) that serve individual GPUs, read from /sys.
 
-A device and its card are behind one switch of the PCIe tree, so a card serves the devices with
-which it has the longest path from the root in common. Cards that serve no device are left alone: if
-they fail, the node is lost, and that is found otherwise. A port that was never up is not connected.
+A GPU and its NIC share a PCIe switch, so a NIC serves the GPUs with which it has the longest common
+path from the PCIe root. NICs that serve no GPU are ignored. If they fail, the node is lost, which
+is detected elsewhere. A port that was never up counts as not connected.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ ETHERNET_ERRORS = ("statistics/rx_errors", "statistics/tx_errors")
 
 
 class NetworkCards:
-    """The cards of the host whose files are under `root`."""
+    """The probe of the NICs of the host whose files are under `root`."""
 
     name = "network cards"
 
@@ -37,22 +37,22 @@ class NetworkCards:
         self.seconds = seconds
         self._names = names
         self._root = root
-        # The ports that were up at first, with the devices that each serves, and the accelerators
-        # that were known then.
+        # The ports that were up initially, with the devices that each serves, and the GPUs that
+        # were known at that time.
         self._ports: dict[Path, tuple[DeviceId, ...]] = {}
         self._known: dict[DeviceId, str] = {}
 
     def fileno(self) -> int | None:
-        """None, as it is polled."""
+        """Return None, because this probe is polled."""
         return None
 
     def read(self, now: float) -> Iterator[HardwareSignal]:
-        """The state of every port, for each device that it serves."""
+        """Yield the state of every port, for each device that the port serves."""
         if (known := self._names.known) != self._known:
             self._known = known
             self._ports = self._find()
         if not self._ports:
-            raise ProbeAbsent("no device has a network card of its own")
+            raise ProbeAbsent("No GPU has its own network card.")
         down: dict[DeviceId, list[bool]] = {}
         for port, devices in self._ports.items():
             name = _name(port)
@@ -64,7 +64,7 @@ class NetworkCards:
             flaps = _number(port / "counters/link_downed")
             if flaps is None:
                 flaps = _number(port / "carrier_changes")
-            errors = sum(_number(port / each) or 0 for each in (*ERRORS, *ETHERNET_ERRORS))
+            errors = sum(_number(port / counter) or 0 for counter in (*ERRORS, *ETHERNET_ERRORS))
             for device in devices:
                 down.setdefault(device, []).append(not is_up)
                 yield Reading("nic_errors", device, errors, name)
@@ -75,21 +75,21 @@ class NetworkCards:
             yield Reading("nic_partly_down", device, float(any(ports)))
 
     def silent(self) -> Iterable[HardwareSignal]:
-        """Nothing: that files of the kernel do not answer says little about one card."""
+        """Return no signals, because a hung read of /sys says little about any one NIC."""
         return ()
 
     def close(self) -> None:
-        """Nothing is held."""
+        """Do nothing, because this probe holds no resources."""
 
     def _find(self) -> dict[Path, tuple[DeviceId, ...]]:
         sys = self._root / "sys"
         ports = [port for port in sorted(sys.glob("class/infiniband/*/ports/*")) if _is_up(port)]
         for interface in sorted(sys.glob("class/net/*")):
-            card = interface / "device"
-            if card.exists() and not (card / "infiniband").exists() and _is_up(interface):
+            nic = interface / "device"
+            if nic.exists() and not (nic / "infiniband").exists() and _is_up(interface):
                 ports.append(interface)
-        places = {port: _place(port) for port in ports}
-        # The root of the tree, and the host bridge below it, are common to many.
+        places = {port: _pci_path(port) for port in ports}
+        # Many devices share the root of the tree and the host bridge below it.
         most_common = len(sys.resolve().parts) + 2
         serving: dict[Path, list[DeviceId]] = {port: [] for port in ports}
         for device, pci in self._known.items():
@@ -103,10 +103,10 @@ class NetworkCards:
         return {port: tuple(devices) for port, devices in serving.items() if devices}
 
 
-def _place(port: Path) -> Path:
-    """The path of a port's card in the PCIe tree."""
-    card = port.parent.parent if port.parent.name == "ports" else port
-    return (card / "device").resolve()
+def _pci_path(port: Path) -> Path:
+    """Return the path of a port's NIC in the PCIe tree."""
+    nic = port.parent.parent if port.parent.name == "ports" else port
+    return (nic / "device").resolve()
 
 
 def _name(port: Path) -> str:

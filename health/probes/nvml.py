@@ -1,16 +1,16 @@
-"""Probes of NVIDIA devices through NVML: their readings, and the errors that the driver reports.
+"""The NVML probes, for the readings of NVIDIA GPUs and the errors that the driver reports.
 
-`NvmlReadings` reads one device after the other, so that a node with eight of them has no moment in
-which all are read; what changes slowly is read every few times only. Most comes from one call, in
-which each field has a return code of its own: one that this device or driver does not have is left
-out, and the others still count. `NvmlEvents` asks for XIDs, double-bit errors and changes of the
-recovery action, which the driver keeps until then.
+`NvmlReadings` reads one GPU at a time, so a node never reads all of its GPUs at the same moment.
+Slowly changing values are read only every few rounds. Most values come from one call in which each
+field has its own return code, so a field that the GPU or driver lacks is skipped and the others
+still count. `NvmlEvents` fetches XIDs, double-bit errors and changes of the recovery action, which
+the driver queues until then.
 
-Three things are told apart: the driver has lost a device, it does not list a device any more, and
-it is gone itself. The package nvidia-ml-py is imported here only; its classes are untyped.
+The probes distinguish three cases: the driver has lost a GPU, the driver has stopped listing a GPU,
+or the driver itself is gone. Only this module imports nvidia-ml-py, whose classes are untyped.
 
-DCGM would need a service on every node. nvidia-resiliency-ext's check reads the recovery action
-alone, says "well" without a driver, and names a node, not a device.
+DCGM is not used because it needs a service on every node. The check of nvidia-resiliency-ext reads
+only the recovery action, passes without a driver, and names a node instead of a GPU.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ FIELDS = {
     "power_brake": ("NVML_FI_DEV_CLOCKS_EVENT_REASON_HW_POWER_BRAKE_SLOWDOWN", NANOSECONDS),
     "power_cap": ("NVML_FI_DEV_PERF_POLICY_POWER", NANOSECONDS),
 }
-"""Readings with their field, and what one unit of that is."""
+"""For each reading, its NVML field and the factor that converts the field's unit."""
 SM_CLOCK = 1
 THERMAL = (
     "NVML_FI_DEV_CLOCKS_EVENT_REASON_SW_THERM_SLOWDOWN",
@@ -57,7 +57,7 @@ LINK_ERRORS = (
     "NVML_FI_DEV_NVLINK_COUNT_LINK_RECOVERY_EVENTS",
 )
 SLOW_EVERY = 6
-"""Readings of a device after which also that is read which changes slowly."""
+"""The number of a GPU's readings after which its slowly changing values are read again."""
 MOST_LINKS = 36
 LINK_DOWN = 0
 """NVML_NVLINK_STATE_INACTIVE."""
@@ -68,10 +68,10 @@ UNHEALTHY = 2
 
 
 class Nvml:
-    """A session with the driver, shared by the probes of one thread.
+    """An NVML session, shared by the probes of one thread.
 
-    `handles` are those of all accelerators that answer, by PCI address. `missing` are calls that
-    this driver does not have.
+    `handles` has the handle of each responding GPU, by PCI address. `missing` has the names of the
+    calls that this driver does not support.
     """
 
     def __init__(self, names: DeviceNames) -> None:
@@ -82,27 +82,27 @@ class Nvml:
 
     @property
     def is_open(self) -> bool:
-        """Whether the driver has answered, and the session was not ended."""
+        """Whether the driver has responded and the session has not been closed."""
         return self._nvml is not None
 
     @property
     def api(self) -> Any:
-        """The package, in a session. Raises ProbeAbsent without it or without a driver."""
+        """The initialized pynvml module. Raises ProbeAbsent without the package or a driver."""
         if self._nvml is not None:
             return self._nvml
-        # The older package of that name warns of itself wherever it is installed, used or not.
+        # The older pynvml package warns whenever it is installed, even if it is not used.
         warnings.filterwarnings("ignore", "The pynvml package is deprecated", FutureWarning)
         try:
             import pynvml
         except ImportError:
-            raise ProbeAbsent("nvidia-ml-py is not installed (everstep[nvidia])") from None
+            raise ProbeAbsent("nvidia-ml-py is not installed. Install everstep[nvidia].") from None
         try:
             pynvml.nvmlInit()
         except pynvml.NVMLError as error:
-            raise ProbeAbsent(f"no NVIDIA driver answers: {error}") from None
+            raise ProbeAbsent(f"The NVIDIA driver does not respond: {error}.") from None
         found = {}
         for index in range(pynvml.nvmlDeviceGetCount()):
-            # One that is lost already has no worker either.
+            # A GPU that is already lost has no worker either.
             with suppress(pynvml.NVMLError):
                 handle = pynvml.nvmlDeviceGetHandleByIndex(index)
                 pci = pci_address(_text(pynvml.nvmlDeviceGetPciInfo(handle).busId))
@@ -110,25 +110,28 @@ class Nvml:
                     found[Accelerator(pci, _text(pynvml.nvmlDeviceGetUUID(handle)))] = handle
         if not found:
             pynvml.nvmlShutdown()
-            raise ProbeAbsent("the NVIDIA driver lists no device")
+            raise ProbeAbsent("The NVIDIA driver lists no GPU.")
         self.names.learn(found)
-        self.handles = {each.pci: handle for each, handle in found.items()}
+        self.handles = {gpu.pci: handle for gpu, handle in found.items()}
         self._nvml = pynvml
         return pynvml
 
     @property
     def devices(self) -> dict[DeviceId, Any]:
-        """The handle of each device of the job that has one."""
+        """The NVML handle of each of the job's devices that has one."""
         known = self.names.known
         return {device: self.handles[pci] for device, pci in known.items() if pci in self.handles}
 
     def device_of(self, handle: Any) -> DeviceId | None:
-        """The device that an event is about. Does not ask the driver, which may have lost it."""
-        place = _address(handle)
-        return next((each for each, its in self.devices.items() if _address(its) == place), None)
+        """Return the device of an event's handle, without asking the driver, which may have lost
+        it.
+        """
+        address = _address(handle)
+        found = (device for device, known in self.devices.items() if _address(known) == address)
+        return next(found, None)
 
     def optional(self, name: str, *arguments: Any) -> Any:
-        """What a call returns; None if this device or driver does not have it."""
+        """Return the result of an NVML call, or None if this GPU or driver does not support it."""
         api = self.api
         absent = (
             api.NVML_ERROR_NOT_SUPPORTED,
@@ -147,14 +150,14 @@ class Nvml:
         return None
 
     def close(self) -> None:
-        """End the session."""
+        """End the NVML session."""
         if self._nvml is not None:
             nvml, self._nvml = self._nvml, None
             nvml.nvmlShutdown()
 
 
 class NvmlReadings:
-    """Reads each device every `seconds_a_device`."""
+    """The probe that reads the values of each GPU once every `seconds_a_device`."""
 
     name = "NVML readings"
 
@@ -169,15 +172,15 @@ class NvmlReadings:
 
     @property
     def seconds(self) -> float:
-        """Between two readings, each of one device."""
+        """The interval between two readings, each of which covers one GPU."""
         return self._seconds / max(1, len(self._session.devices))
 
     def fileno(self) -> int | None:
-        """None, as it is polled."""
+        """Return None, because this probe is polled."""
         return None
 
     def read(self, now: float) -> Iterator[HardwareSignal]:
-        """What the next device says of itself."""
+        """Yield the readings and errors of the next GPU in turn."""
         api = self._session.api
         try:
             if api.nvmlDeviceGetCount() < len(self._session.handles) - len(self._lost):
@@ -204,11 +207,11 @@ class NvmlReadings:
             yield Message(Section.CONDITION, code, device, SOURCE, str(error))
 
     def silent(self) -> Iterable[HardwareSignal]:
-        """A driver that does not answer."""
+        """Return the signal that NVML does not respond."""
         return (Message(Section.CONDITION, "nvml_silent", None, SOURCE),)
 
     def close(self) -> None:
-        """End the session."""
+        """End the NVML session."""
         self._session.close()
 
     def _find_missing(self) -> Iterator[HardwareSignal]:
@@ -223,7 +226,7 @@ class NvmlReadings:
                 yield Message(Section.CONDITION, "device_missing", device, SOURCE, str(error))
 
     def _say_action(self, device: DeviceId, action: int) -> Iterator[HardwareSignal]:
-        """What the driver asks for, once on change."""
+        """Yield the recovery action that the driver requests, if it has changed."""
         if action != self._actions.get(device, 0):
             self._actions[device] = action
             yield Message(Section.RECOVERY_ACTION, action, device, SOURCE)
@@ -233,17 +236,17 @@ class NvmlReadings:
         links = self._links_up.get(device, range(MOST_LINKS))
         wanted: list[tuple[str, int]] = [(name, 0) for name, _ in FIELDS.values()]
         wanted += [(name, 0) for name in ("NVML_FI_DEV_GET_GPU_RECOVERY_ACTION", *THERMAL)]
-        is_whole = self._times[device] % SLOW_EVERY == 0
+        reads_all = self._times[device] % SLOW_EVERY == 0
         self._times[device] += 1
-        names = ("NVML_FI_DEV_NVLINK_GET_STATE", *(LINK_ERRORS if is_whole else ()))
+        names = ("NVML_FI_DEV_NVLINK_GET_STATE", *(LINK_ERRORS if reads_all else ()))
         wanted += [(name, link) for link in links for name in names]
-        asked = [each for each in wanted if hasattr(api, each[0])]
+        asked = [request for request in wanted if hasattr(api, request[0])]
         answers = api.nvmlDeviceGetFieldValues(
             handle, [(getattr(api, name), scope) for name, scope in asked]
         )
         values = {
-            each: _value(api, answer)
-            for each, answer in zip(asked, answers, strict=True)
+            request: _value(api, answer)
+            for request, answer in zip(asked, answers, strict=True)
             if answer.nvmlReturn == api.NVML_SUCCESS
         }
 
@@ -261,11 +264,11 @@ class NvmlReadings:
         margin = session.optional("nvmlDeviceGetMarginTemperature", handle)
         if margin is not None:
             yield Reading("temperature_margin", device, float(margin))
-        if is_whole:
+        if reads_all:
             yield from self._read_slow(device, handle)
 
     def _read_slow(self, device: DeviceId, handle: Any) -> Iterator[HardwareSignal]:
-        """What changes slowly, if at all."""
+        """Yield the readings that change slowly or never."""
         api, session = self._session.api, self._session
         flag = session.optional("nvmlDeviceGetUnrepairableMemoryFlag_v1", handle)
         if flag is not None:
@@ -294,7 +297,7 @@ class NvmlReadings:
     def _read_links(
         self, device: DeviceId, values: dict[tuple[str, int], float]
     ) -> Iterator[HardwareSignal]:
-        # Links that sleep are up too. Those that were never up are not connected.
+        # A sleeping link counts as up. A link that was never up is not connected.
         up = {
             link: value != LINK_DOWN
             for (name, link), value in values.items()
@@ -310,7 +313,7 @@ class NvmlReadings:
 
 
 class NvmlEvents:
-    """Errors that the driver reports as they happen."""
+    """The probe of the errors that the driver reports as events."""
 
     name = "NVML events"
     seconds = EVENT_SECONDS
@@ -320,11 +323,11 @@ class NvmlEvents:
         self._events: Any = None
 
     def fileno(self) -> int | None:
-        """None, as the driver has no file that tells."""
+        """Return None, because the driver has no file that signals events."""
         return None
 
     def read(self, now: float) -> Iterator[HardwareSignal]:
-        """All that happened since the last time."""
+        """Yield all events since the last reading."""
         api = self._session.api
         if self._events is None:
             self._events = self._registered(api)
@@ -334,7 +337,7 @@ class NvmlEvents:
             except api.NVMLError as error:
                 if error.value == api.NVML_ERROR_TIMEOUT:
                     return
-                # One that is lost cannot be in a set: the next has the others.
+                # An event set cannot contain a lost GPU, so the next set has only the others.
                 self.close()
                 if error.value == api.NVML_ERROR_GPU_IS_LOST:
                     return
@@ -357,11 +360,11 @@ class NvmlEvents:
                 yield Message(Section.XID, code, device, SOURCE)
 
     def silent(self) -> Iterable[HardwareSignal]:
-        """A driver that does not answer."""
+        """Return the signal that NVML does not respond."""
         return (Message(Section.CONDITION, "nvml_silent", None, SOURCE),)
 
     def close(self) -> None:
-        """Give the events up."""
+        """Free the event set."""
         if self._events is not None and self._session.is_open:
             self._session.api.nvmlEventSetFree(self._events)
         self._events = None
@@ -372,7 +375,7 @@ class NvmlEvents:
         wanted |= getattr(api, "nvmlEventTypeGpuRecoveryAction", 0)
         watched = 0
         for handle in self._session.handles.values():
-            # One that is lost is left out.
+            # A lost GPU is skipped.
             with suppress(api.NVMLError):
                 supported = self._session.optional("nvmlDeviceGetSupportedEventTypes", handle) or 0
                 if wanted & supported:
@@ -380,13 +383,13 @@ class NvmlEvents:
                     watched += 1
         if not watched:
             api.nvmlEventSetFree(events)
-            raise ProbeAbsent("no device reports errors as events; the kernel log has them")
+            raise ProbeAbsent("No GPU supports NVML error events. XIDs come from the kernel log.")
         return events
 
 
 def _value(api: Any, answer: Any) -> float:
-    """The number in an answer, whose type says where it is."""
-    places = {
+    """Return the number in a field value, from the union member that its type selects."""
+    members = {
         api.NVML_VALUE_TYPE_DOUBLE: "dVal",
         api.NVML_VALUE_TYPE_UNSIGNED_INT: "uiVal",
         api.NVML_VALUE_TYPE_UNSIGNED_LONG: "ulVal",
@@ -395,14 +398,14 @@ def _value(api: Any, answer: Any) -> float:
         getattr(api, "NVML_VALUE_TYPE_SIGNED_INT", 5): "siVal",
         getattr(api, "NVML_VALUE_TYPE_UNSIGNED_SHORT", 6): "usVal",
     }
-    return float(getattr(answer.value, places.get(answer.valueType, "ullVal")))
+    return float(getattr(answer.value, members.get(answer.valueType, "ullVal")))
 
 
 def _address(handle: Any) -> int | None:
-    """A handle is a pointer, and the same one in every answer."""
+    """Return the address of a handle, which is the same in every answer about its GPU."""
     return cast(handle, c_void_p).value
 
 
 def _text(value: str | bytes) -> str:
-    """Older packages give bytes."""
+    """Decode a value that older versions of nvidia-ml-py return as bytes."""
     return value.decode() if isinstance(value, bytes) else value

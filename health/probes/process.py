@@ -1,4 +1,4 @@
-"""What the system knows of worker processes: whether one is stopped, and how one ended."""
+"""The probe of worker processes, which finds out whether one is stopped and how one ended."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from everstep.health.liveness import Liveness
 PROC = Path("/proc")
 TAIL_BYTES, LOG_LINES = 1 << 20, 4
 STAT_BYTES = 512
-"""More than the first three fields of a process's ``stat`` have."""
+"""A size that covers the first three fields of a process's ``stat`` file."""
 
 
 class ProcessProbe:
-    """The probe of a node's worker processes: it looks which are stopped, and `liveness` judges.
+    """The probe that finds a node's stopped worker processes, and lets `liveness` decide.
 
-    `processes` yields the device and the process id of each that runs.
+    `processes` yields the device and the process ID of each running worker.
     """
 
     def __init__(
@@ -32,15 +32,15 @@ class ProcessProbe:
         self._processes = processes
 
     def poll(self, now: float) -> list[Signal]:
-        """The processes that hang, each once; `now` in seconds of a monotonic clock."""
+        """Return a signal for each newly hung process at the monotonic time `now`."""
         stopped = [device for device, pid in self._processes() if is_stopped(pid)]
         return self._liveness.expired(now, stopped)
 
 
 def read_exit(device: DeviceId, incarnation: int, status: int, log: Path) -> ProcessExited:
-    """The signal for a process that ended with `status` and wrote to `log`, if it wrote at all.
+    """Return the signal for a process that ended with `status`, with details from its `log`.
 
-    Beside the log may be its error file; see `error_file`.
+    The log may be missing. The worker's error file may be next to it (see `error_file`).
     """
     lines: list[str] = []
     # The log may be gone, or never have been there.
@@ -49,7 +49,7 @@ def read_exit(device: DeviceId, incarnation: int, status: int, log: Path) -> Pro
         lines = file.read().decode(errors="replace").strip().splitlines()
     last_words = gist(lines[-1]) if lines and status >= 0 else ""
     telling = lines[-LOG_LINES:] if status >= 0 else []
-    # Behind a signal faulthandler lists the threads, each with its innermost frame first.
+    # After a fatal signal, faulthandler lists the threads, each with its innermost frame first.
     for number, line in enumerate(lines if status < 0 else ()):
         if line.startswith("Current thread"):
             telling = lines[number : number + LOG_LINES]
@@ -58,10 +58,10 @@ def read_exit(device: DeviceId, incarnation: int, status: int, log: Path) -> Pro
 
 
 def error_file(log: Path) -> Path:
-    """Where the worker that writes to `log` leaves a record of the exception that ends it.
+    """Return the file in which the worker that writes to `log` records its fatal exception.
 
-    The record has torch elastic's format (`torch.distributed.elastic.multiprocessing.errors`): JSON
-    with the message, the call stack and the time.
+    The record has torch elastic's format (`torch.distributed.elastic.multiprocessing.errors`),
+    which is JSON with the message, the call stack and the time.
     """
     return log.with_suffix(".error.json")
 
@@ -70,17 +70,18 @@ def _raised(record: Path) -> str:
     try:
         message = json.loads(record.read_bytes())["message"]["message"]
     except (OSError, ValueError, LookupError, TypeError):
-        # It was killed, or died while it wrote the record: the log and the status have to do.
+        # The worker was killed, or died while writing the record. The log and status must do.
         return ""
     return gist(str(message))
 
 
 def is_stopped(pid: int, proc: Path = PROC) -> bool:
-    """Whether the process is stopped by a signal (state T) or by a debugger (state t).
+    """Return whether the process is stopped by a signal (state T) or by a debugger (state t).
 
-    False for one that ended, and on systems without /proc, where a hang is still found, but later.
+    Returns False for a process that has ended, and on systems without /proc. A hang is still
+    detected on those systems, but later.
     """
-    # Asked of every worker some times a second: a Path and a file object would cost twice as much.
+    # This runs several times a second per worker. A Path and a file object would double the cost.
     try:
         file = os.open(f"{proc}/{pid}/stat", os.O_RDONLY)
         try:

@@ -1,6 +1,6 @@
-"""A probe that says what it is told: for injected faults, and for tests.
+"""A probe that reports scripted signals, for fault injection and for tests.
 
-From the monitor on, all goes its ordinary way.
+From the monitor onward, the signals take the same path as real ones.
 """
 
 from __future__ import annotations
@@ -17,8 +17,7 @@ REPEAT_SECONDS = 0.2
 
 
 class Scripted:
-    """Yields each message once, and each reading until it is replaced. `tell` may be called in any
-    thread."""
+    """A probe that yields each given message once, and each given reading until it is replaced."""
 
     name = "injected faults"
     seconds = REPEAT_SECONDS
@@ -30,20 +29,20 @@ class Scripted:
         self._reads, self._writes = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
 
     def tell(self, signals: Iterable[HardwareSignal]) -> None:
-        """Say this next."""
+        """Queue signals for the next reading. May be called from any thread."""
         self._news.extend(signals)
         os.write(self._writes, b".")
 
     def forget(self, device: DeviceId) -> None:
-        """Do not repeat readings of this device any more."""
+        """Stop repeating the readings of this device."""
         self._forgotten.append(device)
 
     def fileno(self) -> int | None:
-        """Readable when there is news."""
+        """Return a descriptor that becomes readable when signals are queued."""
         return self._reads
 
     def read(self, now: float) -> Iterator[HardwareSignal]:
-        """What it was told."""
+        """Yield the queued messages, and all current readings."""
         with suppress(BlockingIOError):
             os.read(self._reads, 1 << 16)
         while self._forgotten:
@@ -58,7 +57,7 @@ class Scripted:
         yield from self._readings.values()
 
     def silent(self) -> Iterable[HardwareSignal]:
-        """It never is."""
+        """Return no signals, because this probe never hangs."""
         return ()
 
     def close(self) -> None:

@@ -1,7 +1,8 @@
-"""Checks that a user brings along: any callable that returns whether the node is well.
+"""The probe for a user's health check, which is any callable that says if the node is healthy.
 
-It is well if the answer is true or None, and not if it is false or an exception, as that is what
-the checks of nvidia-resiliency-ext return. A class is made an object first.
+The node is healthy if the callable returns a true value or None. It is unhealthy if the callable
+returns a false value or an exception object, as the checks of nvidia-resiliency-ext do. A class is
+instantiated first.
 """
 
 from __future__ import annotations
@@ -14,41 +15,44 @@ from everstep.health.signals import HardwareSignal, Message
 
 
 class UserCheck:
-    """The check that `place` names, as ``package.module:callable``."""
+    """The probe that runs the check named by `reference`, as ``package.module:callable``."""
 
-    def __init__(self, place: str, seconds: float) -> None:
-        self.name = place
+    def __init__(self, reference: str, seconds: float) -> None:
+        self.name = reference
         self.seconds = seconds
         self._check: Callable[[], object] | None = None
 
     def fileno(self) -> int | None:
-        """None, as it is polled."""
+        """Return None, because this probe is polled."""
         return None
 
     def read(self, now: float) -> Iterator[HardwareSignal]:
-        """Says that the node is not well, as long as it is not."""
+        """Run the check, and yield a message if the node is unhealthy."""
         if self._check is None:
             self._check = load_check(self.name)
         answer = self._check()
-        is_well = answer is None or (bool(answer) and not isinstance(answer, Exception))
-        if not is_well:
+        is_healthy = answer is None or (bool(answer) and not isinstance(answer, Exception))
+        if not is_healthy:
             text = f"{self.name}: {answer}"
             yield Message(Section.CONDITION, "check_failed", None, self.name, text, self.name)
 
     def silent(self) -> Iterable[HardwareSignal]:
-        """Nothing: a check that hangs is one that does not work."""
+        """Return no signals, because a hung check is broken and says nothing about the node."""
         return ()
 
     def close(self) -> None:
-        """Nothing is held."""
+        """Do nothing, because this probe holds no resources."""
 
 
-def load_check(place: str) -> Callable[[], object]:
-    """What `place` names. Raises ValueError if it is no callable, and ImportError."""
-    module, _, name = place.partition(":")
+def load_check(reference: str) -> Callable[[], object]:
+    """Import and return the check that `reference` names.
+
+    Raises ImportError if the module is missing, and ValueError if the check is not callable.
+    """
+    module, _, name = reference.partition(":")
     found = getattr(import_module(module), name, None) if name else None
     if isinstance(found, type):
         found = found()
     if not callable(found):
-        raise ValueError(f"{place} is not callable; write package.module:callable")
+        raise ValueError(f"{reference} is not callable. Use the form package.module:callable.")
     return found  # type: ignore[no-any-return]

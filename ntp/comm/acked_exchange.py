@@ -1,20 +1,20 @@
-"""Exchanges that notice a lost peer in the middle of a message.
+"""Acknowledged point-to-point exchanges that detect a peer lost in the middle of a message.
 
-Theory of operation. When a connection breaks, gloo wakes the waits for operations that have not
-begun. It forgets an operation that is partly through: a wait for that lasts until the
-timeout passes (measured with torch 2.13; so does one for a send that fails at its first byte). The
-larger the message, the likelier. So no rank here waits for a message while it may be on its way:
+When a connection breaks, gloo wakes the waits for operations that have not started. It forgets a
+partly transferred operation, so a wait for that operation lasts until the timeout. The same happens
+to a send that fails at its first byte (measured with torch 2.13). Larger messages are more likely
+to be affected. Therefore no rank waits for a message that may still be in transit:
 
-- A *mark*, one byte, follows each message on the same connection. The receiver waits for the mark,
-  then for the message, which by then is complete.
-- The receiver answers with a *receipt*, one byte. The sender waits for the receipt, then for what
-  it sent, which by then is complete.
+- A one-byte *sentinel* follows each message on the same connection. The receiver waits for the
+  sentinel and then for the message, which is complete by then.
+- The receiver replies with a one-byte *ack*. The sender waits for the ack and then for its send,
+  which is complete by then.
 
-Both are received by operations that were posted before the message, and that a broken connection
-wakes. A batch of messages is thus finished only when the receivers have finished them.
+The receives of sentinel and ack are posted before the message is sent, and a broken connection
+wakes them. A batch of messages is therefore finished only when the receivers have finished it.
 
-NCCL needs none of this: there a batch is one group call, and a lost peer ends in an abort of the
-communicator.
+NCCL needs neither sentinels nor acks. A batch is one group call, and the communicator is aborted
+when a peer is lost.
 """
 
 from __future__ import annotations
@@ -30,33 +30,33 @@ import torch
 from everstep.ntp.comm.exchange import Message, post
 from everstep.ntp.comm.stable_group import StableGroup
 
-MARK_TAG = 1 << 18
-"""Added to the tag of a message for its mark; tags are below."""
+SENTINEL_TAG = 1 << 18
+"""Offset from a message's tag to the tag of its sentinel. Message tags must be smaller."""
 
 ACK_TAG = 1 << 19
 
 
 @dataclass(frozen=True, slots=True)
 class _Batch:
-    """Works of messages that were posted together; `grouped` where they are one group call.
-
-    Each of the `arrivals` is a peer, its mark and its message. `departures` are awaited in order.
-    """
+    """The Work objects of messages that were posted together."""
 
     arrivals: list[tuple[int, Any, Any]] = field(default_factory=list)
+    """For each incoming message: the peer, the receive of the sentinel, and that of the message."""
     departures: list[Any] = field(default_factory=list)
+    """The operations of the outgoing messages, in the order in which to wait for them."""
     grouped: list[Any] = field(default_factory=list)
+    """The single group call that replaces both lists on NCCL."""
 
 
 class AckedExchange:
-    """Batches of messages of one rank, finished in the order in which they were posted.
+    """One rank's batches of messages, which finish in the order in which they were posted.
 
-    Messages are matched as in `ntp.comm.exchange`. A batch is finished receives first, each kind in
-    the order given; see `ntp.reshard.chunks` for an order of batches that is safe from deadlocks.
+    Messages are matched as in `ntp.comm.exchange`. A batch finishes its receives first and then its
+    sends, each in the given order. `ntp.reshard.chunks` describes a deadlock-free order of batches.
     """
 
     def __init__(self, group: StableGroup, tag: int, timeout: timedelta) -> None:
-        assert 0 <= tag < MARK_TAG, tag
+        assert 0 <= tag < SENTINEL_TAG, tag
         self._group = group
         self._tag = tag
         self._timeout = timeout
@@ -65,7 +65,7 @@ class AckedExchange:
         self._acks: list[Any] = []
 
     def post(self, sends: Sequence[Message], receives: Sequence[Message]) -> None:
-        """Start a batch. Raises RuntimeError when a peer's connection is broken."""
+        """Start a batch of messages. Raises RuntimeError if a peer's connection is broken."""
         batch = _Batch()
         self._batches.append(batch)
         if self._group.queues:
@@ -73,23 +73,23 @@ class AckedExchange:
             return
         for message in receives:
             arriving = self._receive(message)
-            mark = self._receive(Message(message.peer, self._byte), MARK_TAG)
-            batch.arrivals.append((message.peer, mark, arriving))
+            sentinel = self._receive(Message(message.peer, self._byte), SENTINEL_TAG)
+            batch.arrivals.append((message.peer, sentinel, arriving))
         for message in sends:
-            # Posted first, so that the receiver knows of it when it has the message.
+            # The ack's receive is posted first, so the peer sees it before it has the message.
             ack = self._receive(Message(message.peer, self._byte), ACK_TAG)
             leaving = self._send(message)
-            mark = self._send(Message(message.peer, self._byte), MARK_TAG)
-            batch.departures.extend((ack, leaving, mark))
+            sentinel = self._send(Message(message.peer, self._byte), SENTINEL_TAG)
+            batch.departures.extend((ack, leaving, sentinel))
 
     def finish(self) -> None:
-        """Wait for the oldest batch: all its messages are then received, at both ends.
+        """Wait until all messages of the oldest batch have been received, in both directions.
 
-        Raises RuntimeError when a peer's connection breaks or the timeout passes.
+        Raises RuntimeError if a peer's connection breaks or the timeout expires.
         """
         batch = self._batches[0]
-        for peer, mark, message in batch.arrivals:
-            mark.wait(self._timeout)
+        for peer, sentinel, message in batch.arrivals:
+            sentinel.wait(self._timeout)
             message.wait(self._timeout)
             self._acks.append(self._send(Message(peer, self._byte), ACK_TAG))
         for work in batch.departures:
@@ -99,13 +99,14 @@ class AckedExchange:
         self._batches.popleft()
 
     def settle(self) -> None:
-        """Wait until the receipts of finished batches are sent. Raises RuntimeError as `finish`."""
+        """Wait until the acks of all finished batches are sent. Raises RuntimeError like
+        `finish`."""
         assert not self._batches, "finish all batches first"
         while self._acks:
             self._acks.pop(0).wait(self._timeout)
 
     def abandon(self) -> None:
-        """Drop all that is not finished; gloo then reads and writes no tensor any more."""
+        """Drop all unfinished operations, so that gloo stops reading and writing their tensors."""
         for batch in self._batches:
             batch.arrivals.clear()
             batch.departures.clear()

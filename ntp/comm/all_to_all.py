@@ -1,9 +1,12 @@
-"""All-to-all exchanges of rows within forward and backward, which notice a lost peer.
+"""All-to-all exchanges of rows in the forward and backward passes that detect a lost peer.
 
-gloo's own all-to-all forgets a message that is partly through, so these are marked messages
-(`ntp.comm.sentinel_exchange`); over NCCL they are one batch, as its all-to-all is. Every exchange
-has a message from each partner, a byte if there is nothing to say. A partner sends it only when it
-has all of the exchange before: so that is when the sends of that one are waited for, and let go of.
+Gloo's own all-to-all forgets a partly transferred message, so these exchanges use messages with
+sentinels (`ntp.comm.sentinel_exchange`). On NCCL an exchange is one batch, like NCCL's own
+all-to-all.
+
+In every exchange each peer sends a message, which is a single byte if the peer has no rows to send.
+A peer sends that message only after it has received all of the previous exchange. Once the messages
+have arrived, this rank can therefore wait for the previous exchange's sends and release them.
 """
 
 from __future__ import annotations
@@ -21,10 +24,10 @@ from everstep.ntp.comm.stable_group import StableGroup
 
 
 class AllToAll:
-    """Exchanges of this rank with `peers` in `group`, ascending, of which it is one; each of them
-    has this rank among its own. `sums` sees the numbers that travel.
+    """This rank's all-to-all exchanges with `peers`, which are ascending ranks of `group`.
 
-    `midway` is called while an exchange is under way: injected faults strike there.
+    `peers` includes this rank, and every peer lists this rank among its own peers. `sums` records
+    the exchanged values. `midway` is a hook for fault injection that is called during an exchange.
     """
 
     def __init__(
@@ -35,11 +38,11 @@ class AllToAll:
         self._last: SentinelExchange | None = None
 
     def start(self, rows: Tensor, sent: Sequence[int], got: Sequence[int]) -> Callable[[], Tensor]:
-        """Send each peer so many of the `rows`, in their order, and receive so many from each.
+        """Start sending `sent[i]` consecutive `rows` to peer i and receiving `got[i]` rows from it.
 
-        Returns what waits for these, and gives them in the same order; backward through it sends
-        their gradients the way back. It must be called before the next exchange starts. Both raise
-        RuntimeError when a peer is lost.
+        Returns a function that waits for the incoming rows and returns them in peer order. It must
+        be called before the next exchange starts. The backward pass through its result sends the
+        gradients back. Both functions raise RuntimeError if a peer is lost.
         """
         given, me = rows.detach().contiguous(), self.group.rank()
         arriving = given.new_empty(sum(got), *given.shape[1:])
@@ -51,8 +54,8 @@ class AllToAll:
             if peer == me:
                 into.copy_(out)
             else:
-                sends.append(Message(peer, _something(out)))
-                receives.append(Message(peer, _something(into)))
+                sends.append(Message(peer, _at_least_one_byte(out)))
+                receives.append(Message(peer, _at_least_one_byte(into)))
         if sums is not None:
             sums.gave(given)
         exchange = SentinelExchange(self.group, sends, receives, self._tag)
@@ -74,7 +77,7 @@ class AllToAll:
         return lambda: _Arrival.apply(rows, wait, back)  # type: ignore[no-untyped-call]
 
 
-def _something(part: Tensor) -> Tensor:
+def _at_least_one_byte(part: Tensor) -> Tensor:
     return part if part.numel() else part.new_zeros(1, dtype=torch.uint8)
 
 
@@ -84,7 +87,7 @@ class _Arrival(torch.autograd.Function):
         ctx: Any, _rows: Tensor, wait: Callable[[], Tensor], back: Callable[[Tensor], Tensor]
     ) -> Tensor:
         ctx.back = back
-        # The exchange is kept beyond this pass, and must not keep its graph.
+        # The exchange outlives this pass, so it must not keep the autograd graph alive.
         return wait().detach()
 
     @staticmethod

@@ -1,10 +1,12 @@
-"""Which operations a rank has begun in its groups, and in which one it waits: for when all hang.
+"""A log of the operations that a rank has started and is waiting in, used to diagnose hangs.
 
-Operations are numbered by *channel*: the collectives of a group, or its messages from one rank to
-another. The training thread writes here, and any other may read.
+Operations are numbered per *channel*. A channel is either the collectives of a group, or the
+group's messages from one rank to another. The training thread writes the log, and any thread may
+read it.
 
-Over NCCL the host queues a whole step before it waits. It leaves a `Milestone` after backward and
-after the gradient sync, so that a hang is attributed to the phase in which the GPU stands.
+On NCCL the host queues a whole step before it waits. It records a `Milestone` after the backward
+pass and after the gradient sync, so that a hang is attributed to the phase in which the GPU is
+stuck.
 """
 
 from __future__ import annotations
@@ -19,13 +21,15 @@ from everstep.ntp.comm.communicator import Communicator
 from everstep.ntp.comm.work_clock import WorkClock
 
 Channel = tuple[int, int] | None
-"""Sender and receiver; None: all of the group."""
+"""The sender and receiver of point-to-point messages, or None for the group's collectives."""
 Operation = tuple[Communicator, Channel, int, str, int]
-"""With its number from 1, its name, and its elements where all members have as many, else 0."""
+"""An operation's communicator, channel, sequence number (from 1), name and element count. The count
+is 0 unless it must be the same on all members."""
 
 
 class Milestone(NamedTuple):
-    """An `event` in the stream of a GPU, the `operation` before it, and what was `begun` then."""
+    """An `event` in a GPU's stream, the `operation` before it, and the `begun` counts at that
+    time."""
 
     event: torch.cuda.Event
     gpu: int
@@ -33,57 +37,59 @@ class Milestone(NamedTuple):
     begun: dict[Communicator, dict[Channel, int]]
 
     def is_reached(self) -> bool:
-        """Whether the GPU has finished all work before it. Any thread may ask."""
+        """Return whether the GPU has finished all work before this milestone. Thread-safe."""
         # A thread starts on GPU 0, and would create a context there.
         torch.cuda.set_device(self.gpu)
         return bool(self.event.query())
 
 
 class CollectiveLog:
-    """`waits_in` is None outside of waits. `skips`: an injected fault has this rank leave out its
-    next all-reduce within its replica. The milestones `ahead` were left since the host last waited
-    for the GPU, and become `awaited` while it does."""
+    """One rank's log of collectives and point-to-point operations."""
 
     def __init__(self, clock: WorkClock | None = None) -> None:
         self.clock = clock or WorkClock()
         self.waits_in: Operation | None = None
+        """The operation that the host is waiting in, or None outside of waits."""
         self.skips = False
+        """Whether an injected fault makes this rank skip its next tensor-parallel all-reduce."""
         self.awaited: list[Milestone] = []
+        """The milestones of `ahead` while the host is waiting for the GPU."""
         self.forget()
 
     def add(
         self, within: Communicator, channel: Channel, name: str, elements: int = 0
     ) -> Operation:
-        """An operation begins."""
+        """Record the start of an operation, and return it with its sequence number."""
         number = within.begun[channel] = within.begun.get(channel, 0) + 1
         if channel is None and self._path is not None:
             self._path.append((within.name, name, elements))
         return within, channel, number, name, elements
 
     def run_ahead(self, of: Operation | None, communicators: Iterable[Communicator]) -> None:
-        """The host continues without a wait for this operation."""
-        event, begun = torch.cuda.Event(), {each: each.begun.copy() for each in communicators}
+        """Record a milestone, because the host continues without waiting for the operation `of`."""
+        event, begun = torch.cuda.Event(), {comm: comm.begun.copy() for comm in communicators}
         event.record()
         self.ahead.append(Milestone(event, torch.cuda.current_device(), of, begun))
 
     def forget(self) -> None:
-        """The layout changes, and with it the way through a step."""
+        """Clear the recorded sequence of collectives, which changes with the layout."""
         self.ahead: list[Milestone] = []
+        """The milestones recorded since the host last waited for the GPU."""
         self._path: list[tuple[str, str, int]] | None = None
         self._usual: list[tuple[str, str, int]] | None = None
 
     def begin_step(self) -> None:
-        """Forward and backward begin."""
+        """Record the start of a step's forward and backward passes."""
         self._usual, self._path = self._path, []
         self.clock.begin()
 
     def reach_boundary(self) -> None:
-        """They are done. One that has left out its last collective strays only here."""
+        """Record the end of the backward pass, which reveals a skipped last collective."""
         self.clock.end()
         if self._path is not None:
             self._path.append(("", "boundary", 0))
 
     @property
     def strays(self) -> bool:
-        """Whether the collectives of this step were others than those of the last one."""
+        """Whether this step's collectives differ from those of the previous step."""
         return any(map(ne, self._path or (), self._usual or ()))

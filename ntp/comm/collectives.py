@@ -1,29 +1,35 @@
-"""The collectives between replicas, which travel while the rank computes.
+"""Collectives between data-parallel replicas, overlapped with computation.
 
-A reduction is a generator, between whose steps the bytes of other ranks travel. A step waits only
-for what others do in the step before it, and the first one does not wait. On NCCL these are the
-library's collectives, and no step waits, as waiting only orders streams.
+A reduction is a generator, and data moves between its steps. The first step does not wait, and each
+later step waits only for the other ranks' previous step. On NCCL these functions use the library's
+collectives, and no step blocks, because a wait only orders streams.
 
-All take a flat, contiguous tensor, and raise RuntimeError when a peer's connection breaks. At their
-end others may not have received all that this rank sent, in the exchanges that are added to `sent`.
+All functions take a flat, contiguous tensor, and raise RuntimeError if a peer's connection breaks.
+When a function ends, other ranks may not have received all that this rank sent. The exchanges that
+may be unfinished are appended to `sent`.
 
-Over gloo they are made of messages. In an all-reduce each rank owns a share of the tensor: it
-receives the other ranks' parts of that share, adds them to its own in order of rank, and answers
-with the sum. Small tensors are one share, owned by the first rank of the group, as in
-`ntp.comm.star`, which is the same star but blocks. Measured for the all-reduce of 1.6 MB a slot, 3
-replicas x TP4 on 2 cores: processor time of all ranks in a step that takes 155 ms of it otherwise.
+On gloo the collectives are built from point-to-point messages. In an all-reduce each rank owns a
+slice of the tensor. It receives the other ranks' contributions to that slice, adds them to its own
+in rank order, and replies with the sum. A small tensor is a single slice that the group's first
+rank owns. `ntp.comm.star` uses the same star topology, but blocks.
 
-    buckets a step               1      2      4
+The table shows the extra CPU time of all ranks for an all-reduce of 1.6 MB per slot, with 3
+replicas x TP4 on 2 cores. The step takes 155 ms of CPU time without the all-reduce.
+
+    buckets per step             1      2      4
     gloo's asynchronous ring   +23    +38    +57  ms
-    a share for each rank      +24    +36    +64
-    one share, a star          +14    +16    +31
-    the star that blocks       +18
+    one slice per rank         +24    +36    +64
+    a single slice (star)      +14    +16    +31
+    the blocking star          +18
 
-The ring runs in gloo's own thread and so needs no work of the training thread, but its 2(n-1)
-dependent rounds wake that thread as often, in competition with backward; and it cannot be guarded
-against a peer that is lost in the middle of a message (see `ntp.comm.sentinel_exchange`). Letting
-the owner add and answer within backward, whenever it has launched another bucket, was no faster
-than at its end; and it would make backward wait for other replicas (see `ntp.sync.grad_sync`).
+The ring runs in gloo's own thread and needs no work from the training thread. But each of its
+2(n-1) dependent rounds wakes gloo's thread, which competes with the backward pass. The ring also
+cannot be guarded against a peer that is lost in the middle of a message (see
+`ntp.comm.sentinel_exchange`).
+
+Letting the owner add and reply during the backward pass, after each bucket launch, was no faster
+than doing so at the end. It would also make the backward pass wait for other replicas (see
+`ntp.sync.grad_sync`).
 """
 
 from __future__ import annotations
@@ -48,16 +54,16 @@ GATHER_TAG = 8
 def reduce_scatter(
     group: StableGroup | None, tensor: Tensor, sent: list[SentinelExchange]
 ) -> Iterator[None]:
-    """Sum this rank's equal run of `tensor` over `group`, if any, in place and in two steps."""
+    """Sum this rank's equal slice of `tensor` over `group`, if any, in place and in two steps."""
     if group is None:
         return
-    own, others = _runs(group, tensor)
+    own, others = _slices(group, tensor)
     if group.queues:
         work = group.reduce_scatter_single(own, tensor, ReduceScatterOptions())
         yield
         work.wait()
         return
-    parts = [Message(each.peer, torch.empty_like(own)) for each in others]
+    parts = [Message(other.peer, torch.empty_like(own)) for other in others]
     sent.append(exchange := SentinelExchange(group, others, parts, SCATTER_TAG))
     yield
     exchange.receive()
@@ -68,26 +74,26 @@ def reduce_scatter(
 def all_gather(
     group: StableGroup, tensor: Tensor, sent: list[SentinelExchange]
 ) -> Callable[[], object]:
-    """Start to fill `tensor` with each rank's equal run of it; returns how to wait for that."""
-    own, others = _runs(group, tensor)
+    """Start filling `tensor` with each rank's equal slice, and return a function that waits."""
+    own, others = _slices(group, tensor)
     if group.queues:
         return group.all_gather_single(tensor, own, AllgatherOptions()).wait  # type: ignore[no-any-return]
-    sends = [Message(each.peer, own) for each in others]
+    sends = [Message(other.peer, own) for other in others]
     sent.append(exchange := SentinelExchange(group, sends, others, GATHER_TAG))
     return exchange.receive
 
 
-def _runs(group: StableGroup, tensor: Tensor) -> tuple[Tensor, list[Message]]:
-    """This rank's run, and over gloo those of the others."""
-    runs, me = tensor.view(group.size(), -1), group.rank()
-    others = [] if group.queues else [rank for rank in range(len(runs)) if rank != me]
-    return runs[me], [Message(rank, runs[rank]) for rank in others]
+def _slices(group: StableGroup, tensor: Tensor) -> tuple[Tensor, list[Message]]:
+    """Return this rank's slice of `tensor` and, on gloo, a message for each other rank's slice."""
+    slices, me = tensor.view(group.size(), -1), group.rank()
+    others = [] if group.queues else [rank for rank in range(len(slices)) if rank != me]
+    return slices[me], [Message(rank, slices[rank]) for rank in others]
 
 
 def all_reduce(
     group: StableGroup | None, tensor: Tensor, sent: list[SentinelExchange]
 ) -> Iterator[None]:
-    """Sum `tensor` over `group`, if any, in place and in three steps. All get the same bits."""
+    """Sum `tensor` over `group`, if any, in place and in three steps. All ranks get equal bits."""
     if group is None:
         return
     if group.queues:
@@ -98,17 +104,17 @@ def all_reduce(
         return
     me, others = group.rank(), [rank for rank in range(group.size()) if rank != group.rank()]
     is_small = tensor.nbytes * len(others) <= gloo.STAR_LIMIT_BYTES
-    shares = [tensor] if is_small else list(tensor.tensor_split(group.size()))
-    of_others = [Message(rank, shares[rank]) for rank in others if rank < len(shares)]
-    own = shares[me] if me < len(shares) else tensor[:0]
+    slices = [tensor] if is_small else list(tensor.tensor_split(group.size()))
+    of_others = [Message(rank, slices[rank]) for rank in others if rank < len(slices)]
+    own = slices[me] if me < len(slices) else tensor[:0]
 
-    parts = [Message(rank, torch.empty_like(own)) for rank in others if me < len(shares)]
+    parts = [Message(rank, torch.empty_like(own)) for rank in others if me < len(slices)]
     given = SentinelExchange(group, of_others, parts, PART_TAG)
     yield
     given.receive()
     for part in parts:
         own += part.tensor
-    # A sum comes back only after all of the part has left, so it may take its place.
+    # A sum arrives only after the whole contribution was sent, so it may overwrite that buffer.
     sums = [Message(part.peer, own) for part in parts]
     answer = SentinelExchange(group, sums, of_others, SUM_TAG)
     sent.append(answer)

@@ -1,15 +1,15 @@
-"""What a backend does for the groups of a worker.
+"""The interface that each backend implements for a worker's process groups.
 
-A `Communicator` is one live torch process group together with the means to end it from another
-thread. Backends differ in what a wait says, and everything that reads a result depends on that:
+A `Communicator` is a live torch process group that another thread can abort. A wait means different
+things on different backends, which affects all code that reads a result:
 
-- Gloo waits. When a wait returns, the result is there; when a peer is lost, it raises.
-- NCCL *queues*. A wait only orders what the device does later, and returns at once. An operation
-  that is aborted ends without an error, and leaves numbers that were never reduced. It may even
-  pass on what its buffers had, so that the operation of a peer ends with wrong numbers.
+- Gloo blocks. When a wait returns, the result is ready. If a peer is lost, the wait raises.
+- NCCL *queues*. A wait only orders later work on the GPU, and returns at once. An aborted operation
+  ends without an error and leaves unreduced values. It may even forward the contents of its
+  buffers, so that a peer's operation completes with a corrupt result.
 
-So nobody reads what came out of a group but by `ntp.comm.stable_group.StableGroup.read`, and
-nobody decides on it but by `read_together`.
+Therefore, read a group's results only with `ntp.comm.stable_group.StableGroup.read`, and use
+`read_together` for any result that a decision depends on.
 """
 
 from __future__ import annotations
@@ -27,8 +27,7 @@ from torch import Tensor
 
 
 class GroupAborted(RuntimeError):
-    """An operation was called on a group that has no communicator at present, or its result was
-    read after the group had been severed."""
+    """A group was used without a communicator, or its result was read after an abort."""
 
 
 CPU: Final = torch.device("cpu")
@@ -36,24 +35,23 @@ CPU: Final = torch.device("cpu")
 
 @dataclass(frozen=True, slots=True)
 class GroupSettings:
-    """How communicators are made.
-
-    ``backend``: "nccl", "gloo" or "staged". ``host``: this worker's address. Timeouts are in
-    seconds. ``device``: where this worker computes.
-    """
+    """The settings for creating communicators."""
 
     backend: str
+    """The backend's name: "nccl", "gloo" or "staged"."""
     host: str
+    """This worker's network address."""
     build_timeout_seconds: float
     operation_timeout_seconds: float
     device: torch.device = CPU
+    """The device on which this worker computes."""
 
 
 class WorkHandle:
-    """The only reference to one of torch's Work objects; `work` is None once its group is closed.
+    """The only reference to a torch Work object. `work` becomes None when its group is closed.
 
-    A Work keeps its group's sockets, its I/O thread and its tensors alive. Pending sends are held
-    until the next exchange, by objects that may outlive the group, so they hold this instead.
+    A Work keeps its group's sockets, I/O thread and tensors alive. Pending sends are kept until the
+    next exchange by objects that may outlive the group, so those objects hold this handle instead.
     """
 
     __slots__ = ("__weakref__", "work")
@@ -63,15 +61,10 @@ class WorkHandle:
 
 
 class Communicator(ABC):
-    """One live process `group` of `members`, named in the order of their ranks.
-
-    `wait_timeout` bounds the wait for a message; None leaves it to the backend. `queues`: see the
-    module. `aborted` is set before the group is ended, so that who reads a result can tell.
-    `confirmed` counts the results that were read together; `name` and `begun` are for
-    `ntp.comm.collective_log`.
-    """
+    """A live process `group`, with the names of its `members` in rank order."""
 
     queues: ClassVar[bool]
+    """Whether waits only order work on the GPU, as on NCCL, instead of blocking."""
 
     def __init__(
         self, group: Any, members: tuple[str, ...], wait_timeout: timedelta | None
@@ -79,26 +72,33 @@ class Communicator(ABC):
         self.group = group
         self.members = members
         self.wait_timeout = wait_timeout
+        """The timeout of a wait for a message, or None for the backend's timeout."""
         self.aborted = False
+        """Set before the group is aborted, so that readers know that a result may be invalid."""
         self.confirmed = 0
+        """The number of results that all members have read together."""
         self.name = ""
+        """The group's name in `ntp.comm.collective_log`."""
         self.begun: dict[tuple[int, int] | None, int] = {None: 0}
+        """The number of operations started on each channel of the collective log."""
         # Weak, because dropping a Work is how its owner cancels it.
         self._handles: WeakSet[WorkHandle] = WeakSet()
 
     def track(self, work: Any) -> WorkHandle:
-        """Wrap a Work of this group in a handle that `close` empties."""
+        """Wrap a Work of this group in a handle that `close` clears."""
         handle = WorkHandle(work)
         self._handles.add(handle)
         return handle
 
     @abstractmethod
     def end(self) -> None:
-        """End all operations, here and, sooner or later, on peers that wait for this rank.
-        Idempotent; raises nothing. To be called by `abort`."""
+        """End all operations on this rank, and eventually on the peers that wait for this rank.
+
+        `abort` calls this method. It is idempotent and never raises.
+        """
 
     def close(self) -> None:
-        """Release the group's sockets, threads and buffers, whoever still holds its operations."""
+        """Release the group's sockets, threads and buffers, even if its Works are still held."""
         self._close_group()
         for handle in self._handles:
             handle.work = None
@@ -108,25 +108,26 @@ class Communicator(ABC):
         """End the group's operations and drop the group."""
 
     def takes_at_once(self, tensor: Tensor) -> bool:
-        """Whether `reduce_at_once` is the faster way to reduce `tensor`."""
+        """Return whether `reduce_at_once` is faster for `tensor` than the backend's all-reduce."""
         return False
 
     def reduce_at_once(self, tensor: Tensor, operation: Any) -> None:
-        """Reduce a contiguous tensor in place, and return when that is done."""
+        """All-reduce a contiguous tensor in place, and block until the result is ready."""
         raise NotImplementedError
 
 
 def abort(communicators: Sequence[Communicator]) -> None:
     """End every operation of these communicators. May be called from any thread.
 
-    All are marked first. Then those that queue are ended side by side: an abort of NCCL may wait
-    for the device, and so for a kernel that hangs in another one of them. Nobody waits for that
-    here: it may hang in a group that only the next failure severs.
+    All communicators are flagged as aborted first. NCCL communicators are then aborted in parallel,
+    because an abort may wait for the GPU, and thus for a kernel that hangs in another communicator.
+    This function does not wait for those aborts, because the kernel may hang in a group that is
+    aborted only after the next failure.
     """
-    for each in communicators:
-        each.aborted = True
-    for each in communicators:
-        if each.queues:
-            Thread(target=each.end, daemon=True).start()
+    for communicator in communicators:
+        communicator.aborted = True
+    for communicator in communicators:
+        if communicator.queues:
+            Thread(target=communicator.end, daemon=True).start()
         else:
-            each.end()
+            communicator.end()

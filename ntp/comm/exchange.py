@@ -1,9 +1,9 @@
-"""Messages between pairs of ranks, and how an exchange of them is started.
+"""Point-to-point messages, and the functions that start an exchange of them.
 
-Messages of one exchange are matched by sender, receiver and tag, in the order in which both sides
-list them; both derive that order from the same plan. Everything is posted before anything is waited
-for, so an exchange cannot deadlock whatever the pattern. `ntp.comm.sentinel_exchange` and
-`ntp.comm.acked_exchange` add how to wait for one whose peers may be lost.
+The messages of an exchange are matched by sender, receiver and tag, in the order in which both
+sides list them. Both sides derive that order from the same plan. All messages are posted before any
+wait, so no communication pattern can deadlock. `ntp.comm.sentinel_exchange` and
+`ntp.comm.acked_exchange` add waits that detect a lost peer.
 """
 
 from __future__ import annotations
@@ -28,9 +28,10 @@ class Message:
 def post(
     group: StableGroup, sends: Sequence[Message], receives: Sequence[Message], tag: int
 ) -> list[Any]:
-    """Start all messages; returns the works to wait for: receives, then sends, or one for all.
+    """Start all messages, and return the Works to wait for.
 
-    Raises RuntimeError when a peer's connection is broken.
+    On gloo the receives come first, then the sends. On NCCL one Work covers all messages. Raises
+    RuntimeError if a peer's connection is broken.
     """
     if not group.queues:
         works = [group.recv([m.tensor], m.peer, tag) for m in receives]
@@ -43,9 +44,9 @@ def post(
 def post_batch(
     group: Any, sends: Sequence[Message], receives: Sequence[Message], tag: int = 0
 ) -> Any:
-    """Start messages in a group of NCCL; returns the work to wait for."""
-    # NCCL runs messages in order, and would deadlock on two ranks that both receive first, unless
-    # they are one batch.
+    """Start messages as one batch in an NCCL group, and return the Work to wait for."""
+    # NCCL runs messages in order. Without a batch, two ranks that both receive first would
+    # deadlock.
     group._start_coalescing()
     try:
         for message in receives:

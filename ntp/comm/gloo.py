@@ -1,18 +1,17 @@
-"""Groups over gloo, for devices without NCCL.
+"""Process groups on gloo, for devices without NCCL.
 
-Its rules, as measured with torch 2.13:
+Gloo behaves as follows, as measured with torch 2.13:
 
-- The constructor connects to all peers, through the store.
-- ``abort`` does not wake pending operations, but shutting the group's connections down does, within
-  milliseconds and on both ends. So a communicator holds duplicates of the descriptors of its
-  sockets. Duplicates, so that a descriptor number which gloo closed and the kernel reused is never
-  hit.
-- An operation that is partly through when its connection breaks is forgotten
+- The constructor connects to all peers through the store.
+- ``abort`` does not wake pending operations. Shutting down the group's connections does, within
+  milliseconds and on both ends. A communicator therefore holds its sockets' descriptors. It holds
+  duplicates, so it never touches a descriptor number that gloo closed and the kernel reused.
+- Gloo forgets an operation that is partly transferred when its connection breaks
   (`ntp.comm.sentinel_exchange`).
-- Its all-reduce is a ring, which is slow for small tensors: they take `ntp.comm.star`.
+- Gloo's all-reduce is a ring, which is slow for small tensors. Those use `ntp.comm.star`.
 
-Gloo's own collectives have no marks: large all-reduces, and those of sequence parallelism. A rank
-that is forgotten in one is killed if it does not stop in time.
+Large all-reduces and the collectives of sequence parallelism use gloo's own implementation, which
+has no sentinels. A rank that is stuck in one of them is killed if it does not stop in time.
 """
 
 from __future__ import annotations
@@ -32,12 +31,12 @@ from everstep.ntp.comm.communicator import Communicator, GroupSettings
 from everstep.ntp.comm.star import star_all_reduce
 
 STAR_LIMIT_BYTES = 4 * 1024 * 1024
-"""All-reduces go through the first rank while that receives at most this much;
-`benchmarks/all_reduce.py` measures where the ring overtakes."""
+"""The most bytes that the first rank may receive in a star all-reduce. Larger all-reduces use the
+ring. `benchmarks/all_reduce.py` measures the size at which the ring becomes faster."""
 
 
 class GlooCommunicator(Communicator):
-    """A group with its connections, of which `sockets` are duplicates."""
+    """A gloo process group, with duplicates of its connected `sockets`."""
 
     queues = False
 
@@ -54,7 +53,7 @@ class GlooCommunicator(Communicator):
         self._unanswered: list[Any] = []
 
     def end(self) -> None:
-        """Shut all connections down."""
+        """Shut down all connections of the group."""
         # Another thread may be closing this communicator.
         for connection in self._sockets:
             try:
@@ -73,12 +72,12 @@ class GlooCommunicator(Communicator):
         self._sockets = []
 
     def takes_at_once(self, tensor: Tensor) -> bool:
-        """Small tensors take the star."""
+        """Return whether `tensor` is contiguous and small enough for the star all-reduce."""
         received = tensor.numel() * tensor.element_size() * (len(self.members) - 1)
         return received <= STAR_LIMIT_BYTES and tensor.is_contiguous()
 
     def reduce_at_once(self, tensor: Tensor, operation: Any) -> None:
-        """Raises RuntimeError when a peer is lost."""
+        """Run the star all-reduce on `tensor`. Raises RuntimeError if a peer is lost."""
         star_all_reduce(self.group, tensor, operation, self._timeout, self._unanswered)
 
 
@@ -91,7 +90,7 @@ def connect(
     store.set_timeout(build)
     before = _socket_descriptors()
     options = dist.ProcessGroupGloo._Options()  # type: ignore[attr-defined]
-    # The constructor waits for its peers under this timeout; operations get their own below.
+    # This timeout applies while the constructor waits for peers. Operations get their own below.
     options._timeout = build
     options._threads = 1
     options._devices = [dist.ProcessGroupGloo.create_device(hostname=settings.host)]
@@ -108,13 +107,13 @@ def _socket_descriptors() -> set[int]:
             if stat.S_ISSOCK(os.fstat(int(entry.name)).st_mode):
                 found.add(int(entry.name))
         except OSError:
-            # The descriptor of the listing itself, or one closed meanwhile.
+            # This descriptor belongs to the directory listing, or was closed in the meantime.
             continue
     return found
 
 
 def _connections(descriptors: set[int]) -> list[socket.socket]:
-    """Duplicates of the connected sockets among `descriptors`; gloo's listener is left alone."""
+    """Return duplicates of the connected sockets among `descriptors`, without gloo's listener."""
     connected = []
     for descriptor in sorted(descriptors):
         duplicate = socket.socket(fileno=os.dup(descriptor))

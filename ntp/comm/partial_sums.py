@@ -1,22 +1,22 @@
-"""What a rank gave to the others of its replica in one run of a step, as one number each.
+"""Checksums of a rank's contributions to its replica's communication during one run of a step.
 
-Within a replica ranks depend on each other: what one computes wrongly is in the results of all
-after the next collective. But what each *gives* to that collective is its own. So the rank that is
-wrong is the first one whose contributions are, or differ from those of another run of the same
-samples; `trainer.rerun.culprit` looks for it. A contribution is kept as its sum, which shows any
-number that is not finite, and nearly any other difference.
+The ranks of a replica depend on each other, so one rank's wrong result reaches all of them with the
+next collective. But each rank's *input* to that collective is its own. The faulty rank is therefore
+the first one whose contribution is not finite, or differs from another run on the same samples.
+`trainer.rerun.culprit` searches for that rank. Each contribution is recorded as its sum, which
+reveals any NaN or infinity and nearly any other difference.
 
-Only few steps are looked at twice, so the first run of a step sums a sample of each contribution
-that is large: a band that moves by its own width from row to row, and so meets each row and each
-column. Later runs of the step sum everything too, and so do all runs once a result has healed by
-itself: the sample may have missed what was wrong, and the next time it shows.
+Few steps are ever rerun, so the first run of a step sums only a sample of each large contribution.
+The sample is a band that shifts by its own width from row to row, and so touches every row and
+every column. Reruns also sum the whole tensor. After a transient fault all runs do, because the
+sample may have missed the wrong values, and the full sum will show them next time.
 
 Nondeterministic kernels round differently in each run, so their runs are compared with a relative
-tolerance. Sums are of no use for that: their terms cancel, often to zero, and rounding then changes
-them by any factor. Such a job records the L2 norm in place of each sum. The relative error of a
-norm is no larger than that of the tensor's elements.
+tolerance. Sums are useless for that: their terms cancel, often to zero, and rounding can then
+change them by any factor. Such a job records the L2 norm instead of each sum. The relative error of
+a norm is no larger than that of the tensor's elements.
 
-The order of a rank's contributions is the same in each run of a step.
+A rank's contributions have the same order in every run of a step.
 """
 
 from __future__ import annotations
@@ -28,31 +28,35 @@ import torch
 from torch import Tensor
 
 SAMPLED = 8
-"""About one number of this many is in a sample."""
+"""The sampling interval: a sample contains about one in this many elements."""
 
 LARGE = 1 << 18
-"""Numbers of a contribution of which a sample is summed: those of a smaller one are read faster
-than a sample of them is made."""
+"""The number of elements from which a contribution is sampled. Summing a smaller tensor is faster
+than sampling it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Trace:
-    """The sums of one run, in order. `is_foreign`: which of them are of what came from another
-    pipeline stage, and not of what this rank gave. `samples` are sums of the samples, and `sums`
-    those of everything; none for the first run of a step."""
+    """The checksums that one rank recorded during one run of a step, in order."""
 
     samples: tuple[float, ...] = ()
+    """The sum of each tensor's sample."""
     is_foreign: tuple[bool, ...] = ()
+    """For each tensor, whether this rank received it, as from another pipeline stage."""
     sums: tuple[float, ...] = ()
+    """The sum of each whole tensor. This is usually empty for the first run of a step."""
 
     def first_not_finite(self) -> int | None:
-        """The first sum that is not finite."""
+        """Return the index of the first sum that is NaN or infinite, or None."""
         sums = self.sums or self.samples
-        return next((i for i, each in enumerate(sums) if not math.isfinite(each)), None)
+        return next((i for i, total in enumerate(sums) if not math.isfinite(total)), None)
 
     def first_difference(self, other: Trace, tolerance: float = 0.0) -> int | None:
-        """The first sum that differs in another run by more than the relative `tolerance`; nan is
-        the same as nan. A tolerance needs traces of norms (`PartialSums.takes_norms`)."""
+        """Return the index of the first sum that differs from the `other` run's, or None.
+
+        Two NaNs are equal. `tolerance` is relative, and needs traces of norms
+        (`PartialSums.takes_norms`).
+        """
         mine, theirs = self.samples, other.samples
         if self.sums and other.sums:
             mine, theirs = self.sums, other.sums
@@ -66,29 +70,29 @@ def _is_same(first: float, second: float, tolerance: float) -> bool:
 
 
 class PartialSums:
-    """Collects the trace of the run in flight; sums have the precision `dtype`.
+    """The recorder of the current run's trace, which computes sums in `dtype`.
 
-    All tensors are contiguous, as collectives and messages need them.
+    All recorded tensors must be contiguous, as collectives and messages require anyway.
     """
 
     def __init__(self, dtype: torch.dtype = torch.float32) -> None:
         self._dtype = dtype
         self._bands: dict[torch.Size, _Band] = {}
         self.is_thorough = False
-        """Whether first runs sum everything, too."""
+        """Whether the first run of a step also sums whole tensors."""
         self.takes_norms = False
         """Whether L2 norms are recorded in place of sums."""
         self.begin(again=False)
 
     def begin(self, again: bool) -> None:
-        """A run begins. `again`: it is not the first one of the step."""
+        """Start the trace of a new run. `again` is true for a rerun of the step."""
         self._samples: list[Tensor] = []
         self._foreign: set[int] = set()
         self._sums: list[Tensor] | None = [] if again or self.is_thorough else None
 
-    # There are dozens in a step, each with cold caches: nothing is called here that is not needed.
+    # This runs dozens of times per step, with cold caches, so it avoids every unnecessary call.
     def gave(self, tensor: Tensor) -> None:
-        """This rank contributes `tensor` to a collective, or sends it."""
+        """Record a `tensor` that this rank sends or contributes to a collective."""
         values = tensor.detach() if tensor.requires_grad else tensor
         shape = values.shape
         sample = values
@@ -102,12 +106,12 @@ class PartialSums:
             self._sums.append(reduce(values, dtype=self._dtype))
 
     def got(self, tensor: Tensor) -> None:
-        """`tensor` came from another pipeline stage."""
+        """Record a `tensor` received from another pipeline stage or in an all-to-all."""
         self._foreign.add(len(self._samples))
         self.gave(tensor)
 
     def trace(self) -> Trace:
-        """The sums so far; waits for the device."""
+        """Return the sums recorded so far. This waits for the GPU."""
         return Trace(
             tuple(map(float, self._samples)),
             tuple(number in self._foreign for number in range(len(self._samples))),
@@ -124,14 +128,14 @@ def _norm(values: Tensor, *, dtype: torch.dtype) -> Tensor:
 
 
 _Band = tuple[tuple[int, ...], tuple[int, ...]]
-"""Size and strides of a sample."""
+"""The size and strides of a tensor's sample."""
 
 
 def _band(shape: torch.Size) -> _Band:
-    """The sample of a large contiguous tensor; all of it where rows are short."""
+    """Return the band to sample from a large contiguous tensor, or all of it if rows are short."""
     width = shape[-1] // SAMPLED if len(shape) > 1 else 0
     if width == 0:
         return (shape.numel(),), (1,)
-    # Less than a row, so that no row is left out.
+    # The stride is shorter than a row, so that no row is skipped.
     stride = shape[-1] - width
     return ((shape.numel() - width) // stride + 1, width), (stride, 1)

@@ -1,17 +1,18 @@
-"""The messages between neighbouring pipeline stages, behind megatron-core's interface.
+"""Point-to-point messages between adjacent pipeline stages, with megatron-core's interface.
 
-`Neighbours` exchanges tensors over a stable group. It does not wait for what it sent, as gloo may
-not notice a receiver that is lost in the middle of it (see `ntp.comm.sentinel_exchange`): its owner
-does, once it is known to be received. The interleaved schedule also waits for what it receives only
-when it needs that, so messages travel while the stage computes (`overlap_p2p_comm`).
+`Neighbours` exchanges tensors over a stable group. It does not wait for its sends, because gloo may
+not notice a receiver that is lost in the middle of a message (see `ntp.comm.sentinel_exchange`).
+The caller waits for the sends once they are known to have arrived. The interleaved schedule also
+waits for a receive only when it needs the tensor, so messages overlap with computation
+(`overlap_p2p_comm`).
 
-Known wrong case, guarded here. With two stages the next stage is also the previous one, and
-megatron-core's batched exchange posts the messages of both in one order on both sides: activations
-meet gradients, silently (two stages, two chunks, no overlap). Here each direction has a tag of its
-own, and activations are exchanged before gradients, for backends that match by order.
+This module avoids a known bug. With two stages the next stage is also the previous one, and
+megatron-core's batched exchange posts both directions in the same order on both sides. Activations
+and gradients are then silently swapped (two stages, two chunks, no overlap). Here each direction
+has its own tag, and activations are exchanged before gradients for backends that match by order.
 
-Pairs of tensors are in the order in which they travel: forward, then backward. So what is sent goes
-to the next and to the previous stage, and what comes is from the previous and from the next one.
+A pair of tensors is always (forward, backward). A pair of sends thus goes to the next and the
+previous stage, and a pair of receives comes from the previous and the next stage.
 """
 
 from __future__ import annotations
@@ -32,19 +33,21 @@ from everstep.ntp.comm.stable_group import StableGroup
 FORWARD_TAG = 8
 BACKWARD_TAG = 9
 TAGS = 16
-"""More than any tag of a pipeline's group."""
+"""The number of tags reserved for each microbatch order in a pipeline group."""
 
 Pair = tuple[Tensor | None, Tensor | None]
 
 
 class Neighbours:
-    """The stages before and after this one, in the ring of `group`.
+    """The connection to the previous and the next pipeline stage in the ring of `group`.
 
-    `arrivals` are the samples of each tensor that will come forward, and of each that will come
-    backward, in order: to ask the sender would stop the host until its device has caught up.
-    `dtype` is that of these tensors. Exchanges that are under way are added to `sent`. `sums` sees
-    what is exchanged, if there is one. Stages get each other's messages only if they have the same
-    number `order` for the order of their microbatches.
+    - `dtype` is the type of the incoming tensors.
+    - `arrivals` lists the number of samples in each incoming forward tensor, and in each incoming
+      backward tensor. Asking the sender would block the host until its GPU has caught up.
+    - `sent` collects the exchanges that are in progress.
+    - `sums`, if given, records the exchanged tensors.
+    - `order` identifies the order of the microbatches. Stages receive each other's messages only if
+      their `order` is equal.
     """
 
     def __init__(
@@ -68,26 +71,28 @@ class Neighbours:
     def start(
         self, sends: Pair, wanted: tuple[bool, bool], shape: Sequence[int]
     ) -> tuple[Pair, Callable[[], None]]:
-        """Start to send what there is, and to receive what is wanted: ``[sequence, samples,
-        hidden]``, as `shape` but for the samples, or ``[0]`` for an empty microbatch.
+        """Start sending the tensors in `sends` and receiving the tensors that are `wanted`.
 
-        Returns these tensors, and a function that waits until they have arrived. Both functions
-        raise RuntimeError when a neighbour's connection breaks.
+        A received tensor has the shape ``[sequence, samples, hidden]``, with sequence and hidden
+        size from `shape`. For an empty microbatch the shape is ``[0]``.
+
+        Returns the tensors to be received, and a function that waits until they have arrived. Both
+        functions raise RuntimeError if a neighbor's connection breaks.
         """
         forward, backward = (
-            self._room_for(next(samples), shape) if comes else None
+            self._receive_buffer(next(samples), shape) if comes else None
             for samples, comes in zip(self._arrivals, wanted, strict=True)
         )
         first = len(self._sent)
         self._swap(sends, (forward, backward))
-        for gave in sends:
-            if gave is not None and self._sums is not None:
-                self._sums.gave(gave)
-        coming = [each for each in (forward, backward) if each is not None]
+        for outgoing in sends:
+            if outgoing is not None and self._sums is not None:
+                self._sums.gave(outgoing)
+        coming = [tensor for tensor in (forward, backward) if tensor is not None]
         return (forward, backward), partial(self._wait, self._sent[first:], coming)
 
     def finish(self) -> None:
-        """Have the GPU wait for all exchanges: a schedule does not wait for its last sends."""
+        """Make the GPU wait for all exchanges, since a schedule never waits for its last sends."""
         self._wait(self._sent, [])
 
     def _wait(self, exchanges: Sequence[SentinelExchange], coming: list[Tensor]) -> None:
@@ -97,7 +102,7 @@ class Neighbours:
         while coming and self._sums is not None:
             self._sums.got(coming.pop(0))
 
-    def _room_for(self, samples: int, shape: Sequence[int]) -> Tensor:
+    def _receive_buffer(self, samples: int, shape: Sequence[int]) -> Tensor:
         size = (shape[0], samples, shape[2]) if samples else (0,)
         device = torch.cuda.current_device()
         return torch.empty(size, requires_grad=True, device=device, dtype=self._dtype)
@@ -125,15 +130,16 @@ def _messages(peer: int, tensor: Tensor | None) -> list[Message]:
 
 @cache
 def pipeline_link_class() -> Any:
-    """megatron-core's P2PCommunicator by way of `Neighbours`; made on call, as its import is slow.
+    """Return a subclass of megatron-core's P2PCommunicator that communicates through `Neighbours`.
 
-    It is made of the neighbours, megatron-core's configuration, and the number of chunks.
+    The class is defined on the first call, because importing megatron-core is slow. Its constructor
+    takes the neighbors, megatron-core's configuration, and the number of model chunks.
     """
     from megatron.core.pipeline_parallel.p2p_communication import P2PCommunicator
 
     class PipelineLink(P2PCommunicator):  # type: ignore[misc]
         def __init__(self, neighbours: Neighbours, config: Any, chunks: int) -> None:
-            # Not the parent's: that looks the group up in torch's registry.
+            # The parent's constructor is skipped, as it looks the group up in torch's registry.
             self.pp_group = neighbours.group
             self.next_rank, self.prev_rank = neighbours.next, neighbours.previous
             self.config = config
@@ -150,8 +156,11 @@ def pipeline_link_class() -> Any:
             tensor_shape: Sequence[int],
             wait_on_reqs: bool = True,
         ) -> tuple[Tensor | None, Tensor | None, dict[str, Any] | None]:
-            """Tensors from the previous and from the next stage, where asked for, and what to wait
-            for if they have not arrived yet."""
+            """Exchange tensors with the previous and the next stage.
+
+            Returns the two received tensors, where requested, and the requests to wait for if they
+            have not arrived yet.
+            """
             sends, wanted = (tensor_send_next, tensor_send_prev), (recv_prev, recv_next)
             received, wait = self._neighbours.start(sends, wanted, tensor_shape)
             if wait_on_reqs:

@@ -1,11 +1,12 @@
-"""The one owner of torch process groups.
+"""The sole owner of a worker's torch process groups.
 
-Modules hold proxies (`ntp.comm.stable_group`). `ProcessGroups` is the only holder of the
-communicators that serve them, which matters because a forgotten reference keeps sockets open, and
-with them every peer that waits on the other end. ``sever`` may be called from any thread.
+Modules hold only proxies (`ntp.comm.stable_group`), and `ProcessGroups` holds the communicators
+that serve them. This matters because a forgotten reference keeps sockets open, and peers then keep
+waiting on the other end. `ProcessGroups.abort` may be called from any thread.
 
-Communicators are created directly, without torch's default group: only members take part, under a
-store prefix that carries the generation, in one order on all ranks, with an explicit timeout.
+Communicators are created directly, without torch's default group, so only their members take part.
+All ranks create them in the same order, with an explicit timeout, under a store prefix that
+contains the generation.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ import torch.distributed as dist
 from everstep.ntp.comm import communicator, gloo, nccl, staged
 from everstep.ntp.comm.collective_log import CollectiveLog
 from everstep.ntp.comm.communicator import Communicator, GroupAborted, GroupSettings
-from everstep.ntp.comm.stable_group import NoObserver, StableGroup, WaitObserver
+from everstep.ntp.comm.stable_group import NoObserver, StableGroup, WaitObserver, group_title
 from everstep.ntp.comm.work_clock import CudaWorkClock
 from everstep.ntp.layout.groups import GroupAxis, GroupKey, GroupSpec
 
@@ -31,23 +32,16 @@ BACKENDS: Final[dict[str, Connect]] = {
     "nccl": nccl.connect,
     "staged": staged.connect,
 }
-"""How each backend connects a rank to the other members of a group."""
+"""For each backend, the function that connects a rank to the other members of a group."""
 
 
 class ProcessGroups:
-    """Owner of this worker's communicators and of the proxies that others hold.
-
-    `meeting` is `world` unless a generation has donors; a donor is in no other group. `stage` is
-    `world` where there is one pipeline stage, and `pipeline` is None there; `instance` (the
-    replicas that divide an optimizer), `home` (those that hold the same state) and `expert_home`
-    are None where they would have one rank. `ep_group` is None in a job without teams. `observer`
-    sees every wait for other ranks. `gathers`: the forward pass waits for parameters from other
-    replicas.
-    """
+    """The owner of this worker's communicators, and of the proxies that other modules hold."""
 
     def __init__(self, settings: GroupSettings, observer: WaitObserver | None = None) -> None:
         self._settings = settings
         self.observer = observer or NoObserver()
+        """The observer that is notified of every wait for other ranks."""
         self._live: dict[GroupKey, Communicator] = {}
         self.collective_log = CollectiveLog(
             CudaWorkClock() if settings.device.type == "cuda" else None
@@ -55,13 +49,21 @@ class ProcessGroups:
         self.world = StableGroup(GroupAxis.WORLD, observer, self.collective_log)
         self.tensor = StableGroup(GroupAxis.TENSOR, observer, self.collective_log)
         self.meeting = self.world
+        """The reshard group: `world` and the donors, which only hand over their state."""
         self.stage = self.world
+        """All ranks of this pipeline stage. This is `world` if there is only one stage."""
         self.pipeline: StableGroup | None = None
+        """The pipeline-parallel group, or None if there is only one stage."""
         self.instance: StableGroup | None = None
+        """The ranks of this distributed optimizer instance, or None if this rank is alone."""
         self.home: StableGroup | None = None
+        """The data-parallel group of ranks with the same state, or None if this rank is alone."""
         self.ep_group: StableGroup | None = None
+        """The expert-parallel group, or None without expert parallelism."""
         self.expert_home: StableGroup | None = None
+        """The data-parallel group of this rank's experts, or None if this rank is alone."""
         self.gathers = False
+        """Whether the forward pass waits for parameters from other replicas."""
 
     @property
     def build_timeout_seconds(self) -> float:
@@ -70,7 +72,8 @@ class ProcessGroups:
 
     @property
     def replica_queues(self) -> bool:
-        """Whether forward and backward queue collectives with other ranks. Any thread may ask."""
+        """Whether the forward and backward passes queue collectives with other ranks.
+        Thread-safe."""
         tensor = self.tensor.communicator
         if tensor is None or not tensor.queues:
             return False
@@ -78,21 +81,22 @@ class ProcessGroups:
 
     @property
     def communicators(self) -> list[Communicator]:
-        """Those that serve now. Any thread may ask."""
+        """The communicators that are currently in use. Thread-safe."""
         return list(self._live.values())
 
     def intact(self, key: GroupKey, members: tuple[str, ...]) -> bool:
-        """Whether `key` is served by an unsevered communicator of exactly `members`."""
+        """Return whether `key` has a communicator of exactly `members` that was not aborted."""
         live = self._live.get(key)
         return live is not None and not live.aborted and live.members == members
 
     @contextmanager
     def launching(self) -> Iterator[None]:
-        """Forward and backward are launched within it: one wait, if the replica's groups queue.
+        """Report the enclosed forward and backward passes as one wait if the replica uses NCCL.
 
-        Behind an operation whose peer hangs the device's queue fills, and then any launch blocks.
-        So all of a replica would seem to hang. This way all wait, their groups are severed, and the
-        one that does not answer then is the one that hangs.
+        The GPU's queue fills up after an operation whose peer hangs, and then any kernel launch
+        blocks. All ranks of the replica would then appear to hang. With this context they all count
+        as waiting and their groups are aborted. The rank that still does not respond is the hung
+        one.
         """
         if not self.replica_queues:
             yield
@@ -122,16 +126,15 @@ class ProcessGroups:
         store: dist.Store,
         kept: frozenset[GroupKey],
     ) -> None:
-        """Serve `specs` from now on; communicators in `kept` stay, all others are made anew.
+        """Switch to the groups in `specs`, keeping the communicators in `kept` and creating others.
 
-        `members` names the worker behind each rank; `specs` is the same sequence on all ranks, and
-        ranks build their groups in its order. Raises RuntimeError when a peer does not appear
-        within the build timeout, and GroupSevered when a communicator that is to be kept broke
-        meanwhile.
+        `members` names the worker of each rank. `specs` has the same order on all ranks, and the
+        groups are created in that order. Raises RuntimeError if a peer does not appear within the
+        build timeout, and GroupAborted if a communicator in `kept` has broken in the meantime.
         """
         self.collective_log.forget()
         mine = [spec for spec in specs if rank in spec.ranks]
-        # In one order on all ranks, as NCCL's groups part together.
+        # All ranks close their groups in the same order, because NCCL's shutdown is collective.
         for key in [key for key in self._live if key not in kept]:
             self._live.pop(key).close()
         self.release_cached_memory()
@@ -142,24 +145,27 @@ class ProcessGroups:
             names = tuple(members[other] for other in spec.ranks)
             if key in kept:
                 if not self.intact(key, names):
-                    raise GroupAborted(f"the plan keeps the {key[0]} group, which broke meanwhile")
+                    raise GroupAborted(
+                        f"The plan keeps the {group_title(key[0])} group, but that group has been "
+                        "aborted or has other members."
+                    )
             else:
-                place = "-".join(str(number) for number in spec.index)
-                prefix = dist.PrefixStore(f"{generation}/{spec.axis}/{place}", store)
+                index = "-".join(str(number) for number in spec.index)
+                prefix = dist.PrefixStore(f"{generation}/{spec.axis}/{index}", store)
                 self.observer.wait(monotonic())
                 try:
                     connect = BACKENDS[self._settings.backend]
                     self._live[key] = connect(self._settings, prefix, spec.ranks.index(rank), names)
                 finally:
                     self.observer.resume(monotonic())
-                self._live[key].name = f"{spec.axis} group {place}".strip()
+                self._live[key].name = f"{spec.axis} group {index}".strip()
             self._bind(spec.axis, self._live[key])
 
     def release_cached_memory(self) -> None:
         """Empty torch's cache, whose memory NCCL cannot use for the connections of new groups."""
         if self._settings.backend != "nccl":
             return
-        # Freeing waits for the device, and so for any collective that still runs on it.
+        # Freeing memory waits for the GPU, and thus for any collective that is still running.
         self.observer.wait(monotonic())
         try:
             torch.cuda.empty_cache()
@@ -208,12 +214,12 @@ class ProcessGroups:
 
 
 def connection_error(error: BaseException | None) -> BaseException | None:
-    """The error in the chain of `error` that a lost peer or communicator caused; None without.
+    """Return the error in the chain of `error` caused by a lost peer or communicator, or None.
 
-    torch raises plain RuntimeErrors for gloo, so only their text identifies them. Its wrapper
-    around collectives itself fails while it describes an error of a group that it did not make, so
-    the error that was being handled counts too. NCCL running out of memory does not count, as new
-    groups would fail in the same way.
+    torch raises plain RuntimeErrors for gloo, so only their text identifies them. torch's wrapper
+    around collectives itself fails when it describes an error of a group that torch did not create,
+    so the error that was being handled counts too. NCCL running out of memory does not count,
+    because new groups would fail in the same way.
     """
     if nccl.failed_allocation(error):
         return None
@@ -228,7 +234,7 @@ def connection_error(error: BaseException | None) -> BaseException | None:
 
 
 def is_connection_error(error: BaseException | None) -> bool:
-    """Whether a lost peer or communicator caused `error`, rather than a bug in our code.
+    """Return whether a lost peer or communicator, rather than a bug, caused `error`.
 
     See `connection_error`.
     """

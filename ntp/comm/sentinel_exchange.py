@@ -1,19 +1,20 @@
-"""Messages whose receiver notices a lost peer, also in the middle of one.
+"""Point-to-point exchanges whose receiver detects a lost peer, even in the middle of a message.
 
-Theory of operation. When a connection breaks, gloo wakes the waits for operations that have not
-begun. It forgets an operation that is partly through: a wait for that lasts until a timeout of a
-minute passes, and severing the group does not wake it (measured with torch 2.13). So no rank here
-waits for a long message while it may be on its way. A *mark*, one byte, follows all
-that one rank sends to another in an exchange, on the same connection. The receiver waits for the
-mark, and all the rest is there when it comes. Messages as short as `WHOLE_BYTES` are written in one
-go, like a mark, and have none.
+When a connection breaks, gloo wakes the waits for operations that have not started. It forgets a
+partly transferred operation. A wait for that operation lasts until a one-minute timeout expires,
+and aborting the group does not wake it (measured with torch 2.13).
 
-The sender has no such signal. It must wait for what it sent only when it knows otherwise that it
-was received, from an answer of the receiver for instance. `ntp.comm.acked_exchange` gives
-receipts where there is no answer.
+Therefore no rank waits for a long message that may still be in transit. A one-byte *sentinel*
+follows everything that one rank sends to another in an exchange, on the same connection. The
+receiver waits for the sentinel, and by then all messages have arrived. Messages of at most
+`WHOLE_BYTES` are written in one piece, like a sentinel, and need none.
 
-NCCL needs none of this: there an exchange is one group call, and a lost peer ends in an abort of
-the communicator.
+The sender has no such signal. It may wait for its sends only when it knows that they were received,
+for example from the receiver's reply. `ntp.comm.acked_exchange` adds acks for exchanges that have
+no reply.
+
+NCCL needs no sentinels. An exchange is one group call, and the communicator is aborted when a peer
+is lost.
 """
 
 from __future__ import annotations
@@ -26,21 +27,21 @@ import torch
 from everstep.ntp.comm.exchange import Message, post
 from everstep.ntp.comm.stable_group import StableGroup
 
-MARK_TAG = 1 << 17
-"""Added to the tag of an exchange for its marks; tags are below."""
+SENTINEL_TAG = 1 << 17
+"""Offset from an exchange's tag to the tag of its sentinels. Exchange tags must be smaller."""
 
 WHOLE_BYTES = 16 * 1024
-"""A message of at most so many bytes is taken to arrive as a whole or not at all. A mark behind
-each short message too would make a sync a third dearer where messages are small (measured with 12
-ranks on 2 cores: 36 instead of 28 ms of processor time)."""
+"""The size up to which a message is assumed to arrive completely or not at all. Sentinels for such
+messages would make a sync of small messages a third more expensive (36 instead of 28 ms of CPU
+time, measured with 12 ranks on 2 cores)."""
 
 
 class SentinelExchange:
-    """Messages under way, matched as in `ntp.comm.exchange`.
+    """An exchange of messages in progress, which are matched as in `ntp.comm.exchange`.
 
-    Both ends must make an exchange of the messages between them, with the same tag. All its
-    methods, and making it, raise RuntimeError when a peer's connection breaks. Dropping it ends
-    what is under way; the group is of no use afterwards.
+    Both ends must create an exchange of the messages between them, with the same tag. The
+    constructor and all methods raise RuntimeError if a peer's connection breaks. Dropping the
+    exchange cancels its unfinished messages, which leaves the group unusable.
     """
 
     def __init__(
@@ -50,32 +51,32 @@ class SentinelExchange:
         receives: Sequence[Message],
         tag: int,
     ) -> None:
-        assert 0 <= tag < MARK_TAG, tag
-        self._marks: list[Any] = []
+        assert 0 <= tag < SENTINEL_TAG, tag
+        self._sentinels: list[Any] = []
         self._incoming: list[Any] = []
         self._outgoing: list[Any] = []
         if group.queues:
             self._incoming = post(group, sends, receives, tag)
             return
         byte = torch.zeros(1, dtype=torch.uint8)
-        # A mark is posted behind all messages of its connection, and so travels behind them.
+        # A sentinel is posted after all messages of its connection, so it arrives after them.
         self._incoming += post(group, (), receives, tag)
-        self._marks += post(group, (), _marks(receives, byte), tag + MARK_TAG)
+        self._sentinels += post(group, (), _sentinels(receives, byte), tag + SENTINEL_TAG)
         self._outgoing += post(group, sends, (), tag)
-        self._outgoing += post(group, _marks(sends, byte), (), tag + MARK_TAG)
+        self._outgoing += post(group, _sentinels(sends, byte), (), tag + SENTINEL_TAG)
 
     def receive(self) -> None:
-        """Wait until everything is received."""
-        for works in (self._marks, self._incoming):
+        """Wait until all incoming messages have arrived."""
+        for works in (self._sentinels, self._incoming):
             while works:
                 works.pop(0).wait()
 
     def send(self) -> None:
-        """Wait until everything is sent: to be called when it is known to be received."""
+        """Wait until all messages are sent. Call this only once they are known to have arrived."""
         while self._outgoing:
             self._outgoing.pop(0).wait()
 
 
-def _marks(messages: Sequence[Message], byte: torch.Tensor) -> list[Message]:
+def _sentinels(messages: Sequence[Message], byte: torch.Tensor) -> list[Message]:
     peers = dict.fromkeys(m.peer for m in messages if m.tensor.nbytes > WHOLE_BYTES)
     return [Message(peer, byte) for peer in peers]

@@ -1,12 +1,11 @@
-"""The groups that modules, schedules and collectives hold, and what serves them at present.
+"""Process group proxies that stay valid across recoveries.
 
-A `StableGroup` delegates to whatever communicator currently serves its axis. A recovery replaces
-the communicator and leaves the proxy, so nothing in a model has to be rebuilt or notified. A
-`WaitObserver` learns when this process waits for other ranks: a process that waits is not itself
-the slow one.
+Modules, schedules and collectives hold a `StableGroup`, which delegates to the current communicator
+of its axis. A recovery replaces the communicator and keeps the proxy, so no part of the model has
+to be rebuilt or notified. A `WaitObserver` is told when this process waits for other ranks, because
+a waiting process is not the slow one.
 
-`StableGroup.read` is the one way to read what came out of a group; `ntp.comm.communicator` says
-why.
+Read a group's results only with `StableGroup.read`. `ntp.comm.communicator` explains why.
 """
 
 from __future__ import annotations
@@ -25,49 +24,65 @@ from everstep.ntp.comm.communicator import Communicator, GroupAborted
 from everstep.ntp.comm.partial_sums import PartialSums
 from everstep.ntp.layout.groups import GroupAxis
 
+_TITLES = {
+    GroupAxis.MEETING: "reshard",
+    GroupAxis.STAGE: "pipeline stage",
+    GroupAxis.TENSOR: "tensor-parallel",
+    GroupAxis.PIPELINE: "pipeline-parallel",
+    GroupAxis.INSTANCE: "optimizer instance",
+    GroupAxis.HOME: "data-parallel",
+    GroupAxis.EP_GROUP: "expert-parallel",
+    GroupAxis.EXPERT_HOME: "expert data-parallel",
+}
+
+
+def group_title(axis: GroupAxis) -> str:
+    """Return the name that error messages use for the groups of `axis`."""
+    return _TITLES.get(axis, axis)
+
 
 class WaitObserver(Protocol):
-    """Observes when this process waits for other ranks.
+    """An observer of this process's waits for other ranks.
 
-    `now` is a reading of the monotonic clock, in seconds. Waits are not
-    nested. A step waits dozens of times, so the observer is called directly.
+    `now` is the monotonic time in seconds. Waits are never nested. A step waits dozens of times, so
+    the observer is called directly.
     """
 
     def wait(self, now: float, /) -> None:
-        """A wait begins."""
+        """Record the start of a wait."""
 
     def resume(self, now: float, /) -> None:
-        """The wait is over."""
+        """Record the end of the wait."""
 
 
 class NoObserver:
-    """Ignores waits."""
+    """An observer that ignores all waits."""
 
     def wait(self, now: float) -> None:
-        """A wait begins."""
+        """Ignore the start of a wait."""
 
     def resume(self, now: float) -> None:
-        """The wait is over."""
+        """Ignore the end of a wait."""
 
 
 class _Done:
-    """Work that was finished when it was returned."""
+    """A Work whose operation has already finished."""
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Return at once."""
+        """Return at once, because the operation has finished."""
         return True
 
     def is_completed(self) -> bool:
-        """Always true."""
+        """Return True, because the operation has finished."""
         return True
 
 
 class _ObservedWork:
-    """Work whose wait the observer of `group` sees.
+    """A Work whose waits are reported to the observer of `group`.
 
-    `timeout` bounds the wait for one of gloo's messages, which by itself lasts as long as the group
-    was given to build; None leaves it to the backend. Its methods raise GroupSevered once the
-    communicator that started it is closed.
+    `timeout` limits the wait for a gloo message, which otherwise uses the group's build timeout.
+    None leaves the timeout to the backend. The methods raise GroupAborted once the communicator
+    that started the operation is closed.
     """
 
     def __init__(self, work: Any, group: StableGroup, timeout: timedelta | None = None) -> None:
@@ -79,7 +94,9 @@ class _ObservedWork:
     @property
     def _work(self) -> Any:
         if self._handle.work is None:
-            raise GroupAborted(f"the {self._group.axis} group of this operation was closed")
+            raise GroupAborted(
+                f"The {group_title(self._group.axis)} group of this operation was closed."
+            )
         return self._handle.work
 
     def wait(self, timeout: timedelta | None = None) -> bool:
@@ -92,18 +109,18 @@ class _ObservedWork:
         )
 
     def is_completed(self) -> bool:
-        """Whether a wait would return at once."""
+        """Return whether the operation has finished, so that a wait would return at once."""
         return bool(self._work.is_completed())
 
 
 class StableGroup(dist.ProcessGroup):
-    """Proxy that outlives the communicators that serve it.
+    """A process group proxy that outlives the communicators that serve it.
 
-    ``torch.distributed.all_reduce(x, group=proxy)`` works; ``dist.get_rank(proxy)`` works once the
-    proxy is registered (`ntp.model.global_state`). Raises GroupSevered while no communicator is
-    bound.
+    ``torch.distributed.all_reduce(x, group=proxy)`` works as usual. ``dist.get_rank(proxy)`` works
+    once the proxy is registered (`ntp.model.global_state`). Operations raise GroupAborted while the
+    proxy has no communicator.
 
-    `sums` sees what this rank gives to collectives, if it is set.
+    If `sums` is set, it records this rank's contributions to collectives.
     """
 
     def __init__(
@@ -122,42 +139,46 @@ class StableGroup(dist.ProcessGroup):
 
     @property
     def inner(self) -> Any:
-        """The process group that serves this proxy now."""
+        """The process group that currently serves this proxy."""
         return self._serving.group
 
     @property
     def _serving(self) -> Communicator:
         communicator = self.communicator
         if communicator is None or communicator.group is None:
-            raise GroupAborted(f"the {self.axis} group has no communicator: its generation ended")
+            raise GroupAborted(
+                f"The {group_title(self.axis)} group has no communicator, because its generation "
+                "has ended."
+            )
         return communicator
 
     def rank(self) -> int:
-        """This process's rank in the group."""
+        """Return this process's rank in the group."""
         return int(self.inner.rank())
 
     def size(self) -> int:
-        """Number of ranks."""
+        """Return the number of ranks in the group."""
         return int(self.inner.size())
 
     def getBackendName(self) -> str:  # noqa: N802 (torch's name)
-        """Name of the backend that serves the group."""
+        """Return the name of the backend that serves the group."""
         return str(self.inner.name())
 
     @property
     def queues(self) -> bool:
-        """Whether operations are queued on the device: see `ntp.comm.communicator`."""
+        """Whether the group's operations are queued on the GPU (see `ntp.comm.communicator`)."""
         return self.communicator is not None and self.communicator.queues
 
     @property
     def is_aborted(self) -> bool:
-        """Whether its operations were aborted, or are about to be."""
+        """Whether the group's operations were aborted, or are about to be."""
         return self.communicator is None or self.communicator.aborted
 
     def read(self, tensor: Tensor) -> Tensor:
-        """A result of this group's operations, on the host; waits for it.
+        """Wait for a result of this group's operations, and return it on the host.
 
-        Raises GroupSevered if the group was severed meanwhile, as the numbers may be anything then.
+        Raises GroupAborted if the group was aborted in the meantime, because the values may then be
+        arbitrary.
         """
         communicator = self._serving
         if not communicator.queues:
@@ -166,20 +187,27 @@ class StableGroup(dist.ProcessGroup):
         values: Tensor = self._waiting(tensor.cpu)
         self.collective_log.awaited = []
         if communicator.aborted:
-            raise GroupAborted(f"the {self.axis} group was severed before its result was there")
+            raise GroupAborted(
+                f"The {group_title(self.axis)} group was aborted before its result was ready."
+            )
         return values
 
     def read_together(self, tensor: Tensor) -> Tensor:
-        """`read`, for what is decided on; all members call it. Also raises GroupSevered if another
-        one severed the group before it had the result.
+        """Read a result that a decision depends on, like `read`. All members must call this.
+
+        Also raises GroupAborted if another member aborted the group before it had the result.
         """
         values = self.read(tensor)
         self.confirm(tensor.device)
         return values
 
     def confirm(self, device: torch.device) -> None:
-        """The second half of `read_together`: each member confirms that it has read, with a number
-        that no earlier operation had, which therefore cannot be what was left in a buffer."""
+        """Confirm that every member has read its result. This is the second half of
+        `read_together`.
+
+        The members all-reduce a number that no earlier operation used, so a stale buffer cannot be
+        mistaken for a confirmation.
+        """
         communicator = self._serving
         if communicator.queues:
             communicator.confirmed += 1
@@ -187,12 +215,14 @@ class StableGroup(dist.ProcessGroup):
             ack = torch.full((1,), number, device=device)
             dist.all_reduce(ack, group=self)
             if self.read(ack) != number * len(communicator.members):
-                raise GroupAborted(f"a peer severed the {self.axis} group before it had the result")
+                raise GroupAborted(
+                    f"A peer aborted the {group_title(self.axis)} group before it had the result."
+                )
 
     def settle(self, device: torch.device) -> None:
-        """Wait until all operations of this group have a result. Raises GroupSevered as `read`.
+        """Wait until all operations of this group have finished. Raises GroupAborted like `read`.
 
-        Over gloo there is nothing to wait for: whoever called them did.
+        On gloo this returns at once, because the callers of the operations have already waited.
         """
         if self.queues:
             self.read(torch.zeros(1, device=device))
@@ -203,66 +233,66 @@ class StableGroup(dist.ProcessGroup):
             self._waiting(self.collective_log.ahead[0].event.synchronize)
 
     def allreduce(self, tensors: Any, opts: Any = None) -> Any:  # type: ignore[override]
-        """Reduce in place over the group."""
+        """All-reduce a tensor in place over the group."""
         communicator = self._serving
         opts = opts if opts is not None else dist.AllreduceOptions()
         tensor = tensors[0] if isinstance(tensors, (list, tuple)) else tensors
-        self._gives(tensor)
+        self._record_input(tensor)
         if self.collective_log.skips and self.axis is GroupAxis.TENSOR:
             self.collective_log.skips = False
             return _Done()
         self.newest = self.collective_log.add(communicator, None, "allreduce", tensor.numel())
         if communicator.takes_at_once(tensor):
-            # One wait for all of its messages: a step has a dozen of these and more.
+            # All messages count as one wait, because a step has a dozen or more such all-reduces.
             self._waiting(communicator.reduce_at_once, tensor, opts.reduceOp)
             return _Done()
         return self._observed(self._waiting(communicator.group.allreduce, [tensor], opts))
 
     def broadcast(self, tensors: Any, *args: Any) -> Any:
-        """Delegate."""
+        """Start a broadcast on the current communicator."""
         return self._collective("broadcast", tensors, *args)
 
     def allgather(self, *args: Any) -> Any:
-        """Delegate."""
+        """Start an all-gather into a list of tensors."""
         return self._collective("allgather", *args)
 
     # torch 2.13's names for collectives on single tensors.
 
     def all_gather_single(self, *args: Any) -> Any:
-        """Delegate."""
-        self._gives(args[1])
+        """Start an all-gather into a single tensor."""
+        self._record_input(args[1])
         return self._collective("_allgather_base", *args)
 
     def reduce_scatter(self, *args: Any) -> Any:
-        """Delegate."""
+        """Start a reduce-scatter of a list of tensors."""
         return self._collective("reduce_scatter", *args)
 
     def reduce_scatter_single(self, *args: Any) -> Any:
-        """Delegate."""
-        self._gives(args[1])
+        """Start a reduce-scatter of a single tensor."""
+        self._record_input(args[1])
         return self._collective("_reduce_scatter_base", *args)
 
     def all_to_all_single(self, *args: Any) -> Any:
-        """Delegate."""
-        self._gives(args[1])
+        """Start an all-to-all of a single tensor."""
+        self._record_input(args[1])
         return self._collective("alltoall_base", *args)
 
-    # Their names in older versions.
+    # The names of these collectives in older versions of torch.
     _allgather_base: Any = all_gather_single
     _reduce_scatter_base: Any = reduce_scatter_single
     alltoall_base: Any = all_to_all_single
 
     def send(self, tensors: Any, rank: int, tag: int) -> Any:
-        """Delegate."""
+        """Start sending a tensor to `rank`."""
         self.newest = self.collective_log.add(self._serving, (self.rank(), rank), "send")
         return self._message(self.inner.send(tensors, rank, tag))
 
     def recv(self, tensors: Any, rank: int, tag: int) -> Any:
-        """Delegate."""
+        """Start receiving a tensor from `rank`."""
         self.newest = self.collective_log.add(self._serving, (rank, self.rank()), "recv")
         return self._message(self.inner.recv(tensors, rank, tag))
 
-    def _gives(self, tensor: torch.Tensor) -> None:
+    def _record_input(self, tensor: torch.Tensor) -> None:
         if self.sums is not None:
             self.sums.gave(tensor)
 
@@ -273,8 +303,11 @@ class StableGroup(dist.ProcessGroup):
     def _waiting(
         self, call: Callable[..., Any], *arguments: Any, within: Operation | None = None
     ) -> Any:
-        """Make a call that may wait for peers, `within` an operation or else the newest one; NCCL's
-        do where they first connect to one."""
+        """Make a call that may block on peers, and report it as a wait.
+
+        The wait is logged as part of the operation `within`, or else of the newest operation. NCCL
+        calls block when they first connect to a peer.
+        """
         collective_log = self.collective_log
         collective_log.clock.pause()
         collective_log.waits_in = within or self.newest
@@ -302,6 +335,6 @@ class StableGroup(dist.ProcessGroup):
         return self._observed(self._waiting(self.inner._end_coalescing))
 
     def barrier(self, opts: Any = None) -> Any:
-        """Delegate."""
+        """Start a barrier on the current communicator."""
         opts = opts if opts is not None else dist.BarrierOptions()
         return self._collective("barrier", opts)

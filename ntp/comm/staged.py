@@ -1,7 +1,7 @@
-"""Groups over gloo for tensors on a GPU, for workers that share one: NCCL refuses them.
+"""Gloo process groups for GPU tensors, used when workers share a GPU, which NCCL rejects.
 
-Gloo's messages are of the host's memory only. So each operation runs on copies there, and its
-results go to the device when it is waited for. All else is as in `ntp.comm.gloo`.
+Gloo's messages support only host memory. Each operation therefore runs on host copies, and its wait
+copies the results to the GPU. Everything else works as in `ntp.comm.gloo`.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ WITHOUT_TENSORS = frozenset({"rank", "size", "name", "barrier"})
 
 @dataclass(frozen=True, slots=True)
 class _StagedWork:
-    """Work on copies; `results` are tensors on the device, each with its copy."""
+    """A Work on host copies. `results` pairs each output tensor on the GPU with its copy."""
 
     work: Any
     results: list[tuple[Tensor, Tensor]]
@@ -42,7 +42,7 @@ class _StagedWork:
 
 @dataclass(frozen=True, slots=True)
 class _StagedGroup:
-    """Has the operations of a gloo `group`. All but ``send`` write to their first argument."""
+    """A gloo `group` that runs on host copies. All but ``send`` write to their first argument."""
 
     group: Any
 
@@ -50,7 +50,9 @@ class _StagedGroup:
         return getattr(self.group, name) if name in WITHOUT_TENSORS else partial(self._run, name)
 
     def _run(self, name: str, *arguments: Any) -> _StagedWork:
-        copies = tree_map_only(Tensor, lambda each: each.detach().to("cpu", copy=True), arguments)
+        copies = tree_map_only(
+            Tensor, lambda tensor: tensor.detach().to("cpu", copy=True), arguments
+        )
         results = zip(tree_leaves(arguments[0]), tree_leaves(copies[0]), strict=True)
         return _StagedWork(getattr(self.group, name)(*copies), [] if name == "send" else [*results])
 

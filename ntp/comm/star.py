@@ -1,14 +1,16 @@
-"""An all-reduce of a small tensor over gloo, through the first rank of the group.
+"""A blocking all-reduce of a small tensor on gloo, through the group's first rank.
 
 Gloo's ring has 2(n-1) dependent rounds, which cost milliseconds each on a busy host. Here the first
-rank adds what the others send it, in order of rank, and returns the sum.
+rank adds the other ranks' contributions in rank order, and sends the sum back.
 
-No rank waits for a message that may be partly through, which gloo would forget with its connection
-(`ntp.comm.sentinel_exchange`): a mark follows a part or a sum that does not leave as a whole, and
-its sender waits for it when an answer shows that it was received. For a part that is the sum; for a
-sum it is the receiver's part of the next all-reduce. Until then the sum is on its way, so it is
-sent from a copy. It is not made of MarkedExchanges, as the group's observer sees each of their
-waits, and here it sees one for all of them.
+No rank waits for a message that may be partly transferred, because gloo would forget that message
+if the connection broke (`ntp.comm.sentinel_exchange`). A sentinel follows each long contribution or
+sum, and the sender waits for its send only when a reply shows that it arrived. The reply to a
+contribution is the sum. The reply to a sum is the receiver's contribution to the next all-reduce.
+The sum may be in transit until then, so it is sent from a copy.
+
+This module does not use `SentinelExchange`, which would report each wait to the group's observer.
+Here the observer sees a single wait for the whole all-reduce.
 """
 
 from __future__ import annotations
@@ -23,30 +25,29 @@ import torch.distributed as dist
 from everstep.ntp.comm.sentinel_exchange import WHOLE_BYTES
 
 STAR_TAG = 1 << 20
-"""Tag of the parts, followed by that of the sums; the exchanges of `ntp.comm.exchange` stay below
-it.
-"""
-MARKS = 2
-"""Added to the tag of a message for that of its mark."""
+"""The tag of the contributions. The sums use the next tag, and all exchanges use smaller tags."""
+SENTINEL_OFFSET = 2
+"""Offset from a message's tag to the tag of its sentinel."""
 
 
 def star_all_reduce(
     group: Any, tensor: torch.Tensor, operation: Any, timeout: timedelta, unanswered: list[Any]
 ) -> None:
-    """Reduce a contiguous `tensor` in place over `group`, a gloo process group.
+    """All-reduce a contiguous `tensor` in place over `group`, a gloo process group.
 
-    `timeout` bounds the wait for each message. `unanswered` is what the group keeps, from one
-    all-reduce to the next, of what the first rank sent. Raises RuntimeError when a peer is lost.
+    `timeout` limits the wait for each message. In `unanswered` the first rank keeps its pending
+    sends from one all-reduce to the next. Raises RuntimeError if a peer is lost.
     """
     size, rank = group.size(), group.rank()
     if size == 1:
         return
-    # Ranks that disagree on the size then wait, and are named. Gloo would abort the receiver.
-    tag = STAR_TAG + 2 * MARKS * (tensor.numel() % STAR_TAG)
+    # The tag depends on the size, so ranks that disagree on the size hang and get reported.
+    # With equal tags, gloo would abort the receiving process.
+    tag = STAR_TAG + 2 * SENTINEL_OFFSET * (tensor.numel() % STAR_TAG)
     long = tensor.numel() * tensor.element_size() > WHOLE_BYTES
     if rank:
         given = _send(group, tensor, 0, tag, long)
-        # The sum comes when all of the part has left, so it may take its place.
+        # The sum arrives only after the whole contribution was sent, so it may overwrite it.
         _wait(_receive(group, tensor, 0, tag + 1, long), timeout)
         _wait(given, timeout)
         return
@@ -69,22 +70,24 @@ def star_all_reduce(
         _wait(sums, timeout)
 
 
-def _send(group: Any, tensor: torch.Tensor, peer: int, tag: int, marked: bool) -> list[Any]:
+def _send(group: Any, tensor: torch.Tensor, peer: int, tag: int, with_sentinel: bool) -> list[Any]:
     works = [group.send([tensor], peer, tag)]
-    if marked:
-        works.append(group.send([_mark()], peer, tag + MARKS))
+    if with_sentinel:
+        works.append(group.send([_sentinel()], peer, tag + SENTINEL_OFFSET))
     return works
 
 
-def _receive(group: Any, tensor: torch.Tensor, peer: int, tag: int, marked: bool) -> list[Any]:
-    """In the order in which to wait: the message is there when its mark is."""
+def _receive(
+    group: Any, tensor: torch.Tensor, peer: int, tag: int, with_sentinel: bool
+) -> list[Any]:
+    """Start a receive, and return its Works in the order in which to wait: the sentinel first."""
     works = [group.recv([tensor], peer, tag)]
-    if marked:
-        works.insert(0, group.recv([_mark()], peer, tag + MARKS))
+    if with_sentinel:
+        works.insert(0, group.recv([_sentinel()], peer, tag + SENTINEL_OFFSET))
     return works
 
 
-def _mark() -> torch.Tensor:
+def _sentinel() -> torch.Tensor:
     return torch.zeros(1, dtype=torch.uint8)
 
 

@@ -1,8 +1,8 @@
-"""How long this rank's device works, without the time in which it waits for other ranks.
+"""Clocks that measure a rank's compute time, excluding its waits for other ranks.
 
-On a CPU that is the processor time of the thread, so other programs on its core add nothing. On a
-GPU it is the time between events in the stream, around each wait; they are read once they are
-complete, and nothing is synchronised for them.
+On a CPU the clock is the thread's CPU time, so other programs on the same core add nothing. On a
+GPU it is the time between CUDA events recorded around each wait. The events are read once they are
+complete, so the clock never synchronizes the GPU.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import torch
 
 
 class WorkClock:
-    """The clock of a CPU. Between `begin` and `end` it runs but from `pause` to `resume`.
+    """The compute clock of a CPU. It runs from `begin` to `end`, except from `pause` to `resume`.
 
     `slowed` is the factor by which an injected fault stretches all work.
     """
@@ -25,33 +25,33 @@ class WorkClock:
         self._marks: list[Any] = []
 
     def begin(self) -> None:
-        """Forward and backward begin."""
+        """Start the clock at the beginning of the forward and backward passes."""
         self._marks, self._runs = [], True
         self.resume()
 
     def pause(self) -> None:
-        """A wait for others begins."""
+        """Pause the clock for a wait for other ranks."""
         if self._runs:
             if self.slowed > 1.0:
                 self._stretch()
             self._marks.append(self._mark())
 
     def resume(self) -> None:
-        """It is over."""
+        """Resume the clock after a wait."""
         if self._runs:
             self._marks.append(self._mark())
 
     def end(self) -> None:
-        """Backward is done, or was given up."""
+        """Stop the clock, because the backward pass has finished or was abandoned."""
         self.pause()
         self._runs = False
 
     def seconds(self) -> float:
-        """Those of the last run; 0: they are not known."""
+        """Return the compute seconds of the last run, or 0 if they are unknown."""
         return float(sum(self._marks[1::2]) - sum(self._marks[::2]))
 
     def elapsed(self) -> float:
-        """Seconds from the beginning to the end of the last run on a GPU, which has finished it."""
+        """Return the seconds of the last finished run on a GPU, including waits, or 0 on a CPU."""
         return 0.0
 
     def _mark(self) -> Any:
@@ -65,7 +65,7 @@ class WorkClock:
 
 
 class CudaWorkClock(WorkClock):
-    """The clock of the present GPU."""
+    """The compute clock of the current GPU."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -75,7 +75,7 @@ class CudaWorkClock(WorkClock):
         self._cycles = 0.0
 
     def seconds(self) -> float:
-        """Those of the last run; 0: the device is not through with it."""
+        """Return the compute seconds of the last run, or 0 if the GPU has not finished it."""
         marks = self._marks
         if not marks or not marks[-1].query():
             return 0.0
@@ -85,7 +85,7 @@ class CudaWorkClock(WorkClock):
         return float(sum(spans)) / 1e3
 
     def elapsed(self) -> float:
-        """See `WorkClock.elapsed`."""
+        """Return the seconds of the last run, including waits. The GPU must have finished it."""
         return float(self._marks[0].elapsed_time(self._marks[-1])) / 1e3
 
     def _mark(self) -> torch.cuda.Event:
@@ -102,7 +102,7 @@ class CudaWorkClock(WorkClock):
 
 
 def cycles_per_millisecond() -> float:
-    """What `torch.cuda._sleep` takes for a millisecond on this GPU."""
+    """Return the argument that makes `torch.cuda._sleep` take one millisecond on this GPU."""
     before, after = (torch.cuda.Event(enable_timing=True) for _ in range(2))
     torch.cuda._sleep(1)  # The first call loads its kernel.
     before.record()

@@ -1,29 +1,30 @@
-"""Streams of state -> chunks of bounded size, in an order in which ranks cannot deadlock.
+"""The splitting of resharded state into chunks of bounded size, in a deadlock-free order.
 
-Theory of operation. All that one rank sends to another is a *stream* of pieces, one for every
-tensor that a move touches. Both ends derive the stream from the same plan, and with it everything
-here: they agree on the size and order of each chunk without exchanging a message.
+Everything that one rank sends to another is a *stream* of pieces, one for each tensor that a move
+touches. Both ends derive the stream from the same plan, so they agree on the size and order of each
+chunk without exchanging a message.
 
-Cutting. A *chunk* is what travels as one message, `chunk_bytes` at most. Long pieces
-(`direct_bytes` or more) become chunks of their own, which an end need not copy where they are
-contiguous. All else is packed back to back into full chunks, so that a small reshard is one message
-between two ranks. Only sizes decide, since the two ends may hold the elements at different strides.
+Cutting. A *chunk* is one message of at most `chunk_bytes`. Pieces of `direct_bytes` or more get
+their own chunks, which need no copy where they are contiguous. All other pieces are packed back to
+back into full chunks, so a small reshard is one message between two ranks. Only sizes determine the
+chunks, because the two ends may store the elements with different strides.
 
-Order. Round k has the k-th chunk of every stream; within a round, streams are ordered by the
-distance from sender to receiver, then by sender, so that a round keeps all ranks busy both ways.
-(round, distance, sender) orders all chunks of all ranks, and every rank walks those it sends or
-receives in that order; it needs to know no others.
+Order. Round k contains the k-th chunk of every stream. Within a round, streams are ordered by the
+distance from sender to receiver and then by sender, which keeps all ranks busy in both directions.
+The key (round, distance, sender) orders the chunks of all ranks. Every rank processes its own
+chunks in that order, and does not need to know any others.
 
-Windows. A rank posts its chunks in windows of a few, and finishes its oldest window before it posts
-beyond `in_flight` chunks. A chunk moves once both ends have posted it; nothing is buffered. It is
-finished when the receiver has waited for it, in order, and has sent a receipt for it.
+Windows. A rank posts its chunks in windows of a few chunks, and finishes its oldest window before
+it exceeds `in_flight` chunks. Nothing is buffered, so a chunk moves once both ends have posted it.
+A chunk is finished when the receiver has waited for it, in order, and has sent an ack.
 
-No deadlock: suppose that no rank makes progress, and let m be the first chunk in the global order
-that is not finished. All chunks that either end of m walks before m are finished, so no window
-before the one of m blocks either end: both have posted m, and m has moved. Nor does any chunk that
-the receiver waits for before m. So it waits for m, which has come, and sends its receipt: m is
-finished, a contradiction. The same holds where a window is one group call and runs only after the
-one before it, as on an NCCL stream. A window of one chunk suffices, and any pattern of streams.
+Proof that there is no deadlock. Suppose that no rank makes progress, and let m be the first
+unfinished chunk in the global order. All chunks that either end of m processes before m are
+finished, so no earlier window blocks either end. Both ends have thus posted m, and m has moved. No
+earlier chunk blocks the receiver either, so it waits for m, which has arrived, and sends the ack.
+Then m is finished, which is a contradiction. The same holds if a window is one group call that runs
+only after the previous one, as on an NCCL stream. The proof covers any pattern of streams, and
+windows as small as one chunk.
 """
 
 from __future__ import annotations
@@ -41,30 +42,27 @@ MIB = 1024 * KIB
 
 @dataclass(frozen=True, slots=True)
 class TransferLimits:
-    """Bounds on the messages and the memory of a reshard.
-
-    ``chunk_bytes``: the most that one message carries. ``in_flight``: messages that a rank may have
-    posted and not finished, sent and received together. ``direct_bytes``: pieces of at least
-    this length have messages of their own, which need no copy where they are contiguous.
-    ``timeout_seconds``: how long a message may take from the moment when its turn has come. Raises
-    ValueError unless all are positive.
-    """
+    """The limits on a reshard's messages and memory. Raises ValueError unless all are positive."""
 
     chunk_bytes: int = 16 * MIB
+    """The maximum size of one message."""
     in_flight: int = 4
+    """The maximum number of unfinished sends and receives of one rank."""
     direct_bytes: int = MIB
+    """The size from which a piece gets its own messages, which need no copy if contiguous."""
     timeout_seconds: float = 60.0
+    """The time that a message may take once its turn has come."""
 
     def __post_init__(self) -> None:
         if min(self.chunk_bytes, self.in_flight, self.direct_bytes) < 1:
-            raise ValueError(f"{self}: chunk_bytes, in_flight and direct_bytes must be at least 1")
+            raise ValueError(f"{self}: chunk_bytes, in_flight and direct_bytes must be at least 1.")
         if self.timeout_seconds <= 0:
-            raise ValueError(f"{self}: timeout_seconds must be above 0")
+            raise ValueError(f"{self}: timeout_seconds must be above 0.")
 
 
 @dataclass(frozen=True, slots=True)
 class Piece(Generic[T]):
-    """`nbytes` of state; `item` is the caller's handle on them."""
+    """A piece of state of `nbytes` bytes. `item` is the caller's handle to it."""
 
     item: T
     nbytes: int
@@ -80,18 +78,18 @@ class Segment(Generic[T]):
 
     @property
     def nbytes(self) -> int:
-        """Its length."""
+        """The length of the segment in bytes."""
         return self.stop - self.start
 
 
 StateChunk = tuple[Segment[T], ...]
-"""What one message carries, back to back."""
+"""The segments that one message carries, back to back."""
 
 
 def cut(pieces: Iterable[Piece[T]], limits: TransferLimits) -> Iterator[StateChunk[T]]:
-    """The chunks of one stream; every byte of every piece is in exactly one.
+    """Yield the chunks of one stream. Every byte of every piece is in exactly one chunk.
 
-    Pieces are drawn as chunks are, so that a stream is never in memory as a whole.
+    Pieces are consumed lazily, so the whole stream is never in memory.
     """
     packed: list[Segment[T]] = []
     free = limits.chunk_bytes
@@ -115,14 +113,14 @@ def cut(pieces: Iterable[Piece[T]], limits: TransferLimits) -> Iterator[StateChu
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """From one rank to another."""
+    """The sending and the receiving rank of a stream."""
 
     sender: int
     receiver: int
 
 
 def in_turn(streams: Mapping[Route, Iterable[T]], size: int) -> Iterator[tuple[Route, T]]:
-    """The members of one rank's streams in the global order; `size` is the number of ranks."""
+    """Yield the items of one rank's streams in the global order. `size` is the number of ranks."""
 
     def turn(route: Route) -> tuple[int, int]:
         return (route.receiver - route.sender) % size, route.sender
@@ -139,20 +137,20 @@ def in_turn(streams: Mapping[Route, Iterable[T]], size: int) -> Iterator[tuple[R
 
 @dataclass(frozen=True, slots=True)
 class Post(Generic[T]):
-    """Post all of these."""
+    """The instruction to post all chunks of a window."""
 
     window: tuple[T, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """Finish the oldest window that is not finished."""
+    """The instruction to finish the oldest unfinished window."""
 
 
 def windows(chunks: Iterable[T], in_flight: int) -> Iterator[Post[T] | Wait]:
-    """What a rank does with its chunks, in order: each is posted once and finished once.
+    """Yield the instructions that post and finish each of a rank's chunks exactly once.
 
-    Where `in_flight` allows, there are two windows, so that one is on its way while the other is
+    If `in_flight` allows, there are two windows, so that one is in transit while the other is
     packed or unpacked.
     """
     width = max(1, in_flight // 2)

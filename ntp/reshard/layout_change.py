@@ -1,21 +1,22 @@
-"""From a slot's buffers to those of its next layout, without a second copy of its state.
+"""The conversion of a slot's buffers to its next layout, without a second copy of its state.
 
-Theory of operation. A slot's present state must stay whole until all ranks have received what they
-lack: if one more is lost before that, the present layout is the one to go on from. Yet the slot
-receives only the atoms that it gains, into small buffers of their own. Once the next layout counts,
-`LayoutChange.complete` lays out one kind of state after another: it fills a new buffer with what is
-kept and what was gained, and frees both before it goes on to the next kind. A tensor is contiguous
-in every layout, as the model's matrix multiplications need it, so what is kept is copied, once, in
-the memory of the device.
+A slot's current state must stay intact until all ranks have received what they lack. If another
+rank is lost before then, recovery starts from the current layout. The slot therefore receives only
+the atoms that it gains, into small separate buffers.
 
-Memory. The gradients have no place in a new layout, and the caller frees them first; the new buffer
-of each kind then takes the place of what was freed before it. So a change needs no more memory than
-the larger of the two layouts does, but for the staging buffers of `TransferLimits`: beside the
-present state there are first the gained atoms, and then one buffer in the place of the gradients.
+Once the next layout takes effect, `LayoutChange.complete` converts one kind of state at a time. It
+fills a new buffer with the kept and the gained atoms, and frees both sources before it converts the
+next kind. The model's matmuls need contiguous tensors in every layout, so the kept atoms are copied
+once, within GPU memory.
 
-To keep adopted atoms in buffers of their own would save the copy, and cost twice as many views in
-each step of a reduced replica. A worker that keeps nothing, or whose optimizer shard is cut anew,
-receives its next state as a whole, and holds two states meanwhile.
+Memory. The gradients are not carried over, and the caller frees them first. Each new buffer then
+takes the place of the memory freed before it. Apart from the staging buffers of `TransferLimits`, a
+change thus needs no more memory than the larger of the two layouts. In addition to the current
+state it holds first the gained atoms, and then one buffer in place of the gradients.
+
+Keeping adopted atoms in separate buffers would save the copy, but would double the number of views
+in each step of a reduced-TP replica. A worker that keeps nothing, or whose optimizer shard gets new
+boundaries, receives its whole next state and temporarily holds two states.
 """
 
 from __future__ import annotations
@@ -29,13 +30,13 @@ from everstep.ntp.layout.buckets import Boxes
 from everstep.ntp.model.local_shards import LocalShards, StateBlock, common_views
 
 FlatState = tuple[LocalShards, list[torch.Tensor]]
-"""A map with the flat buffers that it describes, one for each kind of state."""
+"""A map of local shards, with the flat buffer that it describes for each kind of state."""
 
 
 class LayoutChange:
     """The change from the `present` state to the `following` one, which has no buffers yet.
 
-    `gained` has a place for the boxes that are to be received, for each kind of state.
+    For each kind of state, `gained` has the blocks into which the gained boxes are received.
     """
 
     def __init__(self, present: FlatState, following: FlatState, gained: Sequence[Boxes]) -> None:
@@ -43,15 +44,16 @@ class LayoutChange:
         self._buffers: list[torch.Tensor] = []
         self.gained: list[list[StateBlock]] = []
         for shards, old in zip(following[0].kinds, present[1], strict=False):
-            specs = [each.spec for each in shards.placements]
-            boxes = [(s, box) for each in gained for s in specs for box in each.get(s.name, ())]
+            specs = [placement.spec for placement in shards.placements]
+            boxes = [(s, box) for move in gained for s in specs for box in move.get(s.name, ())]
             sizes = [box.size for _, box in boxes]
             self._buffers.append(buffer := old.new_empty(sum(sizes)))
             places = zip(boxes, buffer.split(sizes), strict=True)
             self.gained.append([StateBlock(s, box, e.view(box.shape)) for (s, box), e in places])
 
     def complete(self) -> None:
-        """Give the following state its buffers, and free those of the present one."""
+        """Allocate and fill the buffers of the following state, and free those of the present
+        one."""
         (present, olds), (following, news) = self._present, self._following
         kinds = zip(present.kinds, following.kinds, olds, self._buffers, self.gained, strict=False)
         for old_map, new_map, old, received, gained in kinds:
@@ -69,14 +71,14 @@ class LayoutChange:
 
 def _boxes(blocks: Sequence[StateBlock]) -> Boxes:
     boxes = defaultdict(list)
-    for each in blocks:
-        boxes[each.spec.name].append(each.box)
+    for block in blocks:
+        boxes[block.spec.name].append(block.box)
     return boxes
 
 
 def free(buffer: torch.Tensor) -> None:
-    """Give the memory of a buffer back at once, whoever still refers to it; nobody may read it.
+    """Release a buffer's memory at once, even if it is still referenced. Do not read it afterwards.
 
-    A model in a cycle of references would keep it until Python's collector runs.
+    A model in a reference cycle would otherwise keep the memory until the garbage collector runs.
     """
     buffer.untyped_storage().resize_(0)

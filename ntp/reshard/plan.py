@@ -1,14 +1,13 @@
-"""Layout a -> layout b as moves of atom ranges between slots.
+"""The planning of a change of layout as moves of atom ranges between slots.
 
-Theory of operation. A slot whose process survived the failure keeps what it owns in both layouts;
-every other range it is to own, and everything a fresh process is to own, must come from a process
-that still has it. Those needs are all that moves, once each, so the bytes moved are the least
-possible; a replica whose layout stays and whose processes live costs nothing. `ntp.reshard.senders`
-decides who serves a need.
+A slot whose process survived the failure keeps the atoms that it owns in both layouts. Its other
+atoms, and all atoms of a new process, must come from a process that still has them. Only these
+*needs* move, once each, so the number of bytes moved is minimal. A replica that keeps its layout
+and its processes receives nothing. `ntp.reshard.senders` chooses the sender of each need.
 
-A move stands for its atoms in *every* tensor of the axis (parameters and optimizer state alike),
-and always lies inside one owned range at both ends, so it is one slice of each local tensor. A
-move with axis None stands for all tensors that every slot holds whole.
+A move covers its atoms in *every* tensor of the axis, both parameters and optimizer state. It lies
+inside one owned range at both ends, so it is one slice of each local tensor. A move whose axis is
+None covers all replicated tensors.
 """
 
 from __future__ import annotations
@@ -26,9 +25,10 @@ from everstep.ntp.reshard.senders import Living, Need, NoHolder, Share, own_shar
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """`source` sends `atoms` of `axis` to `target`; both None: all replicated tensors.
+    """A transfer of `atoms` of `axis` from `source` to `target`.
 
-    Raises ValueError if only one of axis and atoms is None.
+    If axis and atoms are both None, the move covers all replicated tensors. Raises ValueError if
+    only one of them is None.
     """
 
     axis: Axis | None
@@ -38,20 +38,20 @@ class Move:
 
     def __post_init__(self) -> None:
         if (self.axis is None) != (self.atoms is None):
-            raise ValueError(f"{self} has an axis or atoms without the other; give both or none")
+            raise ValueError(f"{self} has only one of axis and atoms. Give both or neither.")
 
 
 def move_order(move: Move) -> tuple[int, int, str, int, int, int]:
-    """Sort key: target, axis, start, source; replicated tensors before the axes."""
+    """Return a move's sort key: target, axis, start and source, with replicated tensors first."""
     start = move.atoms.start if move.atoms else 0
     return (*move.target, move.axis or "", start, *move.source)
 
 
 @dataclass(frozen=True, slots=True)
 class ReshardPlan:
-    """Moves ordered by (target, axis, start, source), replicated tensors before the axes.
+    """The moves of a reshard, sorted by `move_order`.
 
-    Raises ValueError if they are in another order or one is repeated.
+    Raises ValueError if the moves are in another order or one is repeated.
     """
 
     moves: tuple[Move, ...]
@@ -59,10 +59,10 @@ class ReshardPlan:
     def __post_init__(self) -> None:
         keys = map(move_order, self.moves)
         if any(first >= second for first, second in pairwise(keys)):
-            raise ValueError("the moves of a reshard plan must be sorted and distinct")
+            raise ValueError("The moves of a reshard plan must be sorted and distinct.")
 
     def elements(self, sizes: AtomSizes) -> int:
-        """Total elements moved, of one copy of the model's parameters."""
+        """Return the number of parameter elements that the plan moves, without optimizer state."""
         return sum(_elements(move.axis, move.atoms, sizes) for move in self.moves)
 
 
@@ -71,7 +71,7 @@ def _elements(axis: Axis | None, atoms: Range | None, sizes: AtomSizes) -> int:
 
 
 def owned_by(layout: ParallelLayout, axis: Axis, slot: SlotRef) -> tuple[Range, ...]:
-    """Ranges of `slot` in storage order; () if it is vacant or its replica takes no part."""
+    """Return the ranges that `slot` owns in storage order, or () if it or its replica is absent."""
     for replica in layout.replicas:
         if replica.replica == slot.replica:
             return replica.shards.owned(axis, slot.slot)
@@ -79,10 +79,10 @@ def owned_by(layout: ParallelLayout, axis: Axis, slot: SlotRef) -> tuple[Range, 
 
 
 class ReshardPlanner:
-    """Plans one change of layout for several sets of holders: those of each pipeline stage.
+    """The planner of one change of layout, for the surviving slots of each pipeline stage.
 
-    `sizes` weighs the axes in the balance of elements sent. Most replicas have the same holders
-    in all stages, so what they need, and what their own slots send of it, is computed once.
+    `sizes` weights the axes when the sent elements are balanced. Most replicas have the same
+    surviving slots in all stages, so their needs and their own slots' sends are computed only once.
     """
 
     def __init__(self, source: ParallelLayout, target: ParallelLayout, sizes: AtomSizes) -> None:
@@ -91,16 +91,16 @@ class ReshardPlanner:
         self._known: dict[tuple[int, frozenset[int]], tuple[list[Share], list[Need]]] = {}
 
     def plan(self, living: Living) -> ReshardPlan:
-        """The moves that turn the living state of the source into the target.
+        """Return the moves that turn the surviving state of the source layout into the target.
 
-        `living` has, for every replica of the source, the slots whose process is alive and has its
-        state; any other slot of the target starts from nothing. Raises NoHolder if state is lost,
-        ValueError if the layouts or holders do not belong together.
+        For every replica of the source, `living` has the slots whose process is alive and has its
+        state. Any other slot of the target starts empty. Raises NoHolder if state is lost, and
+        ValueError if the layouts and `living` do not match.
         """
         _check_living(self._source, self._target, living)
         if not any(living.values()):
             raise NoHolder(None, None)
-        shares: list[Share] = []
+        sends: list[Share] = []
         left: list[Need] = []
         fresh: list[SlotRef] = []
         for replica in self._target.replicas:
@@ -112,40 +112,42 @@ class ReshardPlanner:
             if (number, alive) not in self._known:
                 self._known[number, alive] = self._own_part(replica, alive)
             own, others = self._known[number, alive]
-            shares += own
+            sends += own
             left += others
-        shares += shares_of_others(left, self._source, living, self._sizes)
-        moves = [Move(need.axis, atoms, sender, need.target) for need, atoms, sender in shares]
+        sends += shares_of_others(left, self._source, living, self._sizes)
+        moves = [Move(need.axis, atoms, sender, need.target) for need, atoms, sender in sends]
         moves += list(_replicated(fresh, moves, living, self._sizes))
         return ReshardPlan(tuple(sorted(moves, key=move_order)))
 
     def _own_part(
         self, replica: ReplicaLayout, alive: frozenset[int]
     ) -> tuple[list[Share], list[Need]]:
-        """What the replica's own slots send of what it needs, and the needs left to others."""
+        """Return the sends within the replica, and the needs that other replicas must serve."""
         before = self._replicas.get(replica.replica)
         needs = list(_needs(self._source, before, replica, alive))
         return own_shares(needs, before, alive, self._sizes) if before and alive else ([], needs)
 
 
 def _check_living(source: ParallelLayout, target: ParallelLayout, living: Living) -> None:
-    """Raises ValueError if the arguments do not belong together."""
-    old, new = ({axis: homes[-1].stop for axis, homes in each.homes} for each in (source, target))
+    """Raise ValueError unless both layouts are of one model and `living` matches the source."""
+    old, new = (
+        {axis: homes[-1].stop for axis, homes in layout.homes} for layout in (source, target)
+    )
     if old != new:
         raise ValueError(
-            f"the source layout has atoms {old} and the target {new}; both must be layouts of one "
-            "model"
+            f"The source layout has the atoms {old}, but the target has {new}. Both must be "
+            "layouts of one model."
         )
     active = {replica.replica: replica.active for replica in source.replicas}
     if unknown := [number for number in living if not living[number] <= {*active.get(number, ())}]:
         raise ValueError(
-            f"holders of replicas {sorted(unknown)} are not active in the source layout; leave "
-            "them out"
+            f"Some surviving slots of replicas {sorted(unknown)} are not active in the source "
+            "layout. Remove them from `living`."
         )
 
 
 def _stays(before: ReplicaLayout | None, after: ReplicaLayout, alive: frozenset[int]) -> bool:
-    """Whether all slots of a replica already have what they shall own."""
+    """Return whether all slots of a replica already have the atoms that they will own."""
     return before is not None and before.shards == after.shards and alive.issuperset(after.active)
 
 
@@ -155,7 +157,7 @@ def _needs(
     after: ReplicaLayout,
     alive: frozenset[int],
 ) -> Iterator[Need]:
-    """What the slots of one replica lack, slot by slot, cut at the bounds of homes."""
+    """Yield the atoms that each slot of a replica lacks, split at the bounds of base shards."""
     shards_before = (before or source.replicas[0]).shards.axes
     for slot in after.active:
         target = SlotRef(after.replica, slot)
@@ -175,12 +177,14 @@ def _needs(
 def _replicated(
     fresh: Sequence[SlotRef], moves: Iterable[Move], living: Living, sizes: AtomSizes
 ) -> Iterator[Move]:
-    """The replicated tensors for each fresh slot, from the least loaded of the nearest holders."""
+    """Yield a move of the replicated tensors to each new slot, from the least busy nearby
+    holder."""
     sent = Counter[SlotRef]()
     for move in moves if fresh else ():
         sent[move.source] += _elements(move.axis, move.atoms, sizes)
     for target in fresh:
-        # Those of its replica are close to it, and slots h of others send to a fresh slot h anyway.
+        # Prefer the same replica, which is close. Next, slot h of another replica sends to a new
+        # slot h anyway.
         holders = (
             [SlotRef(target.replica, slot) for slot in living.get(target.replica, ())]
             or [SlotRef(n, target.slot) for n, alive in living.items() if target.slot in alive]

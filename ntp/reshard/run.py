@@ -1,15 +1,15 @@
-"""Runs the moves of a reshard: the ranks that have state send it to those that shall hold it.
+"""The execution of a reshard, in which ranks send state to its new holders.
 
-`ntp.reshard.chunks` orders the chunks, and shows why that order cannot deadlock; this module maps
-chunks to tensors. A chunk that is one contiguous run at this end is sent from, or received into,
-the flat buffer itself. Any other is packed into a staging buffer before it is sent, or unpacked
-from one after it has come; each end decides for itself. Staging buffers are reused: a reshard needs
-at most `TransferLimits.in_flight` of them, of `TransferLimits.chunk_bytes` each, and no other
+`ntp.reshard.chunks` orders the chunks and shows why that order cannot deadlock. This module maps
+chunks to tensors. A chunk that is contiguous on this rank is sent from, or received into, the flat
+buffer itself. Any other chunk is packed into a staging buffer before it is sent, or unpacked from
+one after it arrives. Each end decides this independently. Staging buffers are reused, so a reshard
+needs at most `TransferLimits.in_flight` buffers of `TransferLimits.chunk_bytes` each, and no other
 memory.
 
-State is moved as bytes, so buffers may differ in dtype and chunks may end anywhere.
+State is moved as bytes, so buffers may have different dtypes and chunks may end anywhere.
 
-What a slot keeps does not concern a reshard; see `ntp.reshard.layout_change`.
+`ntp.reshard.layout_change` handles the state that a slot keeps.
 """
 
 from __future__ import annotations
@@ -42,12 +42,14 @@ from everstep.ntp.reshard.chunks import (
 RESHARD_TAG = 1
 
 States = Mapping[int, Sequence[Sequence[StateBlock]]]
-"""The states of a rank by their numbers, each with its blocks for every kind of state."""
+"""A rank's states by number, each with its blocks for every kind of state."""
 
 
 class BoxMove(NamedTuple):
-    """Both ends are a rank and the number of one of its states. Each box lies inside one block at
-    both ends."""
+    """A transfer of `boxes` from `source` to `target`, each a rank and the number of a state.
+
+    Each box lies inside one block at both ends.
+    """
 
     source: tuple[int, int]
     target: tuple[int, int]
@@ -64,9 +66,9 @@ def reshard(
 ) -> None:
     """Run the `moves` from and to this rank.
 
-    Two ranks list the moves between them in one order, and all have the same `limits` and dtypes.
-    Raises RuntimeError when a peer is lost; `targets` are then undefined, `sources` are as they
-    were, and nothing of either is read or written any more.
+    Any two ranks must list the moves between them in the same order, and all ranks must have the
+    same `limits` and dtypes. Raises RuntimeError if a peer is lost. `targets` are then undefined
+    and `sources` are unchanged, and neither is read or written afterwards.
     """
     me, pieces = group.rank(), defaultdict[Route, list[Piece[torch.Tensor]]](list)
     for (sender, old), (receiver, new), boxes in moves:
@@ -96,7 +98,7 @@ def reshard(
 
 
 def _blocks(view: torch.Tensor, start: int, stop: int) -> Iterator[torch.Tensor]:
-    """Slices of `view` that make up its elements start..stop-1, counted row by row."""
+    """Yield the slices of `view` that make up its elements start..stop-1 in row-major order."""
     if stop - start == view.numel():
         yield view
         return
@@ -117,8 +119,11 @@ def _blocks(view: torch.Tensor, start: int, stop: int) -> Iterator[torch.Tensor]
 
 @dataclass(frozen=True, slots=True)
 class _ChunkTransfer:
-    """This end of a chunk, and the tensor that travels: `staging`, or where that is None the state
-    itself."""
+    """This rank's end of a chunk's transfer.
+
+    `carrier` is the tensor that is sent or received. It is a part of `staging`, or the state itself
+    if `staging` is None.
+    """
 
     chunk: StateChunk[torch.Tensor]
     carrier: torch.Tensor
@@ -145,18 +150,18 @@ class _ChunkTransfer:
 
 
 class _Transfers:
-    """The windows of one rank that are on their way, oldest first, and its staging buffers."""
+    """One rank's unfinished windows, oldest first, and its staging buffers."""
 
     def __init__(self, exchange: AckedExchange, rank: int, device: torch.device) -> None:
         self._exchange = exchange
         self._rank = rank
         self._device = device
-        # Of each window, what is sent and what is received.
+        # The sends and the receives of each window.
         self._windows: deque[tuple[list[_ChunkTransfer], list[_ChunkTransfer]]] = deque()
         self._staging: list[torch.Tensor] = []
 
     def post(self, window: Iterable[tuple[Route, StateChunk[torch.Tensor]]]) -> None:
-        """Start a window."""
+        """Start the sends and receives of a window of chunks."""
         sent, received = [], []
         sends, receives = [], []
         for route, chunk in window:
@@ -172,16 +177,16 @@ class _Transfers:
         self._windows.append((sent, received))
 
     def wait(self) -> None:
-        """Finish the oldest window."""
+        """Wait for the oldest window, and unpack its received chunks."""
         self._exchange.finish()
         sent, received = self._windows.popleft()
         for transfer in received:
             transfer.unpack()
         transfers = (*sent, *received)
-        self._staging += [each.staging for each in transfers if each.staging is not None]
+        self._staging += [done.staging for done in transfers if done.staging is not None]
 
     def abandon(self) -> None:
-        """Let everything go; what is still on its way ends."""
+        """Cancel all unfinished transfers, and release the staging buffers."""
         self._exchange.abandon()
         self._windows.clear()
         self._staging.clear()
@@ -194,6 +199,6 @@ class _Transfers:
         nbytes = sum(segment.nbytes for segment in chunk)
         staging = self._staging.pop() if self._staging else None
         if staging is None or staging.numel() < nbytes:
-            staging = None  # first let go of the smaller buffer
+            staging = None  # Release the smaller buffer first.
             staging = torch.empty(nbytes, dtype=torch.uint8, device=self._device)
         return _ChunkTransfer(chunk, staging[:nbytes], staging)

@@ -1,19 +1,22 @@
-"""Who sends the atoms that slots lack in a change of layout.
+"""The choice of senders for the atoms that slots lack after a change of layout.
 
-Theory of operation. Replicas are bitwise equal, so any living holder will do, and the only choice
-is who sends how much. A change takes as long as the slot that sends or receives most, and what a
-slot receives is given: what it lacks. So nobody should send more than the neediest slot receives;
-below that, more senders only mean more messages. A need is served, in this order,
+Replicas are bitwise equal, so any surviving holder can send, and the only choice is who sends how
+much. A reshard takes as long as the slot that sends or receives the most, and each slot must
+receive exactly what it lacks. No slot should therefore send more than the busiest receiver gets.
+Below that limit, more senders only mean more messages.
 
-1. by slots of its own replica, which share its scale-up domain and the fast links in it. They hold
-   the home of a slot that returns. Each gives up to what the neediest slot of the replica receives;
-2. by slot h of other replicas, for atoms of home h, as each of them has all of it in one range. The
-   needs of one home, of all axes, lie on one line measured in elements, and each sender gives an
-   even consecutive part, cut between atoms. There are as many senders as there are receivers, or
-   FEW_SENDERS if that is more, since a single connection seldom fills a link;
-3. by slots of other replicas that adopted atoms of home h, only if no slot h is alive. Each has
-   only a part of the home, so even parts of the line would be cut again at their bounds. Atoms with
-   the same holders come from those that have the least to send so far.
+Base shard h (`home` in the code) is the range of atoms that slot h owns in a full replica. A need
+is served by the first of these that applies:
+
+1. Slots of the same replica, which share its scale-up domain and its fast links. They hold the base
+   shard of a slot that returns. Each sends at most as much as the replica's busiest receiver gets.
+2. Slot h of other replicas, for atoms of base shard h, which each of them has in one range. The
+   needs of one base shard on all axes are laid on a line measured in elements. Each sender sends an
+   equal consecutive part of that line, cut between atoms. There are as many senders as receivers,
+   but at least FEW_SENDERS, because a single connection seldom saturates a link.
+3. Slots of other replicas that adopted atoms of base shard h, only if no slot h is alive. Each has
+   only a part of the base shard, so equal parts of the line would have to be cut again. Instead,
+   atoms with the same holders come from the holders that have the least to send so far.
 """
 
 from __future__ import annotations
@@ -28,20 +31,20 @@ from everstep.ntp.layout.geometry import ParallelLayout, ReplicaLayout, SlotRef
 from everstep.ntp.layout.ranges import Range
 
 FEW_SENDERS = 8
-"""Senders for the needs of one home, where it has as many holders, however few slots have needs."""
+"""The minimum number of senders for the needs of one base shard, if it has that many holders."""
 
 Living = Mapping[int, frozenset[int]]
-"""By replica, ascending: the slots whose process is alive and has its state."""
+"""For each replica in ascending order, the slots whose process is alive and has its state."""
 
 
 def atom_name(axis: Axis) -> str:
-    """What people call an atom of an axis."""
+    """Return the name of one atom of `axis` for messages, such as "KV group"."""
     words = {"kv": "KV", "mlp": "MLP", "vocab": "vocabulary"}
     return " ".join(words.get(word, word) for word in axis.split("_"))
 
 
 def atoms_name(axis: Axis | None, atoms: Range | None) -> str:
-    """Text for a range of atoms (its first and last), or for all replicated tensors (None)."""
+    """Return the name of a range of atoms for messages. None stands for the replicated tensors."""
     if axis is None or atoms is None:
         return "the replicated tensors"
     last = atoms.stop - 1
@@ -53,16 +56,16 @@ def atoms_name(axis: Axis | None, atoms: Range | None) -> str:
 
 
 class NoHolder(ValueError):
-    """Something that a target slot needs is held by no living process."""
+    """No surviving process holds some state that a target slot needs."""
 
     def __init__(self, axis: Axis | None, atoms: Range | None) -> None:
-        super().__init__(f"nobody alive holds {atoms_name(axis, atoms)}")
+        super().__init__(f"No surviving worker holds {atoms_name(axis, atoms)}.")
         self.axis = axis
         self.atoms = atoms
 
 
 class Need(NamedTuple):
-    """`target` lacks `atoms`, which belong to one home and lie in one range that it is to own."""
+    """The `atoms` that `target` lacks, within one base shard and one range that it will own."""
 
     target: SlotRef
     axis: Axis
@@ -71,14 +74,15 @@ class Need(NamedTuple):
 
 
 Share = tuple[Need, Range, SlotRef]
-"""Of a need, these atoms come from this slot."""
+"""A need, a range of its atoms, and the slot that sends that range."""
 
 
 def even_shares(amount: int, unit: int, loads: Sequence[int]) -> tuple[int, ...]:
-    """How many of `amount` atoms of `unit` elements each bearer takes on top of `loads`.
+    """Distribute `amount` atoms of `unit` elements over senders that already have `loads`.
 
-    Water-filling: the loads that receive something end within one atom of each other. Ties go to
-    the earlier bearer. Exact in integers; the cost does not depend on `amount`.
+    Returns the number of atoms for each sender, by water-filling: the loads that get atoms end
+    within one atom of each other. Ties go to the earlier sender. The result is exact, and the cost
+    does not depend on `amount`.
     """
     order = sorted(range(len(loads)), key=lambda index: (loads[index], index))
     # Find how many of the lowest loads receive something, and the level to which they are filled.
@@ -101,10 +105,10 @@ def even_shares(amount: int, unit: int, loads: Sequence[int]) -> tuple[int, ...]
 def shares_of_others(
     needs: Sequence[Need], source: ParallelLayout, living: Living, sizes: AtomSizes
 ) -> list[Share]:
-    """All atoms of `needs`, each from one living slot of `source`, in another replica if possible.
+    """Assign each atom of `needs` to a surviving slot of `source`, in another replica if possible.
 
-    They are what `own_shares` left, one replica after another. Raises NoHolder if there are atoms
-    that no slot has.
+    `needs` are those that `own_shares` left over, replica by replica. Raises NoHolder if no slot
+    has some of the atoms.
     """
     shares: list[Share] = []
     by_home: dict[int, list[Need]] = defaultdict(list)
@@ -113,7 +117,7 @@ def shares_of_others(
     sent = Counter[SlotRef]()
     for home, wanted in sorted(by_home.items()):
         having = [number for number, slots in living.items() if home in slots]
-        # A replica with needs has sent its own share already; it sends more only if no other can.
+        # A replica with needs has already sent within itself. It sends more only if no other can.
         needy = {need.target.replica for need in wanted}
         holders = [number for number in having if number not in needy] or having
         if holders:
@@ -133,8 +137,11 @@ def _elements(need: Need, sizes: AtomSizes) -> int:
 def own_shares(
     needs: Sequence[Need], replica: ReplicaLayout, alive: frozenset[int], sizes: AtomSizes
 ) -> tuple[list[Share], list[Need]]:
-    """Of the needs of one replica: the shares that its own slots send, those `alive` of `replica`
-    in the source layout, and the needs left to other replicas."""
+    """Assign the needs of one replica to its own `alive` slots, as far as possible.
+
+    `replica` is the replica's source layout. Returns the sends of its slots, and the needs that
+    other replicas must serve.
+    """
     active = frozenset(replica.active)
     near: list[tuple[Need, int, Range]] = []
     left: list[Need] = []
@@ -142,7 +149,7 @@ def own_shares(
         if need.home in alive:
             near.append((need, need.home, need.atoms))
         elif need.home in active:
-            left.append(need)  # Its owner is gone, and no other slot of the replica has it.
+            left.append(need)  # The owner is lost, and no other slot of the replica has the atoms.
         else:
             for slot, atoms in replica.shards.axis(need.axis).holders(need.atoms):
                 if slot in alive:
@@ -170,7 +177,7 @@ def own_shares(
 def _in_even_parts(
     needs: Sequence[Need], senders: Sequence[SlotRef], sizes: AtomSizes
 ) -> Iterator[Share]:
-    """Lay the needs on a line and cut it into one part for each sender."""
+    """Lay the needs on a line, and cut that line into an equal part for each sender."""
     units = {axis: sizes.of(axis) for axis in {need.axis for need in needs}}
     total = sum((atoms.stop - atoms.start) * units[axis] for _, axis, atoms, _ in needs)
     index = begin = 0
@@ -179,7 +186,7 @@ def _in_even_parts(
         start, unit = atoms.start, units[axis]
         end = begin + (atoms.stop - start) * unit
         while index + 1 < len(senders) and (bound := (index + 1) * total // len(senders)) < end:
-            # The nearest gap between atoms.
+            # Cut at the nearest boundary between atoms.
             stop = atoms.start + (2 * (bound - begin) + unit) // (2 * unit)
             if start < stop:
                 yield need, Range(start, stop), senders[index]
@@ -198,7 +205,7 @@ def _from_adopters(
     sizes: AtomSizes,
     sent: Counter[SlotRef],
 ) -> Iterator[Share]:
-    """From all slots that have the atoms, balanced with what is `sent`; adds to that."""
+    """Spread the needs over all slots that have their atoms, balancing and updating `sent`."""
     for need in needs:
         stock = [
             (SlotRef(number, slot), atoms)

@@ -1,16 +1,16 @@
-"""The gradient sync of one bucket: from complete local gradients to sums over all replicas.
+"""The gradient sync of one bucket, from complete local gradients to sums over all replicas.
 
-`ntp.layout.roles` says who takes part in what. The sync is a generator of five steps, between which
-the bytes of other ranks travel:
+`ntp.layout.roles` defines which replicas take part in which collective. The sync is a generator of
+five steps, and data moves between the steps:
 
-1. guests send their gradients to their hosts, and each optimizer instance starts a reduce-scatter;
-2. a rank adds what came to its own run, and starts the all-reduce with the other instances;
-3. the parts of the all-reduce are combined;
-4. the sums are complete, and go to guests that have an optimizer, and to the mirrors of experts;
-5. these have the sums.
+1. Guests send their gradients to their hosts, and each optimizer instance starts a reduce-scatter.
+2. Each rank adds the received gradients to its shard, and starts the all-reduce across instances.
+3. The contributions to the all-reduce are added up.
+4. The complete sums are sent to guests that have an optimizer, and to the mirrors of experts.
+5. Those guests and mirrors receive the sums.
 
-Where there is nothing to do before it, the all-reduce, or the message to a mirror, starts in step
-1. Each step waits only for what others do in steps before it.
+If no work precedes the all-reduce or the message to a mirror, it starts in step 1. Each step waits
+only for earlier steps of other ranks.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ SUMS_TAG = 3
 
 @dataclass(frozen=True, slots=True)
 class BucketSync:
-    """What one rank does for one bucket."""
+    """One rank's part in the gradient sync of one bucket."""
 
     bucket: DdpBucket
     stage: StableGroup
@@ -43,58 +43,62 @@ class BucketSync:
     copies: StableGroup | None = None
     """The group of the all-reduce."""
     has_guests: bool = False
-    """Whether any replica is a guest; the same on all ranks."""
+    """Whether any replica is a guest. The value is the same on all ranks."""
     hosts: Sequence[Bundle] = ()
     guests: Sequence[Bundle] = ()
     mirrors: Sequence[Message] = ()
     """This rank's gradients, for each rank that mirrors its experts."""
     mirrored: Sequence[Message] = ()
-    """The gradient buffers of the experts that it mirrors, each with their owner."""
+    """The gradient buffers of the experts that this rank mirrors, each with its owner's rank."""
     zeroed: Sequence[Tensor] = ()
     """Gradients of replicated tensors that another slot of the replica contributes."""
 
     def steps(self, sent: list[SentinelExchange]) -> Iterator[None]:
-        """The five steps. Each raises RuntimeError when a peer's connection breaks.
+        """Run the five steps of the sync. Each raises RuntimeError if a peer's connection breaks.
 
-        After the last one this rank has its sums, but others may not have received all that it
-        sent, in the exchanges that are added to `sent`.
+        After the last step this rank has its sums, but other ranks may not have received all that
+        it sent. The exchanges that may be unfinished are appended to `sent`.
         """
         if self.zeroed:
             torch._foreach_zero_(list(self.zeroed))
-        given = [each.packed() for each in self.hosts]
-        taken = [each.empty() for each in self.guests]
-        sent.append(pieces := SentinelExchange(self.stage, given, taken, TO_HOST_TAG))
+        given = [bundle.packed() for bundle in self.hosts]
+        taken = [bundle.empty() for bundle in self.guests]
+        sent.append(to_hosts := SentinelExchange(self.stage, given, taken, TO_HOST_TAG))
         scatter = reduce_scatter(self.instance, self.bucket.gradients, sent)
         reduction = all_reduce(self.copies, self.bucket.own_gradients, sent)
         next(scatter, None)
         sums = None
         if self.instance is None and not self.has_guests:
             next(reduction, None)
-            sums = None if self.copies else self._share(given, taken)
+            sums = None if self.copies else self._send_sums(given, taken)
         yield
         next(scatter, None)
-        pieces.receive()
-        for each, message in zip(self.guests, taken, strict=True):
-            each.add(message)
+        to_hosts.receive()
+        for bundle, message in zip(self.guests, taken, strict=True):
+            bundle.add(message)
         next(reduction, None)
         yield
         next(reduction, None)
         yield
         next(reduction, None)
-        sent.append(sums := sums or self._share(given, taken))
+        sent.append(sums := sums or self._send_sums(given, taken))
         yield
         sums.receive()
         if self.bucket.part is None:
-            for each, message in zip(self.hosts, given, strict=True):
-                each.store(message)
-            # The answer shows that all has arrived, so the buffers can go now.
-            pieces.send()
+            for bundle, message in zip(self.hosts, given, strict=True):
+                bundle.store(message)
+            # The reply shows that all sends have arrived, so their buffers can be released.
+            to_hosts.send()
 
-    def _share(self, given: list[Message], taken: list[Message]) -> SentinelExchange:
-        """Start to pass the sums on. That of a piece comes back only after all of the piece has
-        left, so it may take its place."""
+    def _send_sums(self, given: list[Message], taken: list[Message]) -> SentinelExchange:
+        """Start sending the sums to guests and mirrors.
+
+        A segment's sum arrives only after the whole segment was sent, so it may reuse that buffer.
+        """
         sends, receives = list(self.mirrors), list(self.mirrored)
         if self.bucket.part is None:
-            sends += [each.packed(buffer) for each, buffer in zip(self.guests, taken, strict=True)]
+            sends += [
+                bundle.packed(buffer) for bundle, buffer in zip(self.guests, taken, strict=True)
+            ]
             receives += given
         return SentinelExchange(self.stage, sends, receives, SUMS_TAG)

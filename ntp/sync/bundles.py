@@ -1,4 +1,4 @@
-"""What a rank exchanges of a bucket with the ranks of a replica that has another layout."""
+"""The messages in which a rank exchanges a bucket with a replica that has a different layout."""
 
 from __future__ import annotations
 
@@ -20,17 +20,20 @@ from everstep.ntp.sync.ddp import DdpBucket
 
 @dataclass(frozen=True, slots=True)
 class Bundle:
-    """Views of a buffer that travel as one message to or from `peer`, a rank of the stage."""
+    """Views of a buffer that form one message to or from `peer`, a rank of the stage's group."""
 
     peer: int
     views: Sequence[Tensor]
 
     def empty(self) -> Message:
-        """A message with an uninitialized buffer."""
+        """Return a message for these views with an uninitialized buffer."""
         return Message(self.peer, self.views[0].new_empty(sum(map(Tensor.numel, self.views))))
 
     def packed(self, out: Message | None = None) -> Message:
-        """A message with the values: a single contiguous view itself, or a copy (into `out`)."""
+        """Return a message with the views' values, copied into `out` if given.
+
+        A single contiguous view is used directly, without a copy.
+        """
         if self._is_in_place:
             return Message(self.peer, self.views[0].view(-1))
         message = out or self.empty()
@@ -38,7 +41,7 @@ class Bundle:
         return message
 
     def store(self, message: Message) -> None:
-        """Write a message to the views, unless it is their own memory."""
+        """Copy a message into the views, unless it already uses their memory."""
         if message.tensor.data_ptr() != self.views[0].data_ptr():
             torch._foreach_copy_(list(self.views), self._parts(message))
 
@@ -57,8 +60,10 @@ class Bundle:
 
 @dataclass(frozen=True, slots=True)
 class Peers:
-    """The replicas of a `layout` with their `roles`, as the slot `own` sees them. `ranks` are those
-    of the stage's group."""
+    """The replicas of a `layout` and their `roles`, as seen from the slot `own`.
+
+    `ranks` maps each slot to its rank in the pipeline stage's group.
+    """
 
     layout: ParallelLayout
     roles: Roles
@@ -71,8 +76,11 @@ class Peers:
         return self.own.replica in self.roles.guests
 
     def bundles(self, bucket: DdpBucket, buffer: Tensor, turn: int) -> list[Bundle]:
-        """The messages of one of a bucket's buffers: those of a guest with each rank of its host
-        that has some of its elements, or those of such a rank with its guests."""
+        """Return this rank's messages for one of a bucket's buffers.
+
+        A guest has a message for each rank of its host that holds some of the guest's elements. A
+        rank of a host has the matching messages for its guests.
+        """
         others = list(self._others(turn))
         own = list(bucket.blocks(buffer, None if self.is_guest else bucket.part)) if others else []
         found = []
@@ -86,14 +94,16 @@ class Peers:
                     boxes = part_boxes([bucket.specs], theirs.shards, slot, part)
                     rank = self.ranks[SlotRef(replica, slot)]
                     found.append(Bundle(rank, common_views([own], boxes)))
-        return [each for each in found if each.views]
+        return [bundle for bundle in found if bundle.views]
 
     def _others(self, turn: int) -> Iterator[tuple[int, OptimizerShard | None]]:
         roles, replica = self.roles, self.own.replica
         if self.is_guest:
             host = roles.host_of(replica, turn)
             yield from (
-                (each, OptimizerShard(number, len(host))) for number, each in enumerate(host)
+                (member, OptimizerShard(number, len(host))) for number, member in enumerate(host)
             )
         else:
-            yield from ((e, None) for e in roles.guests if replica in roles.host_of(e, turn))
+            yield from (
+                (guest, None) for guest in roles.guests if replica in roles.host_of(guest, turn)
+            )

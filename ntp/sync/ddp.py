@@ -1,11 +1,12 @@
-"""megatron-core's DistributedDataParallel around one bucket of a slot's tensors.
+"""A wrapper of megatron-core's DistributedDataParallel (DDP) for one bucket of a slot's tensors.
 
-DDP owns the bucket's parameter and gradient buffers, accumulates gradients in them, and says when
-to reduce-scatter and all-gather which run. It says so to its data-parallel group, which is
-everstep's (`ntp.sync.grad_sync`, `ntp.sync.parameter_sync`). Each bucket has a DDP of its own,
-because a single one would close its buckets by local sizes, which differ between degrees.
+DDP owns the bucket's parameter and gradient buffers, accumulates gradients in them, and decides
+when to reduce-scatter and all-gather each shard. It calls those collectives on a data-parallel
+group that everstep implements (`ntp.sync.grad_sync`, `ntp.sync.parameter_sync`). Each bucket has
+its own DDP, because a single DDP would split buckets by local sizes, which differ between TP
+degrees.
 
-This is the only module that knows private names of DDP.
+This is the only module that uses private names of DDP.
 """
 
 from __future__ import annotations
@@ -35,11 +36,11 @@ from everstep.ntp.reshard.layout_change import free
 
 
 class DdpBucket:
-    """Wraps those of the model's `tensors` that `specs` name; a mirror of experts has none.
+    """A DDP for the model's `tensors` that `specs` name. A mirror of experts has no such tensors.
 
-    `part` is the run of the bucket that this rank updates; None: all of it. `gradients` and
-    `parameters` are DDP's buffers, which begin as zeros, and `own_gradients` is the part's run.
-    A bucket of frozen tensors has no gradients: both are empty.
+    `part` is the optimizer shard that this rank updates, or None for the whole bucket. `gradients`
+    and `parameters` are DDP's buffers, which start as zeros. `own_gradients` is the shard's slice
+    of `gradients`. For a bucket of frozen tensors, both gradient tensors are empty.
     """
 
     def __init__(
@@ -59,9 +60,9 @@ class DdpBucket:
         self.tensors: dict[str, Tensor] = {}
         wrapped = []
         for blocks in parameters_of(specs):
-            name, size = blocks[0].parameter, sum(len(self.places[each.name]) for each in blocks)
+            name, size = blocks[0].parameter, sum(len(self.places[block.name]) for block in blocks)
             shape = tensors[name].shape if name in tensors else (size,)
-            # DDP copies the values of what it wraps, and these take no memory.
+            # DDP copies the values that it wraps, and expanded zeros take no memory.
             zeros = torch.zeros((), dtype=dtype, device=device).expand(shape)
             self.tensors[name] = tensor = tensors.get(name, zeros)
             tensor.data = zeros
@@ -69,7 +70,7 @@ class DdpBucket:
                 tensor.requires_grad_(False)
             # DDP ignores buffers and frozen parameters, so it gets a parameter in their place.
             wrapped.append(tensor if tensor.requires_grad else nn.Parameter(zeros))
-        # A guest's part is empty, and it has a whole bucket like a replica without peers.
+        # A guest's optimizer shard is empty, so it keeps a whole bucket, like a lone replica.
         is_guest = part is not None and part.number == part.count
         self._group = _DataParallelGroup(part if part and not is_guest else OptimizerShard(0, 1))
         self._ddp = _wrap(wrapped, self._group, device)
@@ -77,8 +78,8 @@ class DdpBucket:
         (buffers,) = self._state.buckets
         self.gradients: Tensor = buffers.grad_data
         self.parameters: Tensor = buffers.param_data
-        runs = self.gradients.tensor_split(self._group.size())
-        self.own_gradients = self.gradients[:0] if is_guest else runs[self._group.rank()]
+        slices = self.gradients.tensor_split(self._group.size())
+        self.own_gradients = self.gradients[:0] if is_guest else slices[self._group.rank()]
         for blocks, parameter in zip(parameters_of(specs), wrapped, strict=True):
             own: Any = self.tensors[blocks[0].parameter]
             own.data, own.main_grad = parameter.data, parameter.main_grad  # type: ignore[attr-defined]
@@ -91,13 +92,13 @@ class DdpBucket:
             self.gradients = self.own_gradients = self.gradients.new_empty(0)
 
     def gradient(self, name: str) -> Tensor:
-        """The flattened gradient of a tensor; new zeros for a frozen one."""
+        """Return the flattened gradient of a tensor, or new zeros if the tensor is frozen."""
         if self.is_frozen:
             return self.gradients.new_zeros(len(self.places[name]))
         return self.gradients[self.places[name].start : self.places[name].stop]
 
     def blocks(self, buffer: Tensor, part: OptimizerShard | None) -> Iterator[StateBlock]:
-        """Views of a part of `gradients` or `parameters`; of all of it for None."""
+        """Yield views of an optimizer shard of `gradients` or `parameters`, or of all for None."""
         held = part_elements(self.specs, self.shards, self.slot, part or OptimizerShard(0, 1))
         for spec in self.specs:
             owned, elements = owned_atoms(spec, self.shards, self.slot), held[spec.name]
@@ -108,10 +109,10 @@ class DdpBucket:
             )
 
     def begin(self, passes: int, ready: Callable[[], None]) -> None:
-        """Call `ready` once so many backward passes have added to every gradient of the bucket.
+        """Arrange to call `ready` once `passes` backward passes have added to every gradient.
 
         DDP would learn these counts from its first step, but here they change from step to step,
-        and an interrupted step leaves them half done.
+        and an interrupted step leaves them partly counted.
         """
         state, self._group.on_ready = self._state, ready
         counts = dict.fromkeys(state.params, passes if self.update is Update.GRADIENT else 0)
@@ -119,24 +120,26 @@ class DdpBucket:
         state.is_first_batch, state.grad_reduce_handle = False, None
 
     def start_gather(self, gather: Callable[[Tensor, Tensor], Any]) -> None:
-        """Start to `gather` the parameters from this rank's run; it returns the work to wait
-        for."""
+        """Start the parameter all-gather by calling `gather`, which returns a Work to wait for."""
         self._group.on_gather, self._state.param_gather_handle = gather, None
         self._ddp.start_param_sync()
 
     def finish_gather(self) -> None:
-        """Wait for the parameters, unless that was done."""
+        """Wait for the parameter all-gather, unless it has already finished."""
         self._state.finish_param_sync()
 
     def unhook(self) -> None:
-        """Stop accumulating gradients. DDP's hooks cannot be removed, but they go with autograd's
-        accumulators, unless the next DDP of these tensors takes those over first."""
+        """Stop accumulating gradients in this bucket.
+
+        DDP's hooks cannot be removed. They are freed with autograd's accumulators, unless the next
+        DDP of these tensors takes over the accumulators first.
+        """
         self._ddp.param_to_bucket_group.clear()
         self._ddp.grad_accs.clear()
         self._group.on_ready = self._group.on_gather = _ignore
 
     def close(self) -> None:
-        """Free the buffers."""
+        """Free the bucket's gradient and parameter buffers."""
         self.unhook()
         free(self.gradients)
         free(self.parameters)
@@ -147,7 +150,7 @@ def _ignore(*_: Tensor) -> None:
 
 
 class _DataParallelGroup(dist.ProcessGroup):
-    """The group of a DDP. It calls only these methods, each with one bucket."""
+    """The data-parallel group of a DDP, which calls only these methods, each with one bucket."""
 
     def __init__(self, part: OptimizerShard) -> None:
         super().__init__(part.number, part.count)  # type: ignore[call-arg]
@@ -155,14 +158,14 @@ class _DataParallelGroup(dist.ProcessGroup):
         self.on_gather: Callable[[Tensor, Tensor], Any] = _ignore
 
     def reduce_scatter_single_coalesced(self, *_: Any) -> None:  # type: ignore[override]
-        """The bucket is complete. Its reduction has to wait for its turn."""
+        """Report that the bucket is complete. Its reduction starts later, in bucket order."""
         self.on_ready()
 
     def all_gather_single_coalesced(self, outputs: Any, inputs: Any, _options: Any) -> Any:  # type: ignore[override]
         """Start the all-gather of the bucket's parameters."""
         return self.on_gather(outputs[0], inputs[0])
 
-    # Their names before torch 2.13.
+    # The names of these methods before torch 2.13.
     reduce_scatter_tensor_coalesced: Any = reduce_scatter_single_coalesced
     allgather_into_tensor_coalesced: Any = all_gather_single_coalesced
 
@@ -173,11 +176,11 @@ def _wrap(parameters: list[Tensor], group: dist.ProcessGroup, device: torch.devi
     from megatron.core.process_groups_config import ProcessGroupCollection
 
     param_and_grad_buffer.torch = torch if device.type == "cuda" else _TorchOnCpu()
-    # It warns for each bucket that it computes the layout of the buffers by itself.
+    # DDP warns for each bucket that it computes the layout of the buffers itself.
     distributed_data_parallel.logger.setLevel(logging.ERROR)
-    for each in parameters:
+    for parameter in parameters:
         # The group decides who takes part, so experts need no buffer of their own.
-        each.allreduce = True  # type: ignore[attr-defined]
+        parameter.allreduce = True  # type: ignore[attr-defined]
     settings = distributed.DistributedDataParallelConfig(
         grad_reduce_in_fp32=parameters[0].dtype is not torch.float64,
         overlap_grad_reduce=True,
@@ -195,7 +198,7 @@ def _wrap(parameters: list[Tensor], group: dist.ProcessGroup, device: torch.devi
 
 @cache
 def _sums_of_tokens() -> Any:
-    """A configuration with which DDP scales no gradient: the vote counts the tokens."""
+    """Return a configuration under which DDP scales no gradients. The commit vote counts tokens."""
     from megatron.core.transformer import TransformerConfig
 
     return TransformerConfig(
@@ -204,7 +207,7 @@ def _sums_of_tokens() -> Any:
 
 
 class _TorchOnCpu:
-    """torch as DDP's buffers see it on a CPU."""
+    """A stand-in for the torch module that lets DDP allocate its buffers on a CPU."""
 
     cuda = SimpleNamespace(current_device=lambda: "cpu", current_stream=lambda: None)
 

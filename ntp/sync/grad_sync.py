@@ -1,34 +1,37 @@
-"""Gradient sync between replicas of different degrees, overlapped with backward.
+"""Gradient sync between replicas of different TP degrees, overlapped with the backward pass.
 
-Gradients are summed here, never averaged: the optimizer divides by the global number of tokens.
-They travel in buckets (`ntp.layout.buckets`), each of which takes the steps of
-`ntp.sync.bucket_sync`. A bucket is *launched*, which is its first step, once DDP has reported it
-and all buckets before it as complete: ranks may complete them in different orders, but must start
-their collectives in one.
+Gradients are summed and never averaged, because the optimizer divides by the global number of
+tokens. They are sent in buckets (`ntp.layout.buckets`), and each bucket runs the steps of
+`ntp.sync.bucket_sync`. A bucket is *launched*, meaning that it runs its first step, once DDP has
+reported it and all earlier buckets as complete. Ranks may complete buckets in different orders, but
+must start their collectives in the same order.
 
-A hook never waits for another replica. The other ranks of its tensor-parallel group wait for it
-inside backward. If it waited for a rank of another replica, whose own group waits in turn, then a
-tensor without gradient on one rank (an expert without tokens) could cause a deadlock, a stopped
-device would make healthy replicas look stopped, and a lost one would stop healthy ranks in the
-middle of backward instead of at the boundary, where all of them arrive. For the same reason a hook
-raises no error for a broken connection: it stores the error, backward goes on to its end, and
-`finish` raises it.
+A backward hook never waits for another replica, because the other ranks of its tensor-parallel
+group wait for it during the backward pass. Waiting would have three effects:
 
-- NCCL: waiting orders streams and does not block the process. So a launched bucket is enqueued
-  with all its steps, on a stream of its own beside that of backward.
-- gloo: waiting blocks, and messages cannot be polled. So backward overlaps with what launches send:
-  about half of all bytes. The later steps are taken in `finish`, each for all buckets before the
-  next one, so that their bytes travel together (`ntp.comm.collectives` has the measurement).
+- A tensor without a gradient on one rank, such as an expert without tokens, could cause a deadlock.
+- A hung GPU would make healthy replicas look hung.
+- A lost GPU would stop healthy ranks in the middle of the backward pass instead of at its end,
+  which all of them reach.
 
-No rank waits in vain in `finish`: every rank launches all buckets first, in one order; and each
-step waits only for what others do in a step before it.
+For the same reason a hook does not raise when a connection breaks. It stores the error, the
+backward pass runs to its end, and `finish` raises the error.
 
-Until other replicas' gradients come into this slot's, they are its replica's alone, or *unmixed*,
-and a step that is given up can be resumed from them. Over gloo the first step of a bucket only
-sends, and receives into buffers of its own; so gradients are unmixed up to `finish`. (A slot that
-does not contribute its replicated gradients sets them to zero, but those never count.) On NCCL a
-bucket that is launched may be reduced at any time. A step is therefore *held* once it is known to
-be given up: nothing more is launched out of hooks.
+- On NCCL a wait orders streams and does not block the process. A launch therefore queues all steps
+  of the bucket, on a separate stream that overlaps with the backward pass.
+- On gloo a wait blocks, and messages cannot be polled. Only the sends of the launches, about half
+  of all bytes, overlap with the backward pass. `finish` runs the later steps, each for all buckets
+  before the next, so that their transfers overlap (`ntp.comm.collectives` has the measurement).
+
+`finish` cannot deadlock. Every rank first launches all buckets in the same order, and each step
+waits only for earlier steps of other ranks.
+
+A slot's gradients are *unmixed* until gradients of other replicas are added to them. An abandoned
+step can be resumed from unmixed gradients. On gloo a bucket's first step only sends, and receives
+into separate buffers, so gradients stay unmixed until `finish`. (A slot that does not contribute
+its replicated gradients zeroes them, but those are never used.) On NCCL a launched bucket may be
+reduced at any time. A step is therefore *held* once it is known to be abandoned, which means that
+the hooks launch no more buckets.
 """
 
 from __future__ import annotations
@@ -50,26 +53,32 @@ from everstep.ntp.sync.parameter_sync import ParameterSync
 
 @dataclass(slots=True)
 class _Step:
-    """The sync of one step: which buckets are complete, how many are launched, those that are
-    under way, and the first error."""
+    """The state of one step's gradient sync."""
 
     held: Callable[[], bool]
+    """A function that returns whether the step will be abandoned."""
     complete: set[int] = field(default_factory=set)
+    """The indices of the buckets whose local gradients are complete."""
     launched: int = 0
+    """The number of launched buckets."""
     running: list[Iterator[None]] = field(default_factory=list)
+    """The generators of the buckets that have steps left."""
     mixed: bool = False
+    """Whether gradients of other replicas may have been added."""
     error: Exception | None = None
+    """The first connection error in a hook."""
 
 
 class GradientSync:
-    """Sums the gradients of one rank with those of all replicas, in place, step after step.
+    """The in-place sum of one rank's gradients with those of all replicas, in every step.
 
-    `syncs` are in the order of their launches; a frozen stage has none. `queues` says that the
-    groups run their operations in one order, as NCCL does. `gather` fetches the parameters, if the
-    optimizer is sharded. The gradients of the tensors `late` are not complete before `finish`.
+    `syncs` are in launch order, and a frozen pipeline stage has none. `queues` is true if the
+    groups run their operations in a single order, as NCCL does. `gather` fetches the parameters if
+    the optimizer is distributed. The gradients of the tensors in `late` are not complete before
+    `finish`.
 
-    Per step: `gather_parameters`, `begin`, the passes, `finish`. After an error, or `abandon`, the
-    groups must be built anew before the next step.
+    Each step calls `gather_parameters` and `begin`, runs its passes, and calls `finish`. After an
+    error or `abandon`, the groups must be rebuilt before the next step.
     """
 
     def __init__(
@@ -83,12 +92,12 @@ class GradientSync:
         self._syncs, self._queues, self._gather, self._late = syncs, queues, gather, late
         self._stream = torch.cuda.Stream(device) if queues and device.type == "cuda" else None
         self._step: _Step | None = None
-        # Messages of the last step that others may not have received yet.
+        # Messages of the last step that other ranks may not have received yet.
         self._sent: list[SentinelExchange] = []
 
     @property
     def unmixed(self) -> bool:
-        """Whether a step is in flight whose gradients are right, and of this replica alone."""
+        """Whether a step is in progress whose gradients are valid and only from this replica."""
         step = self._step
         if step is None or step.mixed:
             return False
@@ -97,35 +106,37 @@ class GradientSync:
         return step.held() and self._gather.is_confirmed()
 
     def gather_parameters(self) -> None:
-        """Start to fetch the parameters that other replicas have updated. The forward pass waits
-        for them, and raises RuntimeError if a peer is lost."""
+        """Start fetching the parameters that other replicas have updated.
+
+        The forward pass waits for them, and raises RuntimeError if a peer is lost.
+        """
         if self._gather is not None:
             self._gather.start()
 
     def begin(self, passes: int, held: Callable[[], bool] = lambda: False) -> None:
-        """A step starts, with so many backward `passes`.
+        """Start the sync of a step that has this many backward `passes`.
 
-        `held` is asked before a hook launches anything whether the step will be given up, so that
-        `finish` will not follow. With no passes at all, everything is launched in `finish`.
+        Before a hook launches a bucket, it asks `held` whether the step will be abandoned, in which
+        case `finish` will not follow. If there are no passes, `finish` launches all buckets.
 
-        Raises RuntimeError if a peer was lost before it had all messages of the last step.
+        Raises RuntimeError if a peer was lost before it received all messages of the last step.
         """
         assert self._step is None, "finish or abandon the last step first"
         while self._sent:
             self._sent.pop().send()
         self._step = _Step(held)
-        for number, each in enumerate(self._syncs):
-            is_late = each.bucket.specs[0].name in self._late
-            each.bucket.begin(0 if is_late else passes, partial(self._ready, number))
+        for number, sync in enumerate(self._syncs):
+            is_late = sync.bucket.specs[0].name in self._late
+            sync.bucket.begin(0 if is_late else passes, partial(self._ready, number))
 
     def finish(self, between: Callable[[], None] = lambda: None) -> None:
-        """Backward is over: replace the gradients by their sums over all replicas.
+        """Replace the gradients with their sums over all replicas, after the backward pass.
 
-        Tensors that no pass added to take part like all others. `between` is called once when some
-        of the exchanges are done and some are not. Raises RuntimeError when a peer is or was lost.
+        Tensors that got no gradient take part like all others. `between` is called once, when only
+        some of the exchanges have finished. Raises RuntimeError if a peer is or was lost.
 
-        The gradients may then be read. They may be written when all ranks have finished, as is
-        known from the commit vote: this rank may still be sending from them.
+        The gradients may be read afterwards, but this rank may still be sending from them. They may
+        be written only after the commit vote shows that all ranks have finished.
         """
         step = self._step
         assert step is not None, "begin comes before finish"
@@ -143,21 +154,21 @@ class GradientSync:
         self._end()
 
     def forget(self) -> None:
-        """Forget a step of which nothing was launched, as it was `held`; the groups stay usable."""
-        assert self._step is not None and not self._step.launched, "others wait for the rest"
+        """Discard a `held` step that has launched no bucket. The groups stay usable."""
+        assert self._step is not None and not self._step.launched, "a bucket was already launched"
         if self._gather is not None:
             self._gather.finish()
         self._step = None
 
     def abandon(self) -> None:
-        """Forget the step in flight, if there is one: nothing touches its gradients any more."""
+        """Discard the current step, if any. The sync does not touch its gradients afterwards."""
         self._sent.clear()
         self._end()
         if self._gather is not None:
             self._gather.abandon()
 
     def close(self) -> None:
-        """Leave the model to the sync of another plan."""
+        """Remove the hooks from the model, so that the next plan's sync can take over."""
         if self._gather is not None:
             self._gather.close()
 
@@ -169,7 +180,10 @@ class GradientSync:
                 torch.cuda.current_stream().wait_stream(self._stream)
 
     def _ready(self, number: int) -> None:
-        """Called by DDP within backward. It waits for no other rank, and raises no error of one."""
+        """Mark a bucket as complete, and launch all buckets that are next in order.
+
+        DDP calls this in the backward pass. It never waits for a peer or raises a connection error.
+        """
         step = self._step
         assert step is not None, "begin comes before backward"
         step.complete.add(number)
@@ -183,7 +197,7 @@ class GradientSync:
         except Exception as error:
             if not is_connection_error(error):
                 raise
-            # Frames would keep operations, and with them the communicator, alive.
+            # The traceback's frames would keep operations, and thus the communicator, alive.
             traceback.clear_frames(error.__traceback__)
             step.running.clear()
             step.error = error
@@ -191,12 +205,12 @@ class GradientSync:
     def _launch(self, step: _Step, stop: int) -> None:
         if self._gather is not None and not step.launched:
             self._gather.finish()
-        going, step.launched = self._syncs[step.launched : stop], stop
+        due, step.launched = self._syncs[step.launched : stop], stop
         step.mixed |= self._queues
-        if self._stream is not None and going:
+        if self._stream is not None and due:
             self._stream.wait_stream(torch.cuda.current_stream())
-        for each in going:
-            steps = each.steps(self._sent)
+        for sync in due:
+            steps = sync.steps(self._sent)
             if not self._queues:
                 next(steps)
                 step.running.append(steps)
@@ -205,7 +219,7 @@ class GradientSync:
                 deque(steps, maxlen=0)
 
     def _advance(self, step: _Step) -> None:
-        """Take the next step of every bucket; those that have taken their last are done."""
+        """Run the next step of every bucket, and drop the buckets that have finished."""
         step.mixed = True
         step.running = [steps for steps in step.running if next(steps, _DONE) is not _DONE]
 

@@ -1,14 +1,14 @@
-"""Carries weights to the guests of Megatron's loop, and their gradients back.
+"""The transfer of weights to guests on Megatron's loop, and of their gradients back.
 
-The ranks of a pipeline stage, whole ones and guests, share one NCCL communicator, on which they
-only send and receive. NCCL has no tags, so messages are posted in one planned order:
+The full replicas' ranks and the guests' ranks of a pipeline stage share one NCCL communicator, on
+which they only send and receive. NCCL has no tags, so messages are posted in a planned order:
 
-- A whole rank posts all its messages of one direction in one batch, and continues to train. With
-  CUDA_DEVICE_MAX_CONNECTIONS=1, a second batch would wait at the head of the GPU's only queue.
+- A rank of a full replica posts all messages of one direction in one batch, and continues to train.
+  With CUDA_DEVICE_MAX_CONNECTIONS=1, a second batch would block the GPU's only queue.
 - A guest's rank handles one message at a time, in ascending order of its peers.
 
-So the lowest whole rank that is not done is always the one that its guests are at, and no cycle of
-waits can form. A guest also needs a buffer for only one message.
+The lowest unfinished rank of a full replica is therefore always the one that its guests are
+serving, so no cycle of waits can form. A guest also needs a buffer for only one message.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ ALIGNMENT: Final = 16
 
 
 class Held(NamedTuple):
-    """A block, and a view of this rank's `values` of it."""
+    """A block of a tensor, with a view of this rank's `values` for that block."""
 
     block: Block
     values: Tensor
 
 
 class Route(NamedTuple):
-    """A message of a `flow` to or from `peer`, with the `views` that it has the values of."""
+    """A message of a `flow` to or from `peer`, with the `views` whose values it carries."""
 
     flow: str
     peer: int
@@ -46,13 +46,13 @@ class Route(NamedTuple):
 
     @property
     def offsets(self) -> list[int]:
-        """The byte at which each view begins, and the size of the message."""
+        """The byte offset of each view in the message, followed by the size of the message."""
         sizes = (-(-view.nbytes // ALIGNMENT) * ALIGNMENT for view in self.views)
         return list(accumulate(sizes, initial=0))
 
 
 class Packed(NamedTuple):
-    """A route with its buffer: the `message`, and the part of it that goes with each view."""
+    """A route's `message` buffer, with `pairs` of each view and its part of that buffer."""
 
     flow: str
     message: Message
@@ -78,28 +78,30 @@ class Packed(NamedTuple):
 def routes(
     flow: str, own: Sequence[Held], peers: Mapping[int, Sequence[Block]], gives: bool
 ) -> list[Route]:
-    """The messages of a rank that `gives` or takes its `own` blocks of a flow."""
-    blocks, found = [each.block for each in own], []
+    """Return the messages in which a rank sends (`gives`) or receives its `own` blocks of a
+    flow."""
+    blocks, found = [held.block for held in own], []
     for peer, theirs in peers.items():
         shared = pieces(blocks, theirs) if gives else pieces(theirs, blocks)
         for message in in_messages(shared, MESSAGE_ELEMENTS):
-            held = ((own[each.given if gives else each.taken], each.box) for each in message)
-            views = [it.values[box.slices_in(it.block.box)] for it, box in held]
+            held_boxes = ((own[part.given if gives else part.taken], part.box) for part in message)
+            views = [held.values[box.slices_in(held.block.box)] for held, box in held_boxes]
             found.append(Route(flow, peer, views))
     return found
 
 
 def in_planned_order(*flows: Iterable[Route]) -> list[Route]:
-    """The messages of flows that travel together: by peer, and for each peer flow after flow."""
+    """Sort the messages of flows that are sent together by peer, and then by flow."""
     return sorted(chain(*flows), key=attrgetter("peer"))
 
 
 class Link:
-    """The communicator of a stage. All `size` ranks make it together, each with its `peers`."""
+    """A pipeline stage's communicator. All `size` ranks create it together, each with its
+    `peers`."""
 
     def __init__(self, store: dist.Store, rank: int, size: int, peers: Iterable[int]) -> None:
         options = dist.ProcessGroupNCCL.Options()
-        # The health monitor ends a wait that is too long, and knows whom to blame.
+        # The health monitor ends a wait that takes too long, and identifies the faulty rank.
         options._timeout = timedelta(days=365)
         group: Any = dist.ProcessGroupNCCL(store, rank, size, options)
         self._group = group
@@ -111,70 +113,71 @@ class Link:
             self.post(sends, receives).wait()
 
     def post(self, sends: Sequence[Message] = (), receives: Sequence[Message] = ()) -> Any:
-        """Start a batch behind the current stream; returns the work to wait for."""
+        """Start a batch after the work on the current stream, and return the Work to wait for."""
         return post_batch(self._group, sends, receives)
 
 
 class AllAtOnce:
-    """Flows that travel together, on a whole rank. Nothing in it makes the host wait."""
+    """The transfer of flows in one batch, on a rank of a full replica. It never blocks the host."""
 
     def __init__(self, link: Link, all_routes: Sequence[Route]) -> None:
         self._link = link
-        self._packed = [Packed.of(each, buffer_for([each])) for each in all_routes]
-        self._messages = [each.message for each in self._packed]
+        self._packed = [Packed.of(route, buffer_for([route])) for route in all_routes]
+        self._messages = [packed.message for packed in self._packed]
         self._work: Any = None
 
     def send(self) -> None:
-        """Start to send a copy of the values as they are now."""
+        """Start sending a copy of the current values."""
         self.wait()
-        for each in self._packed:
-            each.pack()
+        for packed in self._packed:
+            packed.pack()
         self._work = self._link.post(sends=self._messages) if self._messages else None
 
     def receive(self) -> None:
-        """Start to receive."""
+        """Start receiving all messages into their buffers."""
         self._work = self._link.post(receives=self._messages) if self._messages else None
 
     def add(self, flow: str, factor: Tensor | None = None) -> None:
-        """Add what was received of a flow, times `factor`, to the values. It can be added again.
+        """Add a flow's received values, times `factor`, to the views. This may be repeated.
 
-        All copies of an element add the same numbers in the same order, so their bits stay equal.
+        All copies of an element add the same numbers in the same order, so they stay bitwise equal.
         """
         self.wait()
-        for view, part in (pair for it in self._packed if it.flow == flow for pair in it.pairs):
+        pairs = (pair for packed in self._packed if packed.flow == flow for pair in packed.pairs)
+        for view, part in pairs:
             if factor is None:
                 view.add_(part)
             else:
                 view.addcmul_(part, factor)
 
     def wait(self) -> None:
-        """Make the current stream wait for what was started."""
+        """Make the current stream wait for the batch that was started last."""
         if self._work is not None:
             self._work.wait()
             self._work = None
 
 
 class OneByOne:
-    """Flows that travel together, on a guest's rank. They share the `buffer` of one message."""
+    """The transfer of flows on a guest's rank, one message at a time through one `buffer`."""
 
     def __init__(self, link: Link, all_routes: Sequence[Route], buffer: Tensor) -> None:
-        self._link, self._packed = link, [Packed.of(each, buffer) for each in all_routes]
+        self._link, self._packed = link, [Packed.of(route, buffer) for route in all_routes]
 
     def send(self) -> None:
-        """Send the values."""
-        for each in self._packed:
-            each.pack()
-            self._link.post(sends=[each.message]).wait()
+        """Send the views' values, one message at a time."""
+        for packed in self._packed:
+            packed.pack()
+            self._link.post(sends=[packed.message]).wait()
 
     def receive(self) -> None:
-        """Overwrite the values with what arrives."""
-        for each in self._packed:
-            self._link.post(receives=[each.message]).wait()
-            for view, part in each.pairs:
+        """Overwrite the views with the received values, one message at a time."""
+        for packed in self._packed:
+            self._link.post(receives=[packed.message]).wait()
+            for view, part in packed.pairs:
                 view.copy_(part)
 
 
 def buffer_for(all_routes: Iterable[Route]) -> Tensor:
-    """A buffer into which any one of these messages fits."""
-    size = max((each.offsets[-1] for each in all_routes), default=0)
+    """Return a buffer that is large enough for any one of these messages."""
+    size = max((route.offsets[-1] for route in all_routes), default=0)
     return torch.zeros(size, dtype=torch.uint8, device="cuda")

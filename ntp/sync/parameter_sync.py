@@ -1,14 +1,14 @@
-"""The all-gather of the distributed optimizer's parameters, overlapped with the forward pass.
+"""The distributed optimizer's parameter all-gather, overlapped with the forward pass.
 
-All buckets start at the beginning of a step, in the order of the forward pass, and each layer waits
-for its own. Guests get theirs from the ranks that updated them. What a rank has of other shards is
-only a copy, so an interrupted gather is simply repeated under the next plan. Frozen parameters are
-gathered once, in the first step of a plan.
+All buckets start at the beginning of a step, in forward order, and each layer waits for its own
+buckets. Guests receive their parameters from the ranks that updated them. A rank holds only copies
+of the other optimizer shards' parameters, so an interrupted all-gather is simply repeated under the
+next plan. Frozen parameters are gathered once, in the first step of a plan.
 
-An aborted NCCL operation raises no error, and may pass wrong numbers on to ranks that were not
-aborted yet. Gradients that were computed with those must not be kept for the next generation. So
-each rank contributes to a receipt once it has seen its gather end before any abort, and a rank
-keeps its gradients only if all did. No rank waits for the receipt unless it is told to stop.
+An aborted NCCL operation raises no error, and may pass corrupt values to ranks that have not been
+aborted yet. Gradients computed from such values must not be kept for the next generation. Each rank
+therefore contributes to an ack once it has seen its all-gather finish before any abort. A rank
+keeps its gradients only if all ranks did so. No rank waits for the ack unless it is told to stop.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ TO_GUEST_TAG = 6
 
 
 class ParameterSync:
-    """Gathers the `buckets` of the model's `chunks`, which are in the order of the forward pass."""
+    """The parameter all-gather of `buckets`, given in forward order, for the model's `chunks`."""
 
     def __init__(
         self,
@@ -52,13 +52,16 @@ class ParameterSync:
         self._hooks = [hook for chunk in chunks for hook in self._hook(chunk)]
 
     def start(self) -> None:
-        """Start a step's gather. All ranks must have finished the last one, as a vote shows."""
+        """Start a step's all-gather. The commit vote must show that all ranks finished the last."""
         while self._sent:
             self._sent.pop().send()
         self._bundles = self._bundles or [
-            self._peers.bundles(each, each.parameters, n) for n, each in enumerate(self._buckets)
+            self._peers.bundles(bucket, bucket.parameters, turn)
+            for turn, bucket in enumerate(self._buckets)
         ]
-        self._pending = {each for each in self._buckets if not (each.is_frozen and self._gathers)}
+        self._pending = {
+            bucket for bucket in self._buckets if not (bucket.is_frozen and self._gathers)
+        }
         self._ended = self._ack = None
         self._gathers += 1
         for bucket, bundles in zip(self._buckets, self._bundles, strict=True):
@@ -66,12 +69,13 @@ class ParameterSync:
                 bucket.start_gather(partial(self._gather, bundles))
 
     def finish(self) -> None:
-        """Wait for all buckets. It must precede the step's gradient sync in the stage's group."""
+        """Wait for all buckets. Call this before the step's gradient sync uses the stage's
+        group."""
         self._join()
         self._confirm(at_the_latest=True)
 
     def is_confirmed(self) -> bool:
-        """Whether the parameters are known to be right; waits for the GPU."""
+        """Return whether the gathered parameters are known to be valid. This waits for the GPU."""
         with suppress(RuntimeError):
             self.finish()
             if self._ack is None:
@@ -82,36 +86,39 @@ class ParameterSync:
         return False
 
     def abandon(self) -> None:
-        """The step is given up. What the GPU does later must still follow what is under way."""
+        """Abandon the step's all-gather, but order later GPU work after the pending transfers."""
         if self._stage.queues:
             with suppress(RuntimeError):
                 self._join()
         self._sent.clear()
 
     def close(self) -> None:
-        """Leave the model."""
+        """Remove the forward hooks from the model."""
         for hook in self._hooks:
             hook.remove()
 
     def _gather(self, bundles: Sequence[Bundle], whole: Tensor, _own: Tensor) -> _Work:
         if not self._peers.is_guest:
-            sends = [each.packed() for each in bundles]
+            sends = [bundle.packed() for bundle in bundles]
             self._sent.append(SentinelExchange(self._stage, sends, (), TO_GUEST_TAG))
             assert self._instance is not None
             return _Work(all_gather(self._instance, whole, self._sent))
-        messages = [each.empty() for each in bundles]
+        messages = [bundle.empty() for bundle in bundles]
         exchange = SentinelExchange(self._stage, (), messages, TO_GUEST_TAG)
 
         def store() -> None:
             exchange.receive()
-            for each, message in zip(bundles, messages, strict=True):
-                each.store(message)
+            for bundle, message in zip(bundles, messages, strict=True):
+                bundle.store(message)
 
         return _Work(store)
 
     def _hook(self, chunk: Any) -> list[Any]:
-        """Modules may read the weights of their children without calling them. So a few large
-        modules wait for all that they contain, and not the modules that have the parameters."""
+        """Register hooks that wait for a model chunk's parameters, and return their handles.
+
+        A module may read its children's weights without calling them. The hooks are therefore on a
+        few large modules, each of which waits for all parameters that it contains.
+        """
 
         def wait_for(modules: Iterable[Any], but: Iterable[Any] = ()) -> Callable[..., None]:
             own = _tensors(modules) - _tensors(but)
@@ -133,8 +140,8 @@ class ParameterSync:
 
     def _join(self) -> None:
         self._wait(self._buckets)
-        for each in self._sent:
-            each.receive()
+        for exchange in self._sent:
+            exchange.receive()
 
     def _wait(self, buckets: Iterable[DdpBucket]) -> None:
         for bucket in buckets if self._pending else ():
@@ -143,13 +150,14 @@ class ParameterSync:
                 self._pending.remove(bucket)
 
     def _before(self, buckets: Iterable[DdpBucket], *_: Any) -> None:
-        """A hook of a module that computes with these buckets."""
+        """Wait for the buckets that a module is about to use. This is the forward hook."""
         self._wait(buckets)
         if not self._pending:
             self._confirm(at_the_latest=False)
 
     def _confirm(self, at_the_latest: bool) -> None:
-        """Contribute to the receipt if the gather has ended, and `at_the_latest` in any case."""
+        """Contribute to the ack if the all-gather has finished, or regardless if
+        `at_the_latest`."""
         if self._ack is not None or not self._stage.queues:
             return
         device = self._buckets[0].parameters.device
@@ -157,7 +165,7 @@ class ParameterSync:
             self._ended = torch.cuda.current_stream().record_event()
         has_ended = self._ended is None or self._ended.query()
         if has_ended or at_the_latest:
-            # An abort takes all groups between replicas, and marks them before it begins.
+            # An abort covers all groups between replicas, and flags them all before it starts.
             is_right = has_ended and not self._stage.is_aborted
             total = torch.full((1,), self._gathers * is_right, device=device)
             self._ack = total, self._stage.allreduce([total])
@@ -169,5 +177,7 @@ class _Work:
 
 
 def _tensors(modules: Iterable[nn.Module | None]) -> set[int]:
-    present = (each for each in modules if each is not None)
-    return {id(each) for it in present for each in chain(it.parameters(), it.buffers())}
+    present = (module for module in modules if module is not None)
+    return {
+        id(tensor) for module in present for tensor in chain(module.parameters(), module.buffers())
+    }
