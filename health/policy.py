@@ -16,7 +16,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Protocol
 
-from everstep.health.formatting import duration
+from everstep.health.formatting import counted, duration
 from everstep.health.heartbeat import Activity
 
 
@@ -94,8 +94,8 @@ def progress_deadline(settings: LivenessSettings, durations: Collection[float]) 
             settings.progress_initial_seconds, "initial value, no duration measured yet"
         )
     longest = max(durations)
-    factor, last = f"{settings.progress_factor:g}", len(durations)
-    basis = f"{factor} x {duration(longest)}, the longest of the last {last} durations"
+    factor, last = f"{settings.progress_factor:g}", counted(len(durations), "duration")
+    basis = f"{factor} x {duration(longest)}, the longest of the last {last}"
     learned = settings.progress_factor * longest
     if learned < settings.progress_floor_seconds:
         return Deadline(settings.progress_floor_seconds, f"the minimum, as it exceeds {basis}")
