@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from everstep.ntp.comm.acked_exchange import MARK_TAG
+from everstep.ntp.comm.acked_exchange import SENTINEL_TAG
 from everstep.ntp.layout.atoms import TensorSpec
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
 from everstep.ntp.reshard.chunks import TransferLimits
@@ -31,13 +31,13 @@ class CountingGroup:
 
     def send(self, tensors: list[torch.Tensor], peer: int, tag: int) -> Any:
         """Count, and delegate."""
-        if tag < MARK_TAG:
+        if tag < SENTINEL_TAG:
             self.messages[peer] += 1
         return self._group.send(tensors, peer, tag)
 
     def recv(self, tensors: list[torch.Tensor], peer: int, tag: int) -> Any:
         """Count, and delegate."""
-        self.received += tensors[0].nbytes * (tag < MARK_TAG)
+        self.received += tensors[0].nbytes * (tag < SENTINEL_TAG)
         return self._group.recv(tensors, peer, tag)
 
 

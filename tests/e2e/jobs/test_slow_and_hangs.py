@@ -43,11 +43,11 @@ def test_a_hang_and_a_crash_say_who_and_where(tmp_path, longer_calm_run):
         ["node0/3"],
         "node0/3",
     )
-    assert "in_worker.py" in stuck["reason"] and "of tensor group 1-0" in stuck["reason"]
+    assert "in_worker.py" in stuck["reason"] and "of tensor-parallel group 1-0" in stuck["reason"]
     _, memory, crash = run.summary["failures"]
     assert (
         "out of memory; the largest tensors: " in memory["line"] and "REDUCE_TP" in memory["line"]
     )
     assert "SIGSEGV" in crash["line"] and any("carry_out" in line for line in crash["log"])
-    assert "node0/3 did not arrive" in StatusReader(run.directory).read().hang
-    assert "took another path" in report(run.directory)
+    assert "node0/3 did not reach the collective" in StatusReader(run.directory).read().hang
+    assert "took a different code path" in report(run.directory)

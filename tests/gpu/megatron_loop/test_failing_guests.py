@@ -56,7 +56,7 @@ def test_a_guest_that_does_not_take_up_its_step_is_named_and_replaced(check, tmp
 
     (hang,) = job.entries("hang")
     assert (hang["devices"], hang["step"]) == ([GUESTS_GPU], 6)
-    assert hang["reason"].startswith("guest rank 2 (node1/1) did not arrive")
+    assert hang["reason"].startswith("guest rank 2 (node1/1) did not reach the collective")
     assert devices_blamed(job) == [LOST, GUESTS_GPU]
     assert degrees(job) == [[2, 2], [2, 1], [2, 1]]
     check(job, SHORT)
@@ -116,7 +116,9 @@ def test_the_culprit_is_found_in_either_world_beside_a_guest_of_two_ranks(check,
     settings = ["health.progress_floor_seconds=15", "health.report_seconds=0.2"]
     job = run(tmp_path, flags, gpus=3, faults=faults, settings=settings)
 
-    names = [each["reason"].partition(" did not arrive")[0] for each in job.entries("hang")]
+    names = [
+        each["reason"].partition(" did not reach the collective")[0] for each in job.entries("hang")
+    ]
     assert names == ["guest rank 4 (node1/2)", "rank 1 (node0/1)", "rank 2 (node0/2)"]
     assert devices_blamed(job) == [LOST, "node1/2", "node0/1", "node0/2"]
     assert {each["device"] for each in job.entries("straggler")} == {GUESTS_GPU}

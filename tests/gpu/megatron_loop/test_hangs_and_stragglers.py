@@ -30,8 +30,8 @@ def test_the_rank_that_all_wait_for_is_named_with_its_line_and_replaced(stock, t
 
     (hang,) = job.entries("hang")
     assert (hang["cause"], hang["devices"], hang["step"]) == ("stuck", ["node0/1"], 3)
-    assert "rank 1 (node0/1) stands at pipeline_parallel/schedules.py:" in hang["reason"]
-    assert "of which rank 0 began" in hang["reason"]
+    assert "rank 1 (node0/1) is at pipeline_parallel/schedules.py:" in hang["reason"]
+    assert "while rank 0 started" in hang["reason"]
     assert blamed(job) == [("node0/1", "hang")]
     check_same_bits(job, stock(*FLAGS, ranks=2))
 
@@ -57,7 +57,7 @@ def test_a_hang_ends_where_no_deadline_was_learned(stock, tmp_path, phase):
     job = run_job(tmp_path, *flags, faults=[stuck(0, phase, replica=1)], settings=settings)
 
     (stall,) = job.entries("stalled")
-    assert "nothing learned yet" in stall["reason"]
+    assert "no duration measured yet" in stall["reason"]
     assert blamed(job) == [("node0/1", "hang")]
     check_same_bits(job, stock(*FLAGS, ranks=2))
 
@@ -71,7 +71,9 @@ def test_a_rank_without_heartbeats_is_named(stock, tmp_path):
     settings = (*IMPATIENT, "health.heartbeat_timeout_seconds=15")
     job = run_job(tmp_path, *FLAGS, faults=faults, settings=settings)
 
-    names = [each["reason"].partition(" did not arrive")[0] for each in job.entries("hang")]
+    names = [
+        each["reason"].partition(" did not reach the collective")[0] for each in job.entries("hang")
+    ]
     assert names == ["rank 1 (node0/1)", "rank 0 (node0/0)"]
     assert [device for device, _ in blamed(job)] == struck(job)
     check_same_bits(job, stock(*FLAGS, ranks=2))

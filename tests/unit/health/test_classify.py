@@ -64,7 +64,7 @@ def test_a_recorded_exception_comes_before_the_log() -> None:
 
 HANGS: dict[Signal, tuple[FaultKind, str]] = {
     Fenced(DEVICE, 1, FaultKind.SDC, "computes wrongly"): (FaultKind.SDC, "computes wrongly"),
-    NotReady(DEVICE, 1, 120.04): (FaultKind.HANG, "not ready 120 s after its start"),
+    NotReady(DEVICE, 1, 120.04): (FaultKind.HANG, "no first heartbeat 120 s after start"),
     HeartbeatLost(DEVICE, 1, 3.125, 3.0, Activity.COMPUTING, 17): (
         FaultKind.HEARTBEAT_LOST,
         "no heartbeat for 3.1 s (limit 3 s); the last one reported computing in step 17",
@@ -75,8 +75,8 @@ HANGS: dict[Signal, tuple[FaultKind, str]] = {
     ),
     NoProgress(DEVICE, 1, Activity.VOTE, 17, 12.5, Deadline(10.0, "floor")): (
         FaultKind.HANG,
-        "vote in step 17 took 12 s of its own time, without waiting for anybody; "
-        "deadline 10 s (floor)",
+        "vote in step 17 took 12 s without waiting for other ranks, over the "
+        "deadline of 10 s (floor)",
     ),
 }
 

@@ -88,9 +88,10 @@ def ranks_named(*ranks):
 def test_the_rank_with_an_idle_gpu_is_named_and_not_one_that_is_only_behind():
     hang = diagnose([rank(0, a=9), rank(1, False, a=7), rank(2, b=5), rank(3, b=6)])
     assert str(hang) == (
-        "rank 1 (node0/1) did not arrive; rank 1 (node0/1) stands at line 1 after 7 collectives "
-        "in a, of which rank 0 began 9; rank 2 (node1/0) waits at line 2 after 5 collectives in "
-        "b, of which rank 3 began 6"
+        "rank 1 (node0/1) did not reach the collective; rank 1 "
+        "(node0/1) is at line 1 after 7 collectives "
+        "in a, while rank 0 started 9; rank 2 (node1/0) waits at line 2 after 5 collectives in "
+        "b, while rank 3 started 6"
     )
 
 
@@ -107,3 +108,13 @@ def test_no_rank_is_named_rerun_pending():
     assert ranks_named(rank(0, False), rank(1, False)) == ("stuck", [])
     assert ranks_named(rank(0, False), rank(1), rank(2, False), rank(3)) == ("stuck", [])
     assert ranks_named(rank(0, False)) == ("stuck", [0])
+
+
+def test_reports_use_the_standard_names_of_groups():
+    titles = {
+        "team group 0-1": "expert-parallel group 0-1",
+        "expert home group 0-1-0": "expert data-parallel group 0-1-0",
+        "meeting group": "reshard group",
+    }
+    for channel, title in titles.items():
+        assert str(Wait(channel, 3, "recv")) == f"recv, number 3 of {title}"

@@ -150,7 +150,7 @@ def test_journald_takes_the_place_of_a_log_that_may_not_be_read(
 def test_a_journal_that_ends_is_a_failure(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kernel_log, "JOURNAL", journal(root, "exit 1"))
     log = new_log(root)
-    with pytest.raises(OSError, match="journalctl ended"):
+    with pytest.raises(OSError, match="journalctl exited"):
         while True:
             list(log.read(0.0))
     assert log.fileno() is None
@@ -159,7 +159,7 @@ def test_a_journal_that_ends_is_a_failure(root: Path, monkeypatch: pytest.Monkey
 @pytest.mark.usefixtures("log_is_secret")
 def test_a_log_that_nobody_may_read_is_absent(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kernel_log, "JOURNAL", ("no such command",))
-    with pytest.raises(ProbeAbsent, match="give the agent this file and CAP_SYSLOG"):
+    with pytest.raises(ProbeAbsent, match="Give the agent this file and CAP_SYSLOG"):
         list(new_log(root).read(0.0))
 
 

@@ -155,7 +155,7 @@ def test_a_missing_right_is_named_once(server: ApiServer, watched: Watched) -> N
     server.answers.put(page(5, node("a", 1, TAINT)))
     watched.watch.start()
     complaint, state = watched.next(2)
-    assert "grant list and watch of nodes" in str(complaint)
+    assert "Grant permission to list and watch nodes" in str(complaint)
     assert state == NodeState("a", f"taint {TAINT}")
 
 
@@ -170,7 +170,7 @@ def test_a_server_that_fails_behind_the_first_list_is_named_once(
     watched.watch.start()
     assert watched.next(2) == [NodeState("a", f"taint {TAINT}"), AllListed()]
     complaint, *others = watched.next(4)
-    assert "the API server fails (503" in str(complaint)
+    assert "the API server returned an error (503" in str(complaint)
     assert others == [NodeState("b", f"taint {TAINT}"), NodeState("a"), AllListed()]
 
 

@@ -368,7 +368,7 @@ def test_own_time_beyond_the_deadline_is_a_failure_with_its_reasons(activity: Ac
     assert isinstance(signal, NoProgress)
     assert (signal.activity, signal.step, signal.own_seconds) == (activity, 7, 16.5)
     assert signal.deadline.seconds == 16.0
-    assert signal.deadline.basis == "4 x the longest of the last 2, 4 s"
+    assert signal.deadline.basis == "4 x 4 s, the longest of the last 2 durations"
 
 
 def test_the_worker_that_holds_all_others_up_is_blamed_and_they_are_not() -> None:
@@ -418,7 +418,7 @@ def test_a_node_is_stalled_while_all_of_its_workers_wait_for_too_long() -> None:
     assert asked(liveness, *stuck[:2], heartbeat(DEVICES[2], waiting=60.0)) == []
     assert liveness.stalled() is None
     assert asked(liveness, stuck[2]) == []
-    deadline = Deadline(20.0, "4 x the longest of the last 1, 5 s")
+    deadline = Deadline(20.0, "4 x 5 s, the longest of the last 1 duration")
     stall = Stalled(DEVICES[2], 1, Activity.COMPUTING, 7, 3, 23.0, deadline)
     assert liveness.stalled() == liveness.stalled() == stall
     assert asked(liveness, heartbeat(FIRST, waiting=0.5)) == []

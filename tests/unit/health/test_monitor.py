@@ -123,7 +123,9 @@ def test_others_go_on_without_a_probe_that_hangs() -> None:
     watch.clock.now = 2.5
     watch.monitor.check()
     watch.monitor.check()
-    assert watch.changes(1) == [("hangs", ProbeState.FAILING, "it has not answered for 2.5 s")]
+    assert watch.changes(1) == [
+        ("hangs", ProbeState.FAILING, "The probe has not responded for 2.5 s.")
+    ]
     # Its call returns at last.
     over.set()
     assert watch.changes(1) == [("hangs", ProbeState.WELL, "")]

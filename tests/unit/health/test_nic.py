@@ -120,7 +120,7 @@ def test_cards_that_serve_no_device_are_left_alone(tree: Tree, cards: NetworkCar
     tree.interface("lo0", None)
     tree.interface("eth2", "02")
     tree.port("mlx0", "00", "1: DOWN")
-    with pytest.raises(ProbeAbsent, match="no device has a network card of its own"):
+    with pytest.raises(ProbeAbsent, match="No GPU has its own network card"):
         list(cards.read(0.0))
 
 

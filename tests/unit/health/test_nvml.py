@@ -188,8 +188,8 @@ def test_a_link_that_sleeps_is_up(driver: FakeDriver, session: Nvml) -> None:
 @pytest.mark.parametrize(
     ("values", "reason"),
     [
-        ({"error.nvmlInitWithFlags": 9}, "no NVIDIA driver answers: Driver Not Loaded"),
-        ({"count": 0}, "the NVIDIA driver lists no device"),
+        ({"error.nvmlInitWithFlags": 9}, "The NVIDIA driver does not respond: Driver Not Loaded"),
+        ({"count": 0}, "The NVIDIA driver lists no GPU"),
     ],
 )
 def test_a_host_without_devices_has_no_readings(
@@ -242,7 +242,7 @@ def test_the_last_link_is_read_with_the_fields_of_blackwell(
 
 def test_devices_without_events_have_no_such_probe(driver: FakeDriver, session: Nvml) -> None:
     driver.write({"value.0.events": 0, "value.1.events": 0})
-    with pytest.raises(ProbeAbsent, match="the kernel log has them"):
+    with pytest.raises(ProbeAbsent, match="XIDs come from the kernel log"):
         read(NvmlEvents(session))
 
 

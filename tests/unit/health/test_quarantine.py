@@ -96,7 +96,7 @@ def test_quarantines_are_those_of_the_whole_history(
         assert book.release_at(DEVICE) == end
         for later in (now, now + 10, now + 65):
             assert book.allowed(DEVICE, later) == (end is None or later >= end)
-            assert ("left out" in book.reason(DEVICE, later)) != book.allowed(DEVICE, later)
+            assert ("quarantined" in book.reason(DEVICE, later)) != book.allowed(DEVICE, later)
         assert book.allowed(OTHER, now) and book.release_at(OTHER) is None
 
 
@@ -145,18 +145,19 @@ def test_the_reason_has_the_numbers() -> None:
     assert book.reason(DEVICE, 0.0) == "node0/1 has no recent failure"
     book.failed(DEVICE, Severity.FATAL, 0.0)
     assert book.reason(DEVICE, 0.0) == (
-        "node0/1 failed once and is forgiven once it stays well for 100 s"
+        "node0/1 failed once, which is forgotten after 100 s without a failure"
     )
     book.returned(DEVICE, 1.0)
     book.failed(DEVICE, Severity.TRANSIENT, 2.0)
     book.returned(DEVICE, 3.0)
     book.failed(DEVICE, Severity.TRANSIENT, 4.0)
     assert book.reason(DEVICE, 7.0) == (
-        "node0/1 failed 3 times and never stayed well for 100 s in between; it is left out for "
-        "10 s, of which 7 s remain"
+        "node0/1 failed 3 times without staying healthy for 100 s in "
+        "between, so it is quarantined for "
+        "10 s (7 s left)"
     )
     assert book.reason(DEVICE, 14.0) == (
-        "node0/1 failed 3 times and is forgiven once it stays well for 100 s"
+        "node0/1 failed 3 times, which is forgotten after 100 s without a failure"
     )
     book.returned(DEVICE, 14.0)
     assert book.reason(DEVICE, 114.0) == "node0/1 has no recent failure"

@@ -67,7 +67,7 @@ def test_readings_say_why_while_it_lasts():
     throttle_reasons = ThrottleReasons()
     for capped, clock, why in (
         (7, 1, None),
-        (9, 0.5, "at its power cap, its clock is at 50%"),
+        (9, 0.5, "at its power cap, its clock is at 50% of the maximum"),
         (9, 1, None),
     ):
         throttle_reasons.observe(

@@ -59,14 +59,15 @@ def test_a_guest_that_ignores_its_order_is_told_by_the_step():
     hang = diagnose([*WAITING, awaiting(3, 4), guest(4)])
     assert hang.named[0].step == 4
     assert str(hang).startswith(
-        "guest rank 3 (node1/0) did not arrive; guest rank 3 (node1/0) stands at line 3 and has "
-        "not taken up step 4, which rank 0 has begun; rank 0 (node0/0) waits"
+        "guest rank 3 (node1/0) did not reach the collective; guest "
+        "rank 3 (node1/0) is at line 3 and has "
+        "not started step 4, which rank 0 has started; rank 0 (node0/0) waits"
     )
 
 
 def test_groups_of_one_name_in_two_worlds_are_not_compared():
     hang = diagnose([*(whole(n, tp=90) for n in range(3)), guest(3, tp=31), guest(4, False, tp=30)])
-    assert hang.named[0].recorded == "after 30 collectives in tp, of which rank 3 began 31"
+    assert hang.named[0].recorded == "after 30 collectives in tp, while rank 3 started 31"
 
 
 def beat(where, activity, waiting, longest=0.1):
@@ -107,7 +108,7 @@ def test_the_long_waits_of_a_guest_do_not_delay_the_report_of_a_hang():
     assert stall_of(idle, stuck).device == stuck.device
     cause = cause_of([stuck], [idle])
     assert "node0/0 in validation of step 4 for 11 s" in cause
-    assert "; rank 0 (node0/0) did not arrive" in cause
+    assert "; rank 0 (node0/0) did not reach the collective" in cause
 
 
 def test_a_guest_that_is_too_busy_for_heartbeats_has_not_ignored_its_order():

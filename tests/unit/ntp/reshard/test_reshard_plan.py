@@ -278,7 +278,7 @@ def test_even_shares_is_greedy_least_loaded(amount: int, unit: int, loads: list[
 def test_lost_state_is_named() -> None:
     source = full_layout(AtomCounts(2, 4, 6), 2, 2)
     holders = frozenset({SlotRef(0, 0), SlotRef(1, 0)})
-    with pytest.raises(NoHolder, match=r"holds KV group 1$") as caught:
+    with pytest.raises(NoHolder, match=r"holds KV group 1\.$") as caught:
         plan_reshard(source, source, holders, SIZES)
     assert (caught.value.axis, caught.value.atoms) == (KV_GROUP, Range(1, 2))
     with pytest.raises(NoHolder, match="replicated tensors"):
@@ -380,5 +380,5 @@ def test_malformed_plans_are_rejected() -> None:
         ReshardPlan(plan.moves[::-1])
     with pytest.raises(ValueError, match="sorted and distinct"):
         ReshardPlan((plan.moves[0], plan.moves[0]))
-    with pytest.raises(ValueError, match="without the other"):
+    with pytest.raises(ValueError, match="only one of axis and atoms"):
         Move(None, Range(0, 1), SlotRef(0, 0), SlotRef(0, 1))
