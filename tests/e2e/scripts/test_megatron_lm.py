@@ -111,7 +111,7 @@ TAKEN = {
         --data-path web --split 949,50,1 --log-interval 100 --save-interval 10000 --save saved
         --load saved --tensorboard-dir curves""",
         {"train.warmup_steps": 430, "train.dtype": "float16", "parallel.replicas": 2},
-        "--tensorboard-dir: another meaning",
+        "--tensorboard-dir: TensorBoard logs are written to",
     ),
     "llama 3": (
         f"""{LLAMA} --use-mcore-models --group-query-attention --num-query-groups 4 --kv-channels 8
@@ -123,7 +123,7 @@ TAKEN = {
         --no-create-attention-mask-in-dataloader --num-workers 1 --log-throughput --profile
         --ckpt-format torch_dist --distributed-timeout-minutes 60""",
         {"train.shard_optimizer": True, "train.dtype": "bfloat16", "parallel.replicas": 8},
-        "--overlap-grad-reduce: no meaning",
+        "--overlap-grad-reduce: Ignored",
     ),
     "mixtral": (
         f"""{MOE} --moe-router-load-balancing-type aux_loss --moe-token-dispatcher-type alltoall
@@ -132,7 +132,7 @@ TAKEN = {
         --pipeline-model-parallel-size 2 --num-layers-per-virtual-pipeline-stage 1 --no-load-optim
         --no-load-rng --tp-comm-overlap --wandb-project moe --wandb-exp-name first""",
         {"parallel.virtual_pipeline": 2, "parallel.expert": 4, "train.wandb": True},
-        "--tp-comm-overlap: no meaning",
+        "--tp-comm-overlap: Ignored",
     ),
     "deepseek": (
         f"""{MOE} --multi-latent-attention --q-lora-rank 16 --kv-lora-rank 16 --qk-head-dim 8
@@ -143,21 +143,21 @@ TAKEN = {
         --recompute-granularity full --recompute-method uniform --recompute-num-layers 1
         --pipeline-model-parallel-size 2 --num-layers 5 --decoder-last-pipeline-num-layers 2""",
         {"model.recompute_granularity": "full"},
-        "--moe-permute-fusion: no meaning",
+        "--moe-permute-fusion: Ignored",
     ),
     "gpt-oss": (
         """--softmax-type learnable --window-size 4,0 --window-attn-skip-freq 2 --quick-geglu
         --glu-linear-offset 1.0 --lr-decay-style WSD --lr-wsd-decay-iters 2 --async-save""",
         {"train.no_weight_decay": ["*norm*", "*bias", "*.core_attention.softmax_offset"]},
-        "--async-save: no meaning",
+        "--async-save: Ignored",
     ),
 }
 REFUSED = {
     "--enable-ft-package --inprocess-restart --exit-duration-in-mins 230": "health.*",
     "--use-megatron-fsdp --use-torch-fsdp2": "--use-distributed-optimizer",
-    "--hierarchical-context-parallel-sizes 1 1": "gathered in one way",
-    "--optimizer sgd": "use adam",
-    "--muon-momentum 0.5 --reset-attention-mask --img-h 3": "knows nothing that does the same",
+    "--hierarchical-context-parallel-sizes 1 1": "all-gathers the keys and values",
+    "--optimizer sgd": "Use --optimizer adam",
+    "--muon-momentum 0.5 --reset-attention-mask --img-h 3": "has no equivalent",
     "--rampup-batch-size 2 2 64": "--step-batch-size-schedule",
     "--no-such-thing": "unrecognized arguments",
     f"--load {SCRIPT.parent}": "Add --finetune",
@@ -199,8 +199,8 @@ def provider(pre_process=True, post_process=True):
     ("kind", "then", "words"),
     [
         ("GPTModel", "", "vocab_size: 80"),
-        ("Mine", "", "a Mine with changes of its own"),
-        ("GPTModel", "model.requires_grad_(False)", "a GPTModel with changes of its own"),
+        ("Mine", "", "a Mine with its own changes"),
+        ("GPTModel", "model.requires_grad_(False)", "a GPTModel with its own changes"),
     ],
 )
 def test_a_model_provider_is_followed_or_refused(tmp_path, kind, then, words):

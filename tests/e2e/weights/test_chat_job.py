@@ -67,6 +67,6 @@ def test_data_of_another_tokenizer_of_the_same_size_are_refused(model, tmp_path,
     text = chat.write_lines(tmp_path / "text.jsonl", [{"text": "some words"}])
     build_set([text], tmp_path / "chat", Rules(other, "text", False, False), 1)
     with pytest.raises(
-        ModelRefused, match=r"chat was made with another one, hf:.*--tokenizer hf:base"
+        ModelRefused, match=r"chat was built with a different one, hf:.*--tokenizer hf:base"
     ):
         check_tokenizer(load(tmp_path / "job.yaml", [f"checkpoint.initial={initial}"]))

@@ -67,5 +67,5 @@ def test_the_export_has_the_loss_of_the_next_step_although_the_script_was_edited
 def test_a_model_with_modules_of_its_own_is_refused(run, tmp_path):
     file = shutil.copytree(run, tmp_path / "run") / "model.json"
     file.write_text(json.dumps(json.loads(file.read_text()) | {"own_modules": ["MyNorm"]}))
-    with pytest.raises(ModelRefused, match=r"modules of its own.*MyNorm"):
+    with pytest.raises(ModelRefused, match=r"custom modules.*MyNorm"):
         commands.export(file.parent, tmp_path / "out", "hf", None, None)

@@ -155,7 +155,7 @@ def test_data_and_a_source_that_are_not_found_are_named(capsys, monkeypatch):
     monkeypatch.chdir("base")
     assert tokens_of(config, {}, 400, None).ends == [257]
     said = capsys.readouterr().err
-    assert "the data set data is not found" in said and "./base cannot be read" in said
+    assert "The data set data was not found" in said and "./base cannot be read" in said
 
 
 @pytest.mark.parametrize("has_tokenizer", [True, False])
@@ -183,7 +183,7 @@ def test_a_tokenizer_that_changed_since_the_data_were_built_is_not_exported(caps
     tokens, loaded = exported()
     assert (loaded, tokens.ends) == (None, [end])
     assert "give it with --tokenizer" in capsys.readouterr().err
-    with pytest.raises(ModelRefused, match="needs 260 ids, and the model has 258"):
+    with pytest.raises(ModelRefused, match="needs 260 ids, but the model has 258"):
         tokens_of(load(Path("job.yaml")), {}, 258, other)
 
 

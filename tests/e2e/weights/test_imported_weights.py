@@ -96,7 +96,7 @@ def test_added_tokens_keep_the_trained_rows(tmp_path, tied, allowed):
     settings = "model.vocab_size=262", f"checkpoint.initial_may_differ={allowed}"
     logits, notes = logits_and_notes(tmp_path, *settings)
     assert (logits - theirs(TOKENS).logits).abs().max() < 1e-5
-    assert "the 258 trained rows" in notes and "4 new ones" in notes and "drawn" not in notes
+    assert "the 258 trained rows" in notes and "4 new ones" in notes and "the seed" not in notes
 
 
 def test_a_megatron_script_gets_zeros_for_more_padding_as_in_megatron(tmp_path):
@@ -114,14 +114,15 @@ def test_what_is_drawn_from_the_seed_is_named(tmp_path):
     allowed = 'checkpoint.initial_may_differ=[tokenizer, "*embed_tokens*", "*.mlp.*"]'
     rows, notes = rows_of(tmp_path, "model.vocab_size=300", "model.ffn_hidden_size=8", allowed)
     assert rows is None
-    assert "5 tensors drawn from the seed" in notes
-    assert f"{EMBEDDING} (there, model.embed_tokens.weight is (258, 12), and (300, 12)" in notes
+    assert "initializes 5 tensors from the seed" in notes
+    stored = "the stored model.embed_tokens.weight has shape (258, 12), but (300, 12)"
+    assert f"{EMBEDDING} ({stored}" in notes
     assert "decoder.layers.N.mlp.linear_fc2.weight" in notes and "for N in 0, 1" in notes
 
 
 def test_a_smaller_vocabulary_is_refused_unless_allowed(tmp_path):
     theirs = saved(tmp_path).get_input_embeddings().weight
-    with pytest.raises(ModelRefused, match=r"has 258 token ids, .* only 256; set it to 258"):
+    with pytest.raises(ModelRefused, match=r"has 258 token ids, .* only 256. Set it to 258"):
         rows_of(tmp_path, "model.vocab_size=256")
     allowed = "checkpoint.initial_may_differ=[vocab_size]"
     rows, notes = rows_of(tmp_path, "model.vocab_size=256", allowed)
@@ -136,7 +137,7 @@ def test_later_layers_and_their_files_are_not_needed(tmp_path):
     del theirs.model.layers[2:]
     logits, notes = logits_and_notes(tmp_path, "model.num_layers=2", tokens=TOKENS - 4)
     assert (logits - theirs(TOKENS - 4).logits).abs().max() < 1e-5
-    assert "the first 2 of 4 layers; the 2 left over are not read" in notes
+    assert "the first 2 of 4 layers. The remaining 2 are not read" in notes
     with pytest.raises(ModelRefused, match=r"lacks model-"):
         opened(tmp_path)
 
@@ -151,7 +152,7 @@ def test_multi_token_prediction_is_not_read_and_refuses_nothing(tmp_path):
     (tmp_path / "base/config.json").write_text(json.dumps(changed))
     _, notes = rows_of(tmp_path, f"model.hf_config={json.dumps(config)}", MTP)
     assert "does not read 2 tensors (multi-token prediction)" in notes
-    assert "multi-token prediction (mtp.*) are drawn from the seed" in notes
+    assert "multi-token prediction (mtp.*) are initialized from the seed" in notes
 
 
 def test_a_tokenizer_may_add_tokens_to_that_of_the_weights(tmp_path):
@@ -160,7 +161,7 @@ def test_a_tokenizer_may_add_tokens_to_that_of_the_weights(tmp_path):
     build(tmp_path, ADDED)
     check_tokenizer(config)
     build(tmp_path, ADDED[::-1], "other")
-    with pytest.raises(ModelRefused, match="other was made with another one"):
+    with pytest.raises(ModelRefused, match="other was built with a different one"):
         check_tokenizer(load(tmp_path / "job.yaml", ["data.path=other"]))
     chat.write_tokenizer(tmp_path / "base", special=(*ADDED, "<e>"))
     check_tokenizer(config)

@@ -89,7 +89,7 @@ def test_a_new_run_from_the_weights_needs_the_rotary_base_of_the_stage(folder):
         return open_initial(config, model_metadata(config).tensors)
 
     with pytest.raises(
-        ModelRefused, match="rotary_base 500, in its stage 1, and the model has 10000"
+        ModelRefused, match="rotary_base 500 in its stage 1, but the model has 10000"
     ):
         opened()
     assert opened("model.rotary_base=500").version.startswith("step-000000007")

@@ -89,8 +89,8 @@ def test_a_kept_checkpoint_is_named_by_its_step_or_its_folder_wherever_that_is(r
 def test_a_step_that_is_not_kept_is_refused_with_those_that_are(run, tmp_path):
     for words in (["checkpoint", "export", run, tmp_path / "out", "--to=hf"], ["sample", run, "a"]):
         refused = CliRunner().invoke(app, [*map(str, words), "--step", "7"], env={"COLUMNS": "400"})
-        assert refused.exit_code == 2 and "that are kept: 0, 1" in refused.output
-    with pytest.raises(ModelRefused, match="is of step 1, not 0"):
+        assert refused.exit_code == 2 and "one of these: 0, 1" in refused.output
+    with pytest.raises(ModelRefused, match="is a checkpoint of step 1, not 0"):
         find_checkpoint(newest_checkpoint(str(run)), 0)
 
 
@@ -118,7 +118,7 @@ def test_files_and_folders_follow_the_umask(run, tmp_path, to):
 
 def test_settings_that_no_shape_shows_are_held_against_the_source(run, out):
     with pytest.raises(
-        ModelRefused, match=r"rotary_base is 10000\S* there, and 500\S* in the model"
+        ModelRefused, match=r"rotary_base is 10000\S* in the checkpoint, but 500\S* in the model"
     ):
         weights(run, f"hf:{out}", "model.rotary_base=500")
     weights(
@@ -129,7 +129,7 @@ def test_settings_that_no_shape_shows_are_held_against_the_source(run, out):
 def test_torn_and_missing_shards_are_named(run, out):
     (shard,) = out.glob("*.safetensors")
     shard.write_bytes(shard.read_bytes()[:-1])
-    with pytest.raises(ModelRefused, match=f"{shard.name} is torn"):
+    with pytest.raises(ModelRefused, match=f"{shard.name} is truncated"):
         weights(run, f"hf:{out}")
     shard.unlink()
     with pytest.raises(ModelRefused, match=f"lacks {shard.name}"):
@@ -139,7 +139,7 @@ def test_torn_and_missing_shards_are_named(run, out):
 def test_what_is_left_over_is_refused_unless_allowed(run):
     config = load(run / "config.yaml", [f"checkpoint.initial={run}"])
     *specs, last = model_metadata(config).tensors
-    with pytest.raises(ModelRefused, match=f"{last.name} is left over"):
+    with pytest.raises(ModelRefused, match=f"{last.name} is not in the model"):
         open_initial(config, specs)
     allowed = [f"checkpoint.initial={run}", f"checkpoint.initial_may_differ=[{last.name}]"]
     assert last.name in open_initial(load(run / "config.yaml", allowed), specs).shapes
@@ -173,7 +173,7 @@ def test_an_export_that_fails_leaves_nothing(run, tmp_path, monkeypatch):
     with pytest.raises(KeyboardInterrupt):
         commands.export(run, tmp_path / "out", "hf", None, None)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: Mock(free=5))
-    with pytest.raises(ModelRefused, match="has 5; make room"):
+    with pytest.raises(ModelRefused, match="has only 5 free"):
         commands.export(run, tmp_path / "out", "hf", None, None)
     assert not list(tmp_path.iterdir())
 
@@ -183,7 +183,7 @@ def test_a_checkpoint_of_megatron_runs_no_code(run, tmp_path):
         def __reduce__(self):
             return os.mkdir, (str(tmp_path / "done"),)
 
-    for end, said in ((None, "describes no checkpoint"), (-5, "is torn")):
+    for end, said in ((None, "does not describe a checkpoint"), (-5, "is truncated")):
         (tmp_path / ".metadata").write_bytes(pickle.dumps(Deed())[:end])
         with pytest.raises(ModelRefused, match=said):
             weights(run, f"megatron:{tmp_path}")
@@ -195,7 +195,7 @@ def test_data_of_another_tokenizer_are_refused_unless_allowed(run, out):
 
     Tokenizer(models.WordLevel({str(n): n for n in range(300)}, "0")).save(f"{out}/tokenizer.json")
     settings = [f"checkpoint.initial=hf:{out}", "data.kind=builtin_text"]
-    with pytest.raises(ModelRefused, match="has 300 ids, and that of the data 256"):
+    with pytest.raises(ModelRefused, match="has 300 ids, but the data is read as bytes"):
         check_tokenizer(load(run / "config.yaml", settings))
     settings.append("checkpoint.initial_may_differ=[tokenizer]")
     check_tokenizer(load(run / "config.yaml", settings))

@@ -182,7 +182,7 @@ def test_verify_names_each_damage(job, tmp_path):
     verified = everstep("checkpoint", "verify", save)
     assert verified.exit_code == 1
     assert "iter_0000002/__1_0.distcp: missing" in verified.output
-    assert "iter_0000004/__0_0.distcp: cut short: it has 1,000 bytes of" in verified.output
+    assert "iter_0000004/__0_0.distcp: truncated: it has 1,000 of" in verified.output
     assert re.search(r"0006/__1_0.distcp: \S+weight, from byte .* its CRC-32", verified.output)
 
 

@@ -194,12 +194,9 @@ def _line(line: bytes, field: Field, place: str) -> Record:
 def _content(record: object, field: Field, place: str) -> Record:
     if not isinstance(record, dict):
         return Broken(f"{place}: the record is not a JSON object")
-    key, wanted = field.key, "list of messages" if field.is_chat else "text"
+    key = field.key
     if key not in record:
-        return Broken(
-            f"{place}: the record has no key {key!r} (--key) for its {wanted}, only "
-            f"{[*record]!s:.200}"
-        )
+        return Broken(f"{place}: the record has no key {key!r} (--key), only {[*record]!s:.200}")
     text = record[key]
     if field.is_chat and isinstance(text, list) and (key == MESSAGES or dict in map(type, text)):
         return Conversation(text, record.get("tools"), place)

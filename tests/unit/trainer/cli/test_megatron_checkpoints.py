@@ -98,11 +98,14 @@ def test_megatrons_manifest_covers_the_files_without_checksums(save: Path) -> No
     (folder / "integrity.json").write_text(json.dumps({"algorithm": "sha256", "files": digests}))
     assert "sound (checked: every byte of the files in" in invoke("verify", folder).output
     flip(folder / "metadata.json", b"dist")
-    assert "metadata.json: its SHA-256 is not" in invoke("verify", folder).output
+    assert "metadata.json: its SHA-256 does not match" in invoke("verify", folder).output
 
 
 def test_the_latest_checkpoint_must_be_there_whole(save: Path) -> None:
-    for iteration, says in ((30, ".metadata: missing"), (40, "iter_0000040: missing, and latest_")):
+    for iteration, says in (
+        (30, ".metadata: missing"),
+        (40, "iter_0000040: missing, although latest_"),
+    ):
         (save / "latest_checkpointed_iteration.txt").write_text(str(iteration))
         verified = invoke("verify", save)
         assert verified.exit_code == 1 and says in verified.output
@@ -121,12 +124,18 @@ def test_rm_removes_nothing(save: Path) -> None:
     [
         (
             {"swiglu": False, "normalization": "LayerNorm"},
-            "The nearest is llama, but it has gated_linear_unit False instead of True",
+            "The closest is llama, but the model has gated_linear_unit False instead of True",
         ),
-        ({"rotary_interleaved": True}, "it has rotary_interleaved True"),
-        ({"rotary_percent": 0.5}, "it has rotary_percent 0.5"),
-        ({"num_experts": 4, "moe_router_pre_softmax": True}, "it has moe_router_pre_softmax"),
-        ({"qk_layernorm": True, "add_qkv_bias": True}, "qwen2, but it has qk_layernorm True"),
+        ({"rotary_interleaved": True}, "the model has rotary_interleaved True"),
+        ({"rotary_percent": 0.5}, "the model has rotary_percent 0.5"),
+        (
+            {"num_experts": 4, "moe_router_pre_softmax": True},
+            "the model has moe_router_pre_softmax",
+        ),
+        (
+            {"qk_layernorm": True, "add_qkv_bias": True},
+            "qwen2, but the model has qk_layernorm True",
+        ),
         ({"spec": ["mine", "layers"]}, "it has spec ['mine', 'layers']"),
         ({"num_layers": None}, "neither Megatron's arguments nor"),
     ],
@@ -140,9 +149,9 @@ def test_another_model_is_refused(tmp_path: Path, arguments: dict[str, Any], say
 
 def test_another_format_is_refused(save: Path) -> None:
     for name, to, says in (
-        ("iter_0000010", "hf", "has the format torch, and only torch_dist"),
+        ("iter_0000010", "hf", "has the format torch, but everstep reads only torch_dist"),
         ("iter_0000030", "hf", "is incomplete"),
-        (".", "torch_dist", "is Megatron's already"),
+        (".", "torch_dist", "is already in Megatron's format"),
     ):
         refused = invoke("export", save / name, save / "out", "--to", to)
         assert refused.exit_code == 2 and says in refused.output
@@ -153,7 +162,7 @@ def test_an_iteration_is_named_by_its_number(save: Path) -> None:
     assert find_checkpoint(save).folder == str(save / "iter_0000020")
     assert find_checkpoint(save, 15).folder == str(save / "iter_0000015")
     refused = invoke("export", save, save / "out", "--to", "hf", "--step", 34)
-    assert refused.exit_code == 2 and "are kept: 10, 15, 20" in " ".join(refused.output.split())
+    assert refused.exit_code == 2 and "one of these: 10, 15, 20" in " ".join(refused.output.split())
 
 
 def test_arguments_are_read_as_megatron_does(

@@ -52,12 +52,20 @@ def test_llama_4_keeps_what_only_longer_sequences_show():
 @pytest.mark.parametrize(
     ("source", "changes", "said"),
     [
-        (LLAMA, {"rotary_percent": 0.5}, "llama, but it has rotary_percent 0.5 instead of 1.0$"),
-        (LLAMA, {"softmax_scale": 0.1}, "llama, but it has softmax_scale 0.1 instead of 0.35"),
+        (
+            LLAMA,
+            {"rotary_percent": 0.5},
+            "llama, but the model has rotary_percent 0.5 instead of 1.0.$",
+        ),
+        (
+            LLAMA,
+            {"softmax_scale": 0.1},
+            "llama, but the model has softmax_scale 0.1 instead of 0.35",
+        ),
         (LLAMA, {"normalization": "LayerNorm"}, "normalization LayerNorm instead of RMSNorm$"),
         (LLAMA, {"window_size": [3, 1]}, "window_size"),
         (LLAMA, {"position_embedding_type": "yarn", "yarn_mscale": 0.7}, "yarn_mscale 0.7"),
-        (DEEPSEEK, {"moe_layer_freq": [1, 0]}, "deepseek_v3, but it has moe_layer_freq"),
+        (DEEPSEEK, {"moe_layer_freq": [1, 0]}, "deepseek_v3, but the model has moe_layer_freq"),
         (DEEPSEEK, {"moe_shared_expert_intermediate_size": None}, "intermediate_size None"),
     ],
 )

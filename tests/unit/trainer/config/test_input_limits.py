@@ -171,7 +171,11 @@ def test_absurd_counts_are_refused(tmp_path: Path, overrides: list[str], said: s
 
 def test_an_absurd_safetensors_index_is_refused(tmp_path: Path) -> None:
     (tmp_path / "config.json").write_text('{"model_type": "llama"}')
-    for content, said in ((DEEP, "100 levels"), ("[]", "no JSON object"), ("{}", "no weight_map")):
+    for content, said in (
+        (DEEP, "100 levels"),
+        ("[]", "not contain a JSON object"),
+        ("{}", "no valid weight_map"),
+    ):
         (tmp_path / INDEX).write_text(content)
         with pytest.raises(ModelRefused, match=said):
             HuggingFace(str(tmp_path), ModelConfig())

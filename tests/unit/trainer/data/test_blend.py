@@ -40,7 +40,9 @@ def test_unwieldy_weights_are_rounded() -> None:
 
 
 def test_a_weight_of_nothing_is_refused() -> None:
-    with pytest.raises(ValueError, match=r"weight 1 is less than 1/65536 of all weights"):
+    with pytest.raises(
+        ValueError, match=r"weight 1 is less than 1/65536 of the sum of all weights"
+    ):
         Blend([1.0, 999_999_999.0])
 
 

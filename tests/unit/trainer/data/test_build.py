@@ -106,8 +106,8 @@ def test_each_line_and_each_text_is_a_document(tmp_path: Path) -> None:
     ("line", "problem"),
     [
         ('{"text": "x",}', "line 3, column 14"),
-        ('{"txet": "x"}', "line 3, column 1: there is no text under 'text'"),
-        ("[1]", "line 3, column 1: it is no JSON object"),
+        ('{"txet": "x"}', "line 3, column 1: the record has no key 'text'"),
+        ("[1]", "line 3, column 1: the record is not a JSON object"),
     ],
 )
 def test_a_broken_line_is_named_or_left_out(tmp_path: Path, line: str, problem: str) -> None:
@@ -126,7 +126,7 @@ def test_a_broken_line_is_named_or_left_out(tmp_path: Path, line: str, problem: 
 def test_data_that_are_there_are_not_overwritten(tmp_path: Path) -> None:
     paths = texts(tmp_path)
     data_set.build_set(paths, tmp_path / "set", RULES, 1)
-    with pytest.raises(DataError, match=r"set.bin exists already; remove it"):
+    with pytest.raises(DataError, match=r"set.bin already exists. Remove it"):
         data_set.build_set(paths, tmp_path / "set", RULES, 1)
     with pytest.raises(DataError, match=r"no-such\.txt does not exist"):
         data_set.build_set([tmp_path / "no-such.txt"], tmp_path / "other", RULES, 1)
@@ -174,7 +174,7 @@ def test_tokenizers_come_from_files(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", ["tiktoken:README.md", "hf:README.md", "hf:./no-such", "word"])
 def test_what_is_no_tokenizer_is_refused(name: str) -> None:
-    with pytest.raises(DataError, match=name.partition(":")[2] or "write byte, tiktoken:FILE"):
+    with pytest.raises(DataError, match=name.partition(":")[2] or "Use byte, tiktoken:FILE"):
         open_tokenizer(name)
 
 
@@ -182,14 +182,14 @@ def test_texts_are_never_overwritten(tmp_path: Path) -> None:
     """Not even where an earlier build of other texts was interrupted."""
     path = tmp_path / "web.json"
     path.write_text('{"text": "a"}\n{"text": }\n')
-    with pytest.raises(DataError, match=r"web.json is a text, and would be overwritten"):
+    with pytest.raises(DataError, match=r"web.json is an input file, and would be overwritten"):
         data_set.build_set([path], tmp_path / "web", RULES, 1)
     with pytest.raises(DataError, match="line 2, column"):
         data_set.build_set([path], tmp_path / "set", RULES, 1)
     assert (tmp_path / "set.parts").exists()
     (tmp_path / "set.bin").write_text("of somebody else")
     path.write_text('{"text": "a"}\n')
-    with pytest.raises(DataError, match=r"set.bin exists already"):
+    with pytest.raises(DataError, match=r"set.bin already exists"):
         data_set.build_set([path], tmp_path / "set", RULES, 1)
 
 
@@ -197,7 +197,7 @@ def test_what_is_no_text_is_named_or_left_out(tmp_path: Path) -> None:
     (tmp_path / "some.png").write_bytes(b"\x89PNG")
     (tmp_path / "some.txt").write_text("words")
     paths = sorted(tmp_path.iterdir())
-    with pytest.raises(DataError, match=r"some.png, line 1: byte 0x89 is no text in UTF-8"):
+    with pytest.raises(DataError, match=r"some.png, line 1: byte 0x89 is not valid in UTF-8 text"):
         data_set.build_set(paths, tmp_path / "set", RULES, 1)
     built = data_set.build_set(paths, tmp_path / "set", replace(RULES, skip_broken=True), 1)
     assert (built.record.documents, built.broken) == (1, 1)

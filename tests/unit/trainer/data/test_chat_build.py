@@ -102,9 +102,9 @@ def test_the_template_gets_tools_and_their_calls():
         ({"messages": []}, "has no answer"),
         ({"messages": [{"from": "human", "value": "Hi"}]}, "message 1 needs a 'role'"),
         (conversation("1+1?", 2), "the 'content' of message 2 must be a string, but is 2"),
-        ({"messages": "Hi"}, "'messages' (--key) is no list of messages, but 'Hi'"),
-        ({"txet": "Hi"}, "there is no list of messages under 'messages'"),
-        (conversation("Hi", "\ud800"), "the chat template fails on it"),
+        ({"messages": "Hi"}, "'messages' (--key) must be a list of messages, but is 'Hi'"),
+        ({"txet": "Hi"}, "the record has no key 'messages'"),
+        (conversation("Hi", "\ud800"), "the chat template fails on this conversation"),
     ],
 )
 @pytest.mark.parametrize("line", [1, 3])
@@ -137,13 +137,13 @@ def test_a_template_that_cannot_mark_answers_is_refused(template, said):
 
 
 def test_what_chat_data_need_is_named():
-    assert "need a tokenizer with a chat template" in build(RECORDS, "--tokenizer byte").stderr
+    assert "tokenizer byte has no chat template" in build(RECORDS, "--tokenizer byte").stderr
     assert "needs --seq-length" in build(RECORDS, "--too-long cut").stderr
-    assert "are for conversations" in build([{"text": "a"}], "--seq-length 8").stderr
-    assert "no conversation is left" in build([conversation("Hi")], "--skip-broken").stderr
-    assert "none.jinja is unreadable" in build(RECORDS, "--chat-template none.jinja").stderr
+    assert "apply only to conversations" in build([{"text": "a"}], "--seq-length 8").stderr
+    assert "No conversation is left" in build([conversation("Hi")], "--skip-broken").stderr
+    assert "none.jinja cannot be read" in build(RECORDS, "--chat-template none.jinja").stderr
     write_tokenizer(Path("model"), "{% for %}")
-    assert "line 1 of the chat template" in build(RECORDS, "--skip-broken").stderr
+    assert "chat template has a syntax error in line 1" in build(RECORDS, "--skip-broken").stderr
     write_tokenizer(Path("model"), None)
     assert "hf:model has no chat template" in build(RECORDS).stderr
 

@@ -37,7 +37,7 @@ def test_a_touched_file_is_read_and_a_changed_one_is_not(prefix: str) -> None:
     os.utime(f"{prefix}.bin", (1, 1))
     assert tokens.read(500, 0, 2).tolist() == [7, 7]
     zero(f"{prefix}.bin", 0, 1)
-    with pytest.raises(DataError, match=r"set.bin was changed .* bytes 0 to 16383"):
+    with pytest.raises(DataError, match=r"set.bin changed while .* bytes 0 to 16383"):
         tokens.read(500, 0, 2)
 
 
@@ -71,5 +71,5 @@ def test_a_hole_is_found_without_checksums_and_padding_is_none(prefix: str) -> N
 
 def test_a_hole_in_the_index(prefix: str) -> None:
     zero(f"{prefix}.idx", HEADER.size + 4000 + 8 * 500, 80)
-    with pytest.raises(DataError, match="document 501 has 500 tokens, but bytes 0 to 0"):
+    with pytest.raises(DataError, match="document 501 has 500 tokens, but spans bytes 0 to 0"):
         open_tokens(prefix).read(501, 0, 2)

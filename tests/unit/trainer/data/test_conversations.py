@@ -163,7 +163,9 @@ def test_a_stage_with_another_tokenizer_is_refused(tmp_path, name, vocabulary, d
         Path(f"{prefix}.json").write_bytes(msgspec.json.encode(record))
     config = configured({"path": first}, stages=[{"from_step": 3, "path": later}])
     if is_refused:
-        with pytest.raises(DataError, match=r"stage 1: .*later was made with another tokenizer"):
+        with pytest.raises(
+            DataError, match=r"stage 1: .*later was built with a different tokenizer"
+        ):
             open_samples(config)
         allowed = config.checkpoint.model_copy(update={"initial_may_differ": ("tokenizer",)})
         config = config.model_copy(update={"checkpoint": allowed})

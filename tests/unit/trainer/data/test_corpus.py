@@ -75,9 +75,9 @@ def test_window_outside_the_corpus_is_refused(folder: Path, offset: int, length:
 
 
 def test_missing_empty_and_short_files_are_refused(tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match="names no file"):
+    with pytest.raises(ValueError, match="matches no file"):
         text(tmp_path / "nothing.txt")
-    with pytest.raises(ValueError, match="names no file"):
+    with pytest.raises(ValueError, match="matches no file"):
         text(tmp_path)
     (tmp_path / "short.txt").write_bytes(b"1234")
     with pytest.raises(ValueError, match=r"has 4 bytes, but one sample needs seq_length \+ 1 = 5"):

@@ -83,10 +83,10 @@ def test_parquet(tmp_path: Path) -> None:
     ("content", "problem"),
     [
         (b"id,body\n1,a", r"header is \['id', 'body'\].*--key"),
-        (b"id,text\n1,a, b", "line 2: 3 cells"),
+        (b"id,text\n1,a, b", "line 2: the row has 3 cells"),
         (b'id,text\n1,"a\n2,b', "line 3: unexpected end"),
-        (b"id,text\n1,n\xe9", "line 2: byte 0xe9 is no text in UTF-8"),
-        (b"PK\x03\x04", "office program"),
+        (b"id,text\n1,n\xe9", "line 2: byte 0xe9 is not valid in UTF-8 text"),
+        (b"PK\x03\x04", "office document"),
     ],
 )
 def test_a_table_is_not_guessed_at(tmp_path: Path, content: bytes, problem: str) -> None:
@@ -97,7 +97,7 @@ def test_a_table_is_not_guessed_at(tmp_path: Path, content: bytes, problem: str)
 
 def test_tokens_are_no_text(tmp_path: Path) -> None:
     prefix = write_set(tmp_path / "set", [[0x4141] * 9])
-    with pytest.raises(DataError, match=f"megatron, and name it as {prefix},"):
+    with pytest.raises(DataError, match=f"megatron and data.path to {prefix},"):
         corpus(tmp_path / "set.bin")
 
 
@@ -182,5 +182,5 @@ def test_quotes_in_a_table_without_quoting_join_no_rows(tmp_path: Path) -> None:
 @pytest.mark.parametrize("content", [b"\x93NUMPY\x01\x00", b'[{"text": "a"}]'])
 def test_arrays_are_no_text_whatever_their_name(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "a").write_bytes(content)
-    with pytest.raises(DataError, match=r"tokenised|JSON"):
+    with pytest.raises(DataError, match=r"tokenized|JSON"):
         corpus(tmp_path / "a")

@@ -107,7 +107,7 @@ def test_tokens_beyond_the_vocabulary_are_refused(tmp_path: Path) -> None:
         check_vocabulary(config.data, 99)
     record = SetRecord("byte", 120, None, 1, 7, 99)
     Path(f"{prefix}.json").write_bytes(msgspec.json.encode(record))
-    with pytest.raises(DataError, match=r"made with byte, which has 120 token ids"):
+    with pytest.raises(DataError, match=r"built with byte, which has 120 token ids"):
         check_vocabulary(config.data, 119)
     check_vocabulary(config.data, 120)
 

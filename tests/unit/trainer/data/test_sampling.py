@@ -71,7 +71,7 @@ def test_every_place_is_reached_evenly() -> None:
 
 
 def test_unusable_arguments_are_refused() -> None:
-    with pytest.raises(ValueError, match="has 16 bytes, but a sample has seq_length \\+ 1 = 17"):
+    with pytest.raises(ValueError, match="has 16 bytes, but a sample needs seq_length \\+ 1 = 17"):
         sample_offsets(1, 0, 1, 16, 16)
     with pytest.raises(ValueError, match="step -1"):
         sample_offsets(1, -1, 1, 100, 16)
@@ -108,7 +108,7 @@ def test_the_largest_combination_still_fits_float64() -> None:
 
 def test_only_64_bit_digests_combine() -> None:
     for wrong in (-1, 2**64):
-        with pytest.raises(ValueError, match="digest number 2"):
+        with pytest.raises(ValueError, match="Digest number 2"):
             combine([0, wrong])
 
 

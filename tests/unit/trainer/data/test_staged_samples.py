@@ -127,7 +127,7 @@ def test_a_stage_begins_at_its_step_whatever_is_left_out(blend, left_out):
 
 
 def test_data_that_a_stage_cannot_use_are_found_at_the_start(blend):
-    with pytest.raises(DataError, match=r"stage 2: documents 0 to 39 .* = 5001"):
+    with pytest.raises(DataError, match=r"stage 2: Documents 0 to 39 .* = 5001"):
         stages = [{"from_step": 3, "seq_length": 9}, {"from_step": 50, "seq_length": 5000}]
         open_samples(job(blend(a=1), stages))
     with pytest.raises(DataError, match=r"stage 1: nowhere\.idx does not exist"):
@@ -137,7 +137,7 @@ def test_data_that_a_stage_cannot_use_are_found_at_the_start(blend):
 def test_a_data_set_cannot_start_over_under_another_path(blend):
     (part,) = blend(a=1)
     folder, name = part["path"].rsplit("/", 1)
-    with pytest.raises(DataError, match=r"stage 1: .*/\./a has the same data as .*write its path"):
+    with pytest.raises(DataError, match=r"stage 1: .*/\./a has the same data as .*Use the path"):
         open_samples(job([part], [{"from_step": 3, "path": f"{folder}/./{name}"}]))
 
 
@@ -156,5 +156,5 @@ def test_data_that_are_opened_again_must_be_those_that_the_job_was_given(blend, 
     restaged = partial(Task(first).restaged, open_samples(first), later.train, sources)
     assert restaged().read(3, [0])[0].tolist() == read(later, 4)[3][0]
     write_set(tmp_path / "b", numbered([99, 99]))
-    with pytest.raises(DataError, match="b differs on this node"):
+    with pytest.raises(DataError, match="b on this node differs"):
         restaged()

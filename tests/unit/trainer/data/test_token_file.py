@@ -50,8 +50,8 @@ def cut(path: Path, size: int) -> None:
     [
         (lambda p: cut(p / "set.bin", 15), r"set.bin has 15 bytes, but .*set.idx describes 18"),
         (lambda p: cut(p / "set.idx", 60), r"set.idx has 60 bytes, but its 3 documents need 102"),
-        (lambda p: cut(p / "set.idx", 20), r"set.idx has 20 bytes, and its header alone 34"),
-        (lambda p: (p / "set.idx").write_bytes(b"PK\3\4 a zip"), r"is no index of tokens"),
+        (lambda p: cut(p / "set.idx", 20), r"set.idx is truncated: it has 20 bytes, .* needs 34"),
+        (lambda p: (p / "set.idx").write_bytes(b"PK\3\4 a zip"), r"is not a token index"),
         (lambda p: (p / "set.bin").unlink(), r"set.bin does not exist"),
     ],
 )
@@ -68,11 +68,11 @@ def test_another_version_and_type_are_refused(tmp_path: Path) -> None:
     content = bytearray(index.read_bytes())
     content[9] = 2
     index.write_bytes(content)
-    with pytest.raises(DataError, match="version 2 of its format; everstep reads 1"):
+    with pytest.raises(DataError, match="format version 2, but everstep reads only version 1"):
         open_tokens(prefix)
     content[9], content[17] = 1, 7
     index.write_bytes(content)
-    with pytest.raises(DataError, match="tokens have type 7"):
+    with pytest.raises(DataError, match="has the dtype code 7"):
         open_tokens(prefix)
 
 
@@ -80,7 +80,7 @@ def test_a_file_that_shrinks_while_it_is_read_is_named(tmp_path: Path) -> None:
     tokens = open_tokens(write_set(tmp_path / "set", numbered([4, 3, 2])))
     assert tokens.read(2, 0, 2).tolist() == [7, 8]
     cut(tmp_path / "set.bin", 6)
-    with pytest.raises(DataError, match=re.escape(f"{tmp_path}/set.bin was changed")):
+    with pytest.raises(DataError, match=re.escape(f"{tmp_path}/set.bin changed while")):
         tokens.read(2, 0, 2)
 
 

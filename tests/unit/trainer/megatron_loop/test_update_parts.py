@@ -46,7 +46,7 @@ def test_a_whole_new_line_shows_what_it_leaves_out():
 
 
 def test_a_value_without_a_flag_is_refused():
-    with pytest.raises(ValueError, match=r"other\.py belongs to no flag"):
+    with pytest.raises(ValueError, match=r"other\.py does not follow a flag"):
         amended(LINE.split(), ["other.py", "--lr", "1"])
 
 
