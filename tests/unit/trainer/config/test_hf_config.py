@@ -62,7 +62,7 @@ def test_llama_4_keeps_what_only_longer_sequences_show():
             {"softmax_scale": 0.1},
             "llama, but the model has softmax_scale 0.1 instead of 0.35",
         ),
-        (LLAMA, {"normalization": "LayerNorm"}, "normalization LayerNorm instead of RMSNorm$"),
+        (LLAMA, {"normalization": "LayerNorm"}, "normalization LayerNorm instead of RMSNorm.$"),
         (LLAMA, {"window_size": [3, 1]}, "window_size"),
         (LLAMA, {"position_embedding_type": "yarn", "yarn_mscale": 0.7}, "yarn_mscale 0.7"),
         (DEEPSEEK, {"moe_layer_freq": [1, 0]}, "deepseek_v3, but the model has moe_layer_freq"),

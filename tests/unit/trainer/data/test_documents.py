@@ -32,7 +32,7 @@ def documents(prefix: str, seq_length: int, cache: Path | None = None) -> Docume
 def test_samples_are_those_of_megatron(
     tmp_path: Path, lengths: list[int], seq_length: int, data: st.DataObject
 ) -> None:
-    """Its own index of samples, for documents in the same order, cuts at the same tokens."""
+    """Megatron's own index of samples, for documents in the same order, cuts at the same tokens."""
     from megatron.core.datasets import helpers
 
     if sum(lengths) <= seq_length:

@@ -64,7 +64,7 @@ def test_records_are_documents_and_no_text(tmp_path: Path, name: str, codec: str
 
 
 @pytest.mark.parametrize("decompressor", DECOMPRESSORS.values())
-def test_packed_text_with_a_mark(tmp_path: Path, decompressor: str) -> None:
+def test_compressed_text_with_a_byte_order_mark(tmp_path: Path, decompressor: str) -> None:
     path = tmp_path / "packed"
     path.write_bytes(importlib.import_module(decompressor).compress("né".encode("utf-8-sig")))
     assert (read(path), corpus(path)) == (["né"], "né".encode())
