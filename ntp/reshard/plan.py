@@ -20,7 +20,14 @@ from itertools import pairwise
 from everstep.ntp.layout.atoms import AtomSizes, Axis
 from everstep.ntp.layout.geometry import ParallelLayout, ReplicaLayout, SlotRef
 from everstep.ntp.layout.ranges import Range, cut, subtract
-from everstep.ntp.reshard.senders import Living, Need, NoHolder, Share, own_shares, shares_of_others
+from everstep.ntp.reshard.senders import (
+    Living,
+    Need,
+    NoHolder,
+    Send,
+    sends_from_others,
+    sends_within_replica,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,7 +95,7 @@ class ReshardPlanner:
     def __init__(self, source: ParallelLayout, target: ParallelLayout, sizes: AtomSizes) -> None:
         self._source, self._target, self._sizes = source, target, sizes
         self._replicas = {replica.replica: replica for replica in source.replicas}
-        self._known: dict[tuple[int, frozenset[int]], tuple[list[Share], list[Need]]] = {}
+        self._known: dict[tuple[int, frozenset[int]], tuple[list[Send], list[Need]]] = {}
 
     def plan(self, living: Living) -> ReshardPlan:
         """Return the moves that turn the surviving state of the source layout into the target.
@@ -100,7 +107,7 @@ class ReshardPlanner:
         _check_living(self._source, self._target, living)
         if not any(living.values()):
             raise NoHolder(None, None)
-        sends: list[Share] = []
+        sends: list[Send] = []
         left: list[Need] = []
         fresh: list[SlotRef] = []
         for replica in self._target.replicas:
@@ -114,18 +121,22 @@ class ReshardPlanner:
             own, others = self._known[number, alive]
             sends += own
             left += others
-        sends += shares_of_others(left, self._source, living, self._sizes)
+        sends += sends_from_others(left, self._source, living, self._sizes)
         moves = [Move(need.axis, atoms, sender, need.target) for need, atoms, sender in sends]
         moves += list(_replicated(fresh, moves, living, self._sizes))
         return ReshardPlan(tuple(sorted(moves, key=move_order)))
 
     def _own_part(
         self, replica: ReplicaLayout, alive: frozenset[int]
-    ) -> tuple[list[Share], list[Need]]:
+    ) -> tuple[list[Send], list[Need]]:
         """Return the sends within the replica, and the needs that other replicas must serve."""
         before = self._replicas.get(replica.replica)
         needs = list(_needs(self._source, before, replica, alive))
-        return own_shares(needs, before, alive, self._sizes) if before and alive else ([], needs)
+        return (
+            sends_within_replica(needs, before, alive, self._sizes)
+            if before and alive
+            else ([], needs)
+        )
 
 
 def _check_living(source: ParallelLayout, target: ParallelLayout, living: Living) -> None:

@@ -73,11 +73,11 @@ class Need(NamedTuple):
     home: int
 
 
-Share = tuple[Need, Range, SlotRef]
+Send = tuple[Need, Range, SlotRef]
 """A need, a range of its atoms, and the slot that sends that range."""
 
 
-def even_shares(amount: int, unit: int, loads: Sequence[int]) -> tuple[int, ...]:
+def balanced_counts(amount: int, unit: int, loads: Sequence[int]) -> tuple[int, ...]:
     """Distribute `amount` atoms of `unit` elements over senders that already have `loads`.
 
     Returns the number of atoms for each sender, by water-filling: the loads that get atoms end
@@ -91,26 +91,26 @@ def even_shares(amount: int, unit: int, loads: Sequence[int]) -> tuple[int, ...]
         below += loads[order[filled]]
         filled += 1
     level = (below + amount * unit) // filled
-    shares = [0] * len(loads)
+    counts = [0] * len(loads)
     for index in order[:filled]:
-        shares[index] = (level - loads[index]) // unit
-    left = amount - sum(shares)
-    assert 0 <= left <= filled, (amount, unit, loads, shares)
-    lowest = sorted(order[:filled], key=lambda index: (loads[index] + shares[index] * unit, index))
+        counts[index] = (level - loads[index]) // unit
+    left = amount - sum(counts)
+    assert 0 <= left <= filled, (amount, unit, loads, counts)
+    lowest = sorted(order[:filled], key=lambda index: (loads[index] + counts[index] * unit, index))
     for index in lowest[:left]:
-        shares[index] += 1
-    return tuple(shares)
+        counts[index] += 1
+    return tuple(counts)
 
 
-def shares_of_others(
+def sends_from_others(
     needs: Sequence[Need], source: ParallelLayout, living: Living, sizes: AtomSizes
-) -> list[Share]:
+) -> list[Send]:
     """Assign each atom of `needs` to a surviving slot of `source`, in another replica if possible.
 
-    `needs` are those that `own_shares` left over, replica by replica. Raises NoHolder if no slot
-    has some of the atoms.
+    `needs` are those that `sends_within_replica` left over, replica by replica. Raises NoHolder if
+    no slot has some of the atoms.
     """
-    shares: list[Share] = []
+    sends: list[Send] = []
     by_home: dict[int, list[Need]] = defaultdict(list)
     for need in needs:
         by_home[need.home].append(need)
@@ -124,19 +124,19 @@ def shares_of_others(
             receivers = len({need.target for need in wanted})
             count = min(len(holders), max(receivers, FEW_SENDERS))
             chosen = (holders[index * len(holders) // count] for index in range(count))
-            shares += _in_even_parts(wanted, [SlotRef(number, home) for number in chosen], sizes)
+            sends += _in_even_parts(wanted, [SlotRef(number, home) for number in chosen], sizes)
         else:
-            shares += _from_adopters(wanted, source, living, sizes, sent)
-    return shares
+            sends += _from_adopters(wanted, source, living, sizes, sent)
+    return sends
 
 
 def _elements(need: Need, sizes: AtomSizes) -> int:
     return len(need.atoms) * sizes.of(need.axis)
 
 
-def own_shares(
+def sends_within_replica(
     needs: Sequence[Need], replica: ReplicaLayout, alive: frozenset[int], sizes: AtomSizes
-) -> tuple[list[Share], list[Need]]:
+) -> tuple[list[Send], list[Need]]:
     """Assign the needs of one replica to its own `alive` slots, as far as possible.
 
     `replica` is the replica's source layout. Returns the sends of its slots, and the needs that
@@ -161,22 +161,22 @@ def own_shares(
         received[need.target] += _elements(need, sizes)
     limit = max(received.values(), default=0)
     sent = Counter[int]()
-    shares: list[Share] = []
+    sends: list[Send] = []
     for need, slot, atoms in near:
         unit = sizes.of(need.axis)
         given = min(len(atoms), (limit - sent[slot]) // unit) if unit else len(atoms)
         sent[slot] += given * unit
         middle = atoms.start + given
         if atoms.start < middle:
-            shares.append((need, Range(atoms.start, middle), SlotRef(replica.replica, slot)))
+            sends.append((need, Range(atoms.start, middle), SlotRef(replica.replica, slot)))
         if middle < atoms.stop:
             left.append(need._replace(atoms=Range(middle, atoms.stop)))
-    return shares, left
+    return sends, left
 
 
 def _in_even_parts(
     needs: Sequence[Need], senders: Sequence[SlotRef], sizes: AtomSizes
-) -> Iterator[Share]:
+) -> Iterator[Send]:
     """Lay the needs on a line, and cut that line into an equal part for each sender."""
     units = {axis: sizes.of(axis) for axis in {need.axis for need in needs}}
     total = sum((atoms.stop - atoms.start) * units[axis] for _, axis, atoms, _ in needs)
@@ -204,7 +204,7 @@ def _from_adopters(
     living: Living,
     sizes: AtomSizes,
     sent: Counter[SlotRef],
-) -> Iterator[Share]:
+) -> Iterator[Send]:
     """Spread the needs over all slots that have their atoms, balancing and updating `sent`."""
     for need in needs:
         stock = [
@@ -221,7 +221,7 @@ def _from_adopters(
             if not holders:
                 raise NoHolder(need.axis, part)
             loads = [sent[holder] for holder in holders]
-            for holder, atoms in zip(holders, even_shares(len(part), unit, loads), strict=True):
+            for holder, atoms in zip(holders, balanced_counts(len(part), unit, loads), strict=True):
                 if atoms:
                     yield need, Range(start, start + atoms), holder
                     sent[holder] += atoms * unit

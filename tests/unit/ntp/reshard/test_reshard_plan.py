@@ -17,7 +17,7 @@ from everstep.ntp.layout.atoms import KV_GROUP, USUAL_AXES, AtomCounts, AtomSize
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout, with_active
 from everstep.ntp.layout.ranges import Range
 from everstep.ntp.reshard.plan import Move, ReshardPlan, move_order
-from everstep.ntp.reshard.senders import NoHolder, even_shares
+from everstep.ntp.reshard.senders import NoHolder, balanced_counts
 
 PROPERTY = settings(derandomize=True, deadline=None, max_examples=100)
 SIZES = AtomSizes(kv_group=400, mlp_column=30, vocab_row=7, replicated=1000, expert=90)
@@ -263,7 +263,7 @@ def test_a_replica_that_stays_is_not_looked_at() -> None:
     st.lists(st.integers(0, 300), min_size=1, max_size=6),
 )
 def test_even_shares_is_greedy_least_loaded(amount: int, unit: int, loads: list[int]) -> None:
-    shares = even_shares(amount, unit, loads)
+    shares = balanced_counts(amount, unit, loads)
     assert sum(shares) == amount
     assert min(shares) >= 0
     greedy = list(loads)
