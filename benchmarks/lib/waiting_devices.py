@@ -58,10 +58,10 @@ def _worker(connection: Connection, spec: WorkerSpec) -> None:
         return batch
 
     def stretch(clock: WorkClock) -> None:
-        time.sleep((time.monotonic() - clock._marks[-1]) * (clock.slowed - 1))
+        time.sleep((time.monotonic() - clock._timestamps[-1]) * (clock.slowed - 1))
 
     with (
         patch.object(StepData, "batch", waiting),
-        patch.multiple(WorkClock, _mark=lambda _: time.monotonic(), _stretch=stretch),
+        patch.multiple(WorkClock, _timestamp=lambda _: time.monotonic(), _stretch=stretch),
     ):
         worker_main(connection, spec)

@@ -22,11 +22,11 @@ class WorkClock:
     def __init__(self) -> None:
         self.slowed = 1.0
         self._runs = False
-        self._marks: list[Any] = []
+        self._timestamps: list[Any] = []
 
     def begin(self) -> None:
         """Start the clock at the beginning of the forward and backward passes."""
-        self._marks, self._runs = [], True
+        self._timestamps, self._runs = [], True
         self.resume()
 
     def pause(self) -> None:
@@ -34,12 +34,12 @@ class WorkClock:
         if self._runs:
             if self.slowed > 1.0:
                 self._stretch()
-            self._marks.append(self._mark())
+            self._timestamps.append(self._timestamp())
 
     def resume(self) -> None:
         """Resume the clock after a wait."""
         if self._runs:
-            self._marks.append(self._mark())
+            self._timestamps.append(self._timestamp())
 
     def end(self) -> None:
         """Stop the clock, because the backward pass has finished or was abandoned."""
@@ -48,19 +48,19 @@ class WorkClock:
 
     def seconds(self) -> float:
         """Return the compute seconds of the last run, or 0 if they are unknown."""
-        return float(sum(self._marks[1::2]) - sum(self._marks[::2]))
+        return float(sum(self._timestamps[1::2]) - sum(self._timestamps[::2]))
 
     def elapsed(self) -> float:
         """Return the seconds of the last finished run on a GPU, including waits, or 0 on a CPU."""
         return 0.0
 
-    def _mark(self) -> Any:
+    def _timestamp(self) -> Any:
         return time.thread_time()
 
     def _stretch(self) -> None:
-        since = self._marks[-1]
-        until = since + (self._mark() - since) * self.slowed
-        while self._mark() < until:
+        since = self._timestamps[-1]
+        until = since + (self._timestamp() - since) * self.slowed
+        while self._timestamp() < until:
             pass
 
 
@@ -76,28 +76,28 @@ class CudaWorkClock(WorkClock):
 
     def seconds(self) -> float:
         """Return the compute seconds of the last run, or 0 if the GPU has not finished it."""
-        marks = self._marks
-        if not marks or not marks[-1].query():
+        timestamps = self._timestamps
+        if not timestamps or not timestamps[-1].query():
             return 0.0
-        spans = list(map(torch.cuda.Event.elapsed_time, marks[::2], marks[1::2]))
+        spans = list(map(torch.cuda.Event.elapsed_time, timestamps[::2], timestamps[1::2]))
         if self.slowed == 1.0:
             self._usual = spans
         return float(sum(spans)) / 1e3
 
     def elapsed(self) -> float:
         """Return the seconds of the last run, including waits. The GPU must have finished it."""
-        return float(self._marks[0].elapsed_time(self._marks[-1])) / 1e3
+        return float(self._timestamps[0].elapsed_time(self._timestamps[-1])) / 1e3
 
-    def _mark(self) -> torch.cuda.Event:
-        if len(self._marks) == len(self._events):
+    def _timestamp(self) -> torch.cuda.Event:
+        if len(self._timestamps) == len(self._events):
             self._events.append(torch.cuda.Event(enable_timing=True))
-        (event := self._events[len(self._marks)]).record()
+        (event := self._events[len(self._timestamps)]).record()
         return event
 
     def _stretch(self) -> None:
         if self._usual:
             self._cycles = self._cycles or cycles_per_millisecond()
-            usual = self._usual[len(self._marks) // 2 % len(self._usual)]
+            usual = self._usual[len(self._timestamps) // 2 % len(self._usual)]
             torch.cuda._sleep(int(usual * (self.slowed - 1.0) * self._cycles))
 
 
