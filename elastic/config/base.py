@@ -1,9 +1,8 @@
-"""What all sections of the configuration have in common.
+"""The base class and the value types of all configuration sections.
 
-Every number has a smallest and a largest value that can be meant: a slip, such as a batch of 10^11,
-is refused when the file is read, and not found hours later. A default never refuses a value of
-another setting: where two must fit together and one is left out, it follows the other
-(`Settings._follow`).
+Every number has a lower and an upper bound, so a typo such as a batch size of 10^11 is rejected
+when the file is read instead of hours later. A default never conflicts with another setting: if two
+settings must be consistent and one is omitted, it is derived from the other (`Settings._follow`).
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ Seconds = Annotated[
     float, Field(ge=SHORTEST_SECONDS, le=LONGEST_SECONDS, json_schema_extra={"unit": "s"})
 ]
 LeaseSeconds = Annotated[float, Field(ge=0.1, le=LONGEST_SECONDS, json_schema_extra={"unit": "s"})]
-"""A lease is renewed over a network several times while it lasts."""
+"""The duration of a lease, which must allow for several renewals over a network."""
 Bytes = Annotated[int, Field(ge=1, le=10**13, json_schema_extra={"unit": "bytes"})]
 Text = Annotated[str, Field(min_length=1, max_length=4000)]
 
@@ -28,12 +27,12 @@ CONTROL_CHARACTERS = re.compile(r"[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 
 
 class Settings(BaseModel):
-    """Base of every configuration section: frozen, without unknown keys, without inf or nan.
+    """The base of every configuration section: frozen, with no unknown keys and no inf or NaN.
 
-    The docstring below a setting is its description.
+    The docstring below a setting is published by `everstep config` and in docs/settings.md.
     """
 
-    # validate_default: the defaults are held to the same bounds as what a user writes.
+    # validate_default checks the defaults against the same bounds as a user's values.
     model_config = ConfigDict(
         frozen=True,
         extra="forbid",
@@ -44,9 +43,9 @@ class Settings(BaseModel):
 
     @field_validator("*", mode="before")
     @classmethod
-    def _can_be_meant(cls, value: Any, info: ValidationInfo) -> Any:
-        """Refuse what pydantic would convert or pass on: true as 1, and text that no path, name or
-        terminal can hold."""
+    def _reject_unintended(cls, value: Any, info: ValidationInfo) -> Any:
+        """Reject two inputs that pydantic accepts: a boolean as a number, and control
+        characters."""
         assert info.field_name is not None
         annotation = cls.model_fields[info.field_name].annotation
         if isinstance(value, bool) and annotation not in (bool, bool | None):
@@ -56,7 +55,7 @@ class Settings(BaseModel):
         return value
 
     def _follow(self, **values: Any) -> None:
-        """Give settings that were left out the values that others ask for; for validators."""
+        """Replace the defaults of omitted settings. Validators use this to derive defaults."""
         for name, value in values.items():
             if name not in self.model_fields_set:
                 self.__dict__[name] = value

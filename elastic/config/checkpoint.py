@@ -1,7 +1,7 @@
-"""The `checkpoint` section of the configuration: where, how often and how long state is kept.
+"""The `checkpoint` section: where and how often checkpoints are saved, and how many are kept.
 
-Saving is on unless both intervals are null. A save is asynchronous: training pauses for one copy in
-memory, and what fails while the copy is written never stops it.
+Saving is on unless both intervals are null. A save is asynchronous: training pauses only for a copy
+in memory, and a failure to write that copy never stops training.
 """
 
 from __future__ import annotations
@@ -19,26 +19,27 @@ from everstep.elastic.config.base import Seconds, Settings, Text
 from everstep.elastic.config.paths import located
 
 URL_WITH_PASSWORD = "^[^/]*://[^/@]*:[^/@]*@"
-"""No location may be one, as files and logs show it."""
+"""The pattern of a URL with a password, which is rejected because files and logs would show it."""
 
 
 class LocalCheckpointConfig(Settings):
-    """Checkpoints on the disks of the nodes themselves, beside those at the common location.
+    """Node-local checkpoints, which are saved in addition to those in checkpoint.location.
 
-    They cost less and may be saved more often, but are of use only while all nodes are there that
-    wrote them. Each checkpoint is written there first, and copied from there where it is due for
-    the common location.
+    They are cheaper and can be saved more often, but loading one needs all the nodes that wrote it.
+    Every checkpoint is written to the local disks first, and is copied to checkpoint.location if a
+    save is due there.
     """
 
     directory: Text | None = None
-    """A directory on a fast disk of each node; null: there are no such checkpoints. A relative path
-    is one in the run's directory."""
+    """Directory for node-local checkpoints, on a fast disk of each node. A relative path is
+    relative to the run directory. If null, no node-local checkpoints are saved."""
     every_steps: int | None = Field(default=None, ge=1, le=10**9)
-    """Save after each multiple of this many steps; null: not by steps."""
+    """Number of steps between node-local checkpoints. If null, the step count triggers no save."""
     every_seconds: Seconds | None = 30.0
-    """Seconds between two saves; null: not by time. Null if only every_steps is given."""
+    """Seconds between node-local checkpoints. If null, time triggers no save. The default is null
+    if checkpoint.local.every_steps is set."""
     keep: int = Field(default=2, ge=1, le=1_000_000)
-    """Number of newest checkpoints that are kept."""
+    """Number of most recent node-local checkpoints to keep."""
 
     @model_validator(mode="after")
     def _explicit_interval_replaces_default(self) -> Self:
@@ -48,54 +49,71 @@ class LocalCheckpointConfig(Settings):
 
 
 class CheckpointConfig(Settings):
-    """When checkpoints are saved, where, and how many are kept."""
+    """When and where checkpoints are saved, and how many are kept."""
 
     location: Text = Field(
         default="checkpoints", json_schema_extra={"not": {"pattern": URL_WITH_PASSWORD}}
     )
-    """Where checkpoints go, one folder each: a path, relative to the run's directory, or a URL that
-    fsspec knows. All nodes must reach it."""
+    """Directory or fsspec URL under which each checkpoint gets its own directory. A relative path
+    is relative to the run directory. All nodes must be able to reach the location.
+
+    A running job locks the location by refreshing a `*.owner` file there, and a second job is
+    rejected. After a job is killed, the next one waits 12 seconds to take over. Unfinished saves in
+    the location are deleted."""
     initial: Text | None = None
-    """Weights that a new run begins with: hf: and a hub name, folder or file; megatron:FOLDER; or
-    the directory of a run or of a checkpoint. All nodes must reach them. null: drawn from the
-    seed."""
+    """Pretrained weights that a new run starts from: `hf:` followed by a hub name, directory or
+    file, `megatron:DIRECTORY`, or the directory of an everstep run or checkpoint. All nodes must be
+    able to reach them. If null, the weights are initialized from train.seed.
+
+    A run directory means its newest checkpoint at the time of reading, so name a checkpoint's
+    directory while that run is still training. Only the needed safetensors shards of a hub model
+    are downloaded. A Megatron checkpoint does not mark padding rows, so a larger vocabulary keeps
+    all of its rows and a smaller one drops the surplus. Multi-token prediction layers are
+    initialized from the seed if the source is `hf:` or has none."""
     initial_may_differ: tuple[Text, ...] = ()
-    """Patterns, such as lm_head.*, of tensors that may be missing there, left over, or of another
-    shape. The model's are then initialized from the seed, and named at the start. A larger
-    vocabulary or fewer layers need no pattern. tokenizer allows data of another tokenizer, and
-    vocab_size a smaller vocabulary."""
+    """Patterns, such as `lm_head.*`, of tensors that checkpoint.initial may lack, have in excess,
+    or have in another shape. The model's matching tensors are then initialized from the seed and
+    listed at the start. A larger vocabulary or fewer layers need no pattern.
+
+    The entry `tokenizer` allows data from another tokenizer, and `vocab_size` allows a smaller
+    vocabulary, which keeps the first rows. For an unrelated tokenizer of another size, `[tokenizer,
+    "*embed_tokens*", "lm_head.*"]` initializes all rows again."""
     every_steps: int | None = Field(default=None, ge=1, le=10**9)
-    """Save after each multiple of this many steps; null: not by steps."""
+    """Save a checkpoint after each multiple of this many steps. If null, the step count triggers no
+    save."""
     every_seconds: Seconds | Literal["auto"] | None = "auto"
-    """Seconds between two saves; auto: what loses least time, from the measured cost of a save and
-    the measured rate of failures; null: not by time. Null if only every_steps is given."""
+    """Seconds between checkpoints. `auto` picks the interval that loses the least time, from the
+    measured cost of a save and the measured failure rate. If null, time triggers no save. The
+    default is null if checkpoint.every_steps is set."""
     keep: int = Field(default=2, ge=1, le=1_000_000)
-    """Number of newest checkpoints that are kept."""
+    """Number of most recent checkpoints to keep."""
     keep_every: int | None = Field(default=None, ge=1, le=10**9)
-    """Also keep for good the first checkpoint after each multiple of this many steps."""
+    """Permanently keep the first checkpoint after each multiple of this many steps."""
     ignore: tuple[Text, ...] = ()
-    """Names of checkpoints that the job does not go back to, as `everstep checkpoint ls` prints
-    them; `everstep run --from-step` fills it."""
+    """Names of checkpoints that the job must not load, as `everstep checkpoint ls` prints them.
+    `everstep run --from-step` fills in this list."""
     from_step: int | None = Field(default=None, ge=0, le=10**9)
-    """Go back to the checkpoint of this step, once: a run that did so and has newer ones since then
-    goes on from these. `everstep run --from-step` sets it; null: go on from the newest one."""
+    """Resume from the checkpoint of this step instead of the newest one. This happens only once:
+    after the run has saved newer checkpoints, it resumes from those. `everstep run --from-step`
+    sets it."""
     new_stage: bool = False
-    """Confirm that changed data, batch size, sequence length, rotary base or learning rate begin a
-    new training stage at the step where the run resumes. `--new-stage` sets it."""
+    """Confirm that a change of data, batch size, sequence length, rotary base or learning rate
+    begins a new training stage at the step where the run resumes. The option `--new-stage` of
+    `everstep run`, `agent`, `controller` and `slurm` sets it."""
     timeout_seconds: Seconds = 600.0
-    """Seconds that writing a checkpoint may take; then the save is given up."""
+    """Seconds that writing a checkpoint may take before the save is abandoned."""
     retry_after_failure: bool = True
-    """Save again at once when a failure interrupted a save, instead of at the next interval."""
+    """Retry a save that a failure interrupted immediately, instead of at the next interval."""
     alarm_after: int = Field(default=3, ge=1, le=1_000_000)
-    """Saves in a row that may fail before the journal has an alarm."""
+    """Number of consecutive failed saves after which an alarm is written to the journal."""
     grace_seconds: Seconds = 60.0
-    """Seconds that a job which is asked to end may take to save first."""
+    """Seconds that a job may take to save a checkpoint after it is asked to stop."""
     read: Literal["once", "each"] = "once"
-    """When a job goes on from a checkpoint: once: each byte is read by one worker, which sends it
-    to the others that need it; each: every worker reads all that it needs."""
+    """How workers load a checkpoint. With `once`, each byte is read by one worker, which sends it
+    to the others that need it. With `each`, every worker reads everything that it needs."""
 
     local: LocalCheckpointConfig = Field(default_factory=LocalCheckpointConfig)
-    """Checkpoints on the disks of the nodes themselves."""
+    """Node-local checkpoints."""
 
     @property
     def is_on(self) -> bool:
@@ -104,15 +122,17 @@ class CheckpointConfig(Settings):
 
     @property
     def steps_between_saves(self) -> dict[Tier, int]:
-        """For each tier that is saved by steps."""
+        """The save interval of each checkpoint tier that has an interval in steps."""
         every: dict[Tier, int | None] = {Tier.SHARED: self.every_steps}
         if self.local.directory is not None:
             every[Tier.LOCAL] = self.local.every_steps
         return {tier: steps for tier, steps in every.items() if steps is not None}
 
     def of_local_tier(self) -> Self:
-        """The settings that hold for checkpoints on the nodes' disks, as if there were no others;
-        they save nothing if there are none."""
+        """Return the settings of node-local checkpoints, as if they were the only tier.
+
+        If the job has no node-local checkpoints, saving is off in the result.
+        """
         local = self.local
         if local.directory is None:
             return self.model_copy(update={"every_steps": None, "every_seconds": None})
@@ -127,19 +147,19 @@ class CheckpointConfig(Settings):
         )
 
     def under(self, run_dir: Path) -> Self:
-        """The same, with paths that do not depend on the run's directory any more.
+        """Return a copy whose paths are resolved against the run directory.
 
-        Below the local directory, each location has a folder of its own: so no run takes the
-        checkpoints of another one for its own.
+        Each location gets its own subdirectory of the local directory, so that a run never mistakes
+        another run's node-local checkpoints for its own.
         """
         location, local = self.location, self.local
         if "://" not in location:
             location = str(located(location, run_dir).absolute())
         if local.directory is not None:
             # The same run may be reached by another path, such as ../runs/mine, or by a link.
-            place = location if "://" in location else realpath(location)
-            own = xxh3_64_hexdigest(place.encode())
-            directory = located(local.directory, run_dir).absolute() / own
+            canonical = location if "://" in location else realpath(location)
+            subdirectory = xxh3_64_hexdigest(canonical.encode())
+            directory = located(local.directory, run_dir).absolute() / subdirectory
             local = local.model_copy(update={"directory": str(directory)})
         return self.model_copy(update={"location": location, "local": local})
 
@@ -149,8 +169,8 @@ class CheckpointConfig(Settings):
         if re.search(URL_WITH_PASSWORD, location):
             variable = f"FSSPEC_{location.partition(':')[0].upper()}_PASSWORD"
             raise ValueError(
-                f"a URL with a password would be shown in files and logs; leave it out, and set "
-                f"the environment variable {variable}, which fsspec reads"
+                "A password in the URL would appear in files and logs. Remove it, and set the "
+                f"environment variable {variable}, which fsspec reads."
             )
         return location
 
@@ -161,29 +181,30 @@ class CheckpointConfig(Settings):
         return self
 
     @model_validator(mode="after")
-    def _local_ones_are_saved_and_not_alone(self) -> Self:
+    def _check_local_tier(self) -> Self:
         local = self.local
         if local.directory is None:
             if local.every_steps is not None:
                 raise ValueError(
-                    f"checkpoint.local.every_steps: {local.every_steps} would be ignored; set "
-                    "checkpoint.local.directory to a directory on the nodes' disks"
+                    f"checkpoint.local.every_steps: The value {local.every_steps} would be "
+                    "ignored. Set checkpoint.local.directory to a directory on the nodes' disks."
                 )
             return self
         if "://" in local.directory:
             raise ValueError(
-                f"checkpoint.local.directory: {local.directory} is no path on the nodes' disks; "
-                "set checkpoint.location to it, or choose a path"
+                f"checkpoint.local.directory: {local.directory} is not a path on the nodes' disks. "
+                "Give a path, or use the URL as checkpoint.location."
             )
         if local.every_steps is None and local.every_seconds is None:
             raise ValueError(
-                "checkpoint.local.directory: nothing would be saved there; set "
-                "checkpoint.local.every_steps or checkpoint.local.every_seconds, or leave it out"
+                "checkpoint.local.directory: Nothing would be saved there. Set "
+                "checkpoint.local.every_steps or checkpoint.local.every_seconds, or remove the "
+                "directory."
             )
         if not self.is_on:
             raise ValueError(
-                "checkpoint.local.directory: what is on the nodes' disks is lost with any of them, "
-                "so there must be other checkpoints too; set checkpoint.every_steps or "
-                "checkpoint.every_seconds"
+                "checkpoint.local.directory: A node-local checkpoint is lost with any one node, so "
+                "the job needs shared checkpoints too. Set checkpoint.every_steps or "
+                "checkpoint.every_seconds."
             )
         return self

@@ -1,14 +1,13 @@
-"""The sections `cluster` and `parallel` of the configuration: the machines, and the job's shape.
+"""The `cluster` and `parallel` sections: the job's nodes and its parallelism.
 
-Theory of operation. A run is described by one YAML file. The sections that the runtime itself reads
-are defined here, in `elastic.config.health` and in `elastic.config.store`; the model, data and
-training sections are defined in `trainer.config.run`, which composes them all into one `RunConfig`.
-Every section is frozen and refuses unknown keys, so a configuration is a value: it can be compared,
-sent to another process as JSON and read back without surprises.
+One YAML file describes a run. The sections that the runtime reads are defined in this package. The
+model, data and training sections are defined in `trainer.config`, which combines all sections into
+a `RunConfig`. Every section is frozen and rejects unknown keys, so a configuration can be compared,
+sent to another process as JSON, and read back unchanged.
 
-Checks of a single field are made by the field itself. `check_cluster` makes the one check that
-spans two sections: at full strength, a job and its spares need exactly as many devices as the
-cluster section names, because a device without a use is a mistake, or a spare that must be named.
+Each field checks its own value. `check_cluster` makes the one check that spans both sections: the
+job and its spares must need exactly as many GPUs as the cluster has. An unused GPU is either a
+mistake or a spare that the user must declare.
 """
 
 from __future__ import annotations
@@ -24,140 +23,178 @@ MOST_DEVICES = 1_000_000
 
 
 def _without_default(schema: dict[str, Any]) -> None:
-    """Leave out the default of a setting that is nearly always derived from others."""
+    """Remove the default from the schema of a setting that is nearly always derived."""
     schema.pop("default", None)
 
 
 class ClusterConfig(Settings):
-    """The machines that the job runs on."""
+    """The nodes and GPUs that the job runs on."""
 
     nodes: int = Field(default=1, ge=1, le=MOST_DEVICES)
-    """Number of nodes (scale-up domains) that the job starts with; one agent runs on each."""
+    """Number of nodes (scale-up domains) that the job starts with. One agent runs on each node."""
     devices_per_node: int = Field(default=8, ge=1, le=1000, json_schema_extra=_without_default)
-    """Devices on each node; one worker process runs on each. Left out: as many as the job and its
-    spares need."""
+    """Number of GPUs (or CPU workers) on each node. One worker process runs on each. The default is
+    as many as the job and its spares need."""
     spare_devices: int = Field(default=0, ge=0, le=MOST_DEVICES)
-    """Devices of the whole cluster that hold no slot: the last ones. Their workers run idle and
-    take the place of a lost one, preferably on their own node."""
+    """Number of hot spare GPUs in the whole cluster. The last GPUs are the spares. Their workers
+    stay idle until they replace a lost worker, preferably on the same node."""
     tensor_across_nodes: bool = True
-    """Whether a tensor-parallel group that has members left may be completed by a device of another
-    node. Turn it off where tensor parallelism needs the links inside a node; a whole group may
-    always be placed elsewhere."""
+    """Allow a GPU of another node to replace a lost member of a tensor-parallel group. Turn this
+    off if tensor parallelism needs the links inside a node. A whole group can always move to
+    another node."""
     placement: Literal["spread", "packed"] = "spread"
-    """The order of devices. spread: replica by replica, so that a team's exchange goes between
-    nodes, and a node has little of it. packed: the same stage of a team's replicas side by side,
-    which is faster; `everstep plan` says what the loss of a node costs with either."""
+    """Order in which ranks are assigned to GPUs. `spread` places one replica after another, so the
+    all-to-all of an expert-parallel group crosses nodes and each node holds little of the group.
+    `packed` puts the same pipeline stage of the group's replicas on adjacent GPUs, which is faster.
+    `everstep plan` shows what the loss of a node costs with either order."""
     least_gain: float = Field(default=0.02, ge=0, le=1000)
-    """Share of a whole replica's throughput that must be gained before a worker is taken from
-    an active slot: to gather damage, or to leave a reduced replica out. So must shares by
-    measured paces; and relief from a slow device as much of the whole job's."""
+    """Minimum throughput gain for which everstep rearranges working GPUs, as a fraction of one full
+    replica's throughput. It applies to consolidating failures, dropping a reduced-TP replica, and
+    splitting the batch by measured speeds. Straggler mitigation must gain this fraction of the
+    whole job's throughput."""
     start_timeout_seconds: Seconds | None = None
-    """Seconds that a new job waits for all of its devices; then it begins with those that are
-    there, at reduced degrees. null: it waits for health.spawn_timeout_seconds, and begins only if
-    spares take the places of those that are missing."""
+    """Seconds that a new job waits for all of its GPUs before it starts with the available ones, at
+    reduced TP degrees. If null, the job waits for health.spawn_timeout_seconds, and starts only if
+    spares can replace the missing GPUs."""
     return_timeout_seconds: Seconds | None = None
-    """Seconds that a job which cannot go on waits for nodes to come back; then it goes on from its
-    newest checkpoint. null: it waits health.spawn_timeout_seconds for lost nodes, and where one of
-    them drains it ends with a checkpoint, to be started again. On Megatron's loop, a job that can
-    neither shrink nor find a spare writes its snapshot to --save and waits so long for GPUs; it
-    resumes if they come, and else ends as saved."""
+    """Seconds that a job which cannot continue waits for nodes to return. The job then resumes from
+    its newest checkpoint. If null, the job waits health.spawn_timeout_seconds for lost nodes, and
+    if an essential node is drained, it saves a checkpoint and exits to be restarted.
+
+    On Megatron's loop, a job that can neither shrink nor find a spare writes its snapshot to
+    `--save` and waits this long for GPUs. It resumes if they arrive, and otherwise exits with its
+    state saved."""
     device_memory_bytes: int = Field(
         default=0, ge=0, le=10**13, json_schema_extra={"unit": "bytes"}
     )
-    """Bytes of a device's memory that parameters, gradients and optimizer state may take; 0:
-    unlimited. Leave room for activations. A reduced replica that would not fit is left out."""
+    """Bytes of GPU memory that parameters, gradients and optimizer state may use, or 0 for no
+    limit. Leave room for activations. A reduced-TP replica that would not fit is dropped.
+
+    On everstep's loop, a worker that moves to another replica briefly holds its state twice, which
+    must fit too. On Megatron's loop, 0 lets a guest (a replica that runs on fewer GPUs) hold up to
+    twice the state of a full replica's rank. The memory of guests is not checked for hybrid and
+    heterogeneous models."""
     share_gpus: Literal["gloo", "nccl"] | None = None
-    """Let workers share GPUs, to try a job out on too few. gloo: their messages go through the
-    host; nccl needs NCCL 2.30 or newer. null: each worker has its own."""
+    """Let several workers share a GPU, to try out a job on too few GPUs. With `gloo`, messages go
+    through host memory. `nccl` needs NCCL 2.30 or newer. If null, each worker has its own GPU."""
     network: Text | None = None
-    """Interface (ib0) or subnet (10.1.0.0/16) in which agents and workers on many hosts reach each
-    other. null: that over which the store is reached, or else the host that started the job."""
+    """Network interface (`ib0`) or subnet (`10.1.0.0/16`) on which the agents and workers of a
+    multi-node job reach each other. If null, they use the interface that reaches the store, or else
+    the one that reaches the host that started the job."""
 
     @field_validator("network")
     @classmethod
-    def _a_subnet_is_one(cls, network: str | None) -> str | None:
+    def _check_subnet(cls, network: str | None) -> str | None:
         if network is not None and "/" in network:
             ip_network(network, strict=False)
         return network
 
     @property
     def devices(self) -> int:
-        """Number of devices in the cluster, spares included."""
+        """The number of GPUs in the cluster, including spares."""
         return self.nodes * self.devices_per_node
 
     def nodes_with(self, further: int) -> int:
-        """The nodes for so many `further` devices than these, which may be negative."""
+        """Return the number of nodes needed for `further` more GPUs, which may be negative."""
         return self.nodes + -(-further // self.devices_per_node)
 
 
 class ParallelConfig(Settings):
-    """The shape of the job at full strength."""
+    """The parallel sizes of the job when no GPU has failed."""
 
     tensor: int = Field(default=1, ge=1, le=1000)
-    """Full tensor-parallel degree (tp_base): slots of a replica."""
+    """Tensor-parallel size (TP degree) of a replica that has all of its GPUs."""
     pipeline: int = Field(default=1, ge=1, le=1000)
-    """Pipeline stages of a replica."""
+    """Pipeline-parallel size: the number of pipeline stages of each replica."""
     virtual_pipeline: int = Field(default=1, ge=1, le=1000)
-    """Chunks of layers on each stage; above 1 the interleaved schedule runs them."""
+    """Number of virtual pipeline stages (model chunks) on each pipeline stage. A value above 1
+    selects the interleaved schedule."""
     sequence_parallel: bool = False
-    """Cut the sequence over the slots between the linear layers; its length need not divide by the
-    degree."""
+    """Split the sequence across the TP ranks between the linear layers. The sequence length need
+    not be divisible by the TP degree."""
     split_kv_groups: bool = False
-    """Let slots own query heads instead of KV groups, so that reduced replicas stay even, for one
-    more all-reduce in each layer. They always do where there are fewer groups than slots."""
+    """Shard attention by query head instead of by KV group, so that reduced-TP replicas stay
+    balanced. This costs one more all-reduce in each layer. Attention is always sharded this way if
+    there are fewer KV groups than TP ranks.
+
+    A KV group can be split into as many segments as divide both its query heads and its rows. With
+    128 channels per head, 8 heads give 8 segments, 6 heads give 2, and 7 heads cannot be split.
+    Latent attention has no groups to split. You can change this setting at any restart, and
+    checkpoints then have format 3. `everstep plan` ignores the extra all-reduce, but calibration
+    measures it."""
     replicas: int = Field(default=1, ge=1, le=MOST_DEVICES)
-    """Data-parallel replicas: complete copies of the model. Left out: as many as the devices of the
-    cluster hold, if their number is given."""
+    """Data-parallel size: the number of replicas of the model. If cluster.devices_per_node is set,
+    the default is as many replicas as fit on the cluster."""
     min_replicas: int = Field(default=1, ge=1, le=MOST_DEVICES)
-    """The fewest replicas that `everstep scale` may ask for. On Megatron's loop the job also saves
-    and waits rather than lose more of them. With a distributed optimizer, fewer replicas need more
-    memory on each GPU."""
+    """Smallest number of replicas that `everstep scale` may ask for. On Megatron's loop, a job that
+    would fall below this number saves and waits for GPUs instead. With a distributed optimizer,
+    fewer replicas need more memory on each GPU."""
     max_replicas: int | None = Field(default=None, ge=1, le=MOST_DEVICES)
-    """The most replicas that the running job may grow to, with the same global batch. The nodes for
-    them are optional, and have the numbers from cluster.nodes on. null: parallel.replicas."""
+    """Largest number of replicas that the running job may grow to, at the same global batch size.
+    The additional nodes are optional, and are numbered from cluster.nodes upward. If null, the
+    limit is parallel.replicas.
+
+    The job is rejected at the start if a step has too few samples for this many replicas, or too
+    few microbatches on Megatron's loop."""
     context: int = Field(default=1, ge=1, le=MOST_DEVICES)
-    """Replicas that share their sequences, each computing some of the positions. They count among
-    parallel.replicas."""
+    """Context-parallel size: the number of replicas that split each sequence among them. These
+    replicas are counted in parallel.replicas.
+
+    The value must divide parallel.replicas, and also parallel.expert / parallel.tensor if that is
+    above 1. The sequence length need not be divisible by it."""
     expert: int = Field(default=1, ge=1, le=MOST_DEVICES)
-    """Slots over which the experts of a stage are spread: a multiple of parallel.tensor, as they
-    are those of whole replicas. 1: each replica has all experts."""
+    """Number of GPUs across which the experts of a pipeline stage are spread. An expert-parallel
+    (EP) group consists of whole replicas, so the value must be a multiple of parallel.tensor, and
+    parallel.expert / parallel.tensor must divide parallel.replicas. With 1, each replica has all
+    experts. The number of experts need not divide evenly.
+
+    Expert gradients are all-reduced after the backward pass, without overlap, and
+    train.shard_optimizer and sdc.check_reduced do not cover them. With expert or context
+    parallelism, failures are not consolidated, replica speeds are not calibrated, and
+    `train.split_batch_by: speed` is rejected. A job with one EP group has no second group on which
+    to rerun a suspect step, or with which to compare a slow host. `everstep plan` assumes even
+    routing and free communication."""
     expert_atoms: int | None = Field(default=None, ge=1, le=1000)
-    """Blocks of columns into which each expert is cut, so that several slots can adopt one. null: 4
-    where replicas share their experts, as far as the columns allow, and else 1."""
+    """Number of column blocks into which each expert is split, so that several GPUs can share the
+    experts of a lost GPU. It must divide an expert's hidden size. If null, it is 4 with expert
+    parallelism, as far as the hidden size allows, and 1 otherwise.
+
+    Splitting also helps without expert parallelism: at TP7, Mixtral's busiest rank has 1.25 times
+    its usual expert work with 4 blocks, and twice as much with 1 block. With `moe_grouped_gemm`,
+    each block gets a copy of its tokens, and blocks with biases do not use the grouped GEMM.
+    Checkpoints of a job with split experts have format 3."""
 
     @property
     def shares_experts(self) -> bool:
-        """Whether teams own the experts."""
+        """Whether the experts are spread across several replicas."""
         return self.expert > self.tensor
 
     @property
     def ep_group(self) -> int:
-        """Replicas that exchange tokens within a step."""
+        """The number of replicas that exchange tokens within a step (an EP or CP group)."""
         return self.expert // self.tensor if self.shares_experts else self.context
 
     @property
     def devices(self) -> int:
-        """Number of devices that hold a slot at full strength."""
+        """The number of GPUs that train when none has failed, without spares."""
         return self.tensor * self.pipeline * self.replicas
 
     @property
     def most_replicas(self) -> int:
-        """`max_replicas`, default resolved."""
+        """`max_replicas`, or its default."""
         return self.max_replicas or self.replicas
 
 
 def nodes_for(cluster: ClusterConfig, parallel: ParallelConfig, replicas: int = 0) -> int:
-    """The nodes of the job and its spares with so many `replicas`; 0: at its largest size."""
+    """Return the number of nodes for `replicas` and the spares. 0 means the largest size."""
     further = (replicas or parallel.most_replicas) - parallel.replicas
     return cluster.nodes_with(further * parallel.tensor * parallel.pipeline)
 
 
 def check_cluster(cluster: ClusterConfig, parallel: ParallelConfig) -> None:
-    """Check that the devices of the cluster are exactly those that the job and its spares need.
+    """Check that the cluster has exactly as many GPUs as the job and its spares need.
 
-    Raises:
-        ValueError: the numbers do not agree; the message gives every number and the settings that
-            would make them agree.
+    Raises ValueError with all the numbers, and with the settings that would make them agree.
     """
     needed = parallel.devices + cluster.spare_devices
     if cluster.devices == needed:
@@ -166,13 +203,13 @@ def check_cluster(cluster: ClusterConfig, parallel: ParallelConfig) -> None:
         f"cluster.nodes ({cluster.nodes}) x cluster.devices_per_node ({cluster.devices_per_node})"
         f" = {cluster.devices} devices, but parallel.tensor ({parallel.tensor}) x"
         f" parallel.pipeline ({parallel.pipeline}) x parallel.replicas ({parallel.replicas}) +"
-        f" cluster.spare_devices ({cluster.spare_devices}) = {needed} devices;"
-        f" {_remedy(cluster, parallel, needed)}"
+        f" cluster.spare_devices ({cluster.spare_devices}) = {needed} devices."
+        f" {_remedy(cluster, parallel, needed)}."
     )
 
 
 def _remedy(cluster: ClusterConfig, parallel: ParallelConfig, needed: int) -> str:
-    """Name the single settings that would make the two sides agree, simplest first."""
+    """List the changes of a single setting that would make the GPU counts agree, simplest first."""
     choices: list[str] = []
     if needed % cluster.nodes == 0:
         choices.append(f"cluster.devices_per_node to {needed // cluster.nodes}")
@@ -186,5 +223,5 @@ def _remedy(cluster: ClusterConfig, parallel: ParallelConfig, needed: int) -> st
         choices.append(f"parallel.replicas to {for_slots // per_replica}")
     if not choices:
         # Reachable with, for example, 2 x 2 devices for 3 slots and 2 spares.
-        return f"change these numbers until both sides are equal (for example, 1 x {needed})"
-    return "set " + ", or ".join(choices)
+        return f"Change these numbers until both sides are equal (for example, 1 x {needed})"
+    return "Set " + ", or ".join(choices)

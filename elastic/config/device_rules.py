@@ -1,7 +1,7 @@
-"""The rules about hardware trouble: health/rules.yaml, and the rows that a user has for it.
+"""Loads the rules for hardware errors: health/rules.yaml, and the user's overrides.
 
-A user's row replaces one of the shipped file as a whole. XIDs and recovery actions may be new ones,
-as drivers learn more of them; other names must be known, as no probe reports anything else.
+A user's row replaces the whole built-in row. XIDs and recovery actions may be new ones, because
+drivers keep adding them. All other names must be known, because no probe reports anything else.
 """
 
 from __future__ import annotations
@@ -39,13 +39,13 @@ CHOICES = {
 
 
 class RulesRefused(ValueError):
-    """A file of rules cannot be used; the message has one line per problem."""
+    """A rules file is invalid. The message has one line per problem."""
 
 
 def load_rules(path: str | None = None) -> Rules:
-    """The shipped rules, with the rows of the file at `path` in their places.
+    """Return the built-in rules, overridden by the rows of the file at `path`.
 
-    Raises RulesRefused, which names file, line and what is allowed.
+    Raises RulesRefused, which names the file, the line and the allowed values.
     """
     rules = _shipped()
     if path is None:
@@ -56,7 +56,9 @@ def load_rules(path: str | None = None) -> Rules:
     except YamlRefused as error:
         raise RulesRefused(f"health.policy: {error}") from None
     if not isinstance(tree, dict):
-        raise RulesRefused(f"health.policy: {path} holds {shown(tree)}; write sections of rules")
+        raise RulesRefused(
+            f"health.policy: {path} contains {shown(tree)}. Write sections of rules instead."
+        )
     problems = list(_problems(tree, rules))
     if problems:
         document = yaml.compose(text, yaml.SafeLoader)
@@ -80,23 +82,24 @@ def _rows(section: Section, rows: Mapping[Any, Any] | None) -> dict[Any, Any]:
 
 
 def _problems(tree: Mapping[Any, Any], rules: Rules) -> Iterator[tuple[tuple[Any, ...], str]]:
-    """Each problem, behind the keys that lead to its place."""
+    """Yield the path of keys and the message of each problem in a rules file."""
     for name, rows in tree.items():
         if name not in list(Section):
-            yield (name,), f"{shown(name)}: no such section; allowed: {', '.join(Section)}"
+            yield (name,), f"{shown(name)}: There is no such section. Use {', '.join(Section)}."
             continue
         if not isinstance(rows, dict):
-            yield (name,), f"{name}: {shown(rows)} given; write a row for each code"
+            yield (name,), f"{name}: The value is {shown(rows)}. Write a row for each code."
             continue
         known = getattr(rules, name)
         for code, row in rows.items():
             where = f"{name}.{code}"
             if name in NUMBERED and (not isinstance(code, int) or isinstance(code, bool)):
-                yield (name, code), f"{where}: the code must be a whole number"
+                yield (name, code), f"{where}: The code must be a whole number."
             elif name not in NUMBERED and code not in known:
                 nearest = closest(str(code), known)
-                hint = f" did you mean {nearest}?" if nearest else ""
-                yield (name, code), f"{where}: no such code;{hint} allowed: {', '.join(known)}"
+                hint = f" Did you mean {nearest}?" if nearest else ""
+                codes = f"The codes are {', '.join(known)}."
+                yield (name, code), f"{where}: There is no such code.{hint} {codes}"
             else:
                 try:
                     _rows(Section(name), {code: row})
@@ -105,22 +108,22 @@ def _problems(tree: Mapping[Any, Any], rules: Rules) -> Iterator[tuple[tuple[Any
 
 
 def _explained(section: str, code: Any, row: Any, error: str) -> tuple[tuple[Any, ...], str]:
-    """Where a row is wrong, and what may be there."""
+    """Turn msgspec's error about a row into a path of keys and a message."""
     found = re.search(r"at `\$\.(\w+)`", error)
     field = found[1] if found else None
     where = f"{section}.{code}"
     if field is None or not isinstance(row, dict):
-        return (section, code), f"{where}: {error[0].lower()}{error[1:]}"
-    given = f"{where}.{field}: {shown(row.get(field))} given"
+        return (section, code), f"{where}: {error}."
+    given = f"{where}.{field}: {shown(row.get(field))} is not allowed."
     if field in CHOICES:
-        return (section, code, field), f"{given}; allowed: {', '.join(CHOICES[field])}"
-    return (section, code, field), f"{given}; {error.partition(' - ')[0]}"
+        return (section, code, field), f"{given} Use one of {', '.join(CHOICES[field])}."
+    return (section, code, field), f"{given} {error.partition(' - ')[0]}."
 
 
-def _line(document: yaml.Node | None, place: tuple[Any, ...]) -> int:
-    """The line of the key that `place` ends with."""
+def _line(document: yaml.Node | None, keys: tuple[Any, ...]) -> int:
+    """Return the line number of the last of `keys`, counted from 1."""
     line = 0
-    for key in place:
+    for key in keys:
         if not isinstance(document, yaml.MappingNode):
             break
         for name, value in document.value:

@@ -1,4 +1,4 @@
-"""In which settings two configurations differ."""
+"""Compares two configurations setting by setting."""
 
 from __future__ import annotations
 
@@ -9,10 +9,13 @@ from typing import Any
 def differing(
     before: Mapping[str, Any], now: Mapping[str, Any], prefix: str = ""
 ) -> Iterator[tuple[str, tuple[Any, Any]]]:
-    """The dotted names of all settings that differ, with both values. One that only one side has is
-    new, or gone, in this version, and is no difference; but for the fields of megatron-core."""
+    """Yield the dotted name and both values of each setting that differs.
+
+    A setting that only one side has was added or removed between versions, and does not count. The
+    fields under model.megatron are the exception: a missing one counts as null.
+    """
     if prefix.endswith("model.megatron."):
-        before, now = ({**dict.fromkeys([*before, *now]), **each} for each in (before, now))
+        before, now = ({**dict.fromkeys([*before, *now]), **side} for side in (before, now))
     for key in sorted(before.keys() & now.keys()):
         old, new = before[key], now[key]
         if isinstance(old, dict) and isinstance(new, dict):

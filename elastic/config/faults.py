@@ -1,4 +1,4 @@
-"""The `faults` section of the configuration: whether failures may be injected on purpose."""
+"""The `faults` section: whether faults may be injected into the job."""
 
 from __future__ import annotations
 
@@ -6,11 +6,12 @@ from everstep.elastic.config.base import Settings
 
 
 class FaultsConfig(Settings):
-    """Who may make a job fail on purpose."""
+    """The permissions for fault injection."""
 
     allowed: bool = False
-    """Take --faults in a job with store.endpoints. A run on one machine, without store.endpoints,
-    always does. everstep inject and chaos need no --yes then."""
+    """Accept `--faults` in a job that has store.endpoints, and let `everstep inject` and `everstep
+    chaos` run without `--yes`. A single-machine run without store.endpoints always accepts
+    `--faults`."""
     partitions: bool = False
-    """Give everstep run with its own etcd a network in which nodes can be cut off, also where its
-    faults file has no partition. It needs root."""
+    """Set up a network in which nodes can be cut off, even if the faults file has no partition.
+    This applies to `everstep run` with its private etcd, and needs root."""

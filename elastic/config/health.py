@@ -1,7 +1,7 @@
-"""The `health` section of the configuration: how long to wait for what.
+"""The `health` section: the timeouts and checks that detect failures.
 
-Every deadline is declared here, once; what reads it takes this object. Agents, workers and the
-controller take it as `HealthConfig`. The package `health`, which may not import it, names what it
+Every timeout is declared here, and agents, workers and the controller receive them as a
+`HealthConfig`. The package `health` may not import this module, so it lists the fields that it
 reads in the protocols of `health.policy`.
 """
 
@@ -27,121 +27,150 @@ PAIRS = (
     ("progress_initial_seconds", 1.0, "progress_floor_seconds"),
     ("quarantine_max_seconds", 1.0, "quarantine_seconds"),
 )
-"""Of each pair the first has to be the longer one. If only one of both is given, the default of the
-other follows it, so that the first is at least this many times the second."""
+"""Pairs of durations, as (longer, ratio, shorter). If the user sets only one of a pair, the default
+of the other is adjusted so that the longer is at least `ratio` times the shorter."""
 
 
 class HealthConfig(Settings):
-    """How long the runtime waits before it calls something failed; all times in seconds."""
+    """The timeouts and checks that detect failures. All times are in seconds."""
 
     spawn_timeout_seconds: Seconds = 120.0
-    """Seconds a new worker process may take until it first reports itself ready."""
+    """Seconds that a new worker process may take to report that it is ready."""
     heartbeat_seconds: Seconds = 1.0
-    """Seconds between two heartbeats of a worker, which carry along reports that no process waits
-    for."""
+    """Seconds between a worker's heartbeats, which also carry its non-urgent reports."""
     heartbeat_timeout_seconds: Seconds = 4.0
-    """Seconds of silence after which a worker is killed as hung; must be above two heartbeats, and
-    longer by one than the training thread ever holds Python's lock."""
+    """Seconds without a heartbeat after which a worker is killed as hung. The value must exceed two
+    heartbeat intervals, and must be one interval longer than the training thread ever holds the
+    GIL. On Megatron's loop, a rank that holds the GIL and uses the CPU counts as waiting and is not
+    killed."""
     stopped_timeout_seconds: Seconds = 0.5
-    """Seconds a worker may be stopped (by SIGSTOP or a debugger) before it is killed as hung."""
+    """Seconds that a worker may be stopped, by SIGSTOP or a debugger, before it is killed as hung.
+    """
     progress_floor_seconds: Seconds = 10.0
-    """Seconds an activity of the training thread may always take, waits for other workers not
-    counted; and that it may always wait for others, before a wait of all of the job's workers is
-    ended."""
+    """Lower bound of the hang timeout, in seconds. Each phase of a step, such as the forward pass,
+    may always take this long, not counting waits for other workers. All workers may also wait for
+    each other this long before the wait is aborted."""
     progress_factor: float = Field(default=5.0, ge=1, le=1000)
-    """An activity may take this many times the longest of its recent durations, and a wait in it
-    this many times the longest of its recent waits."""
+    """Multiplier of the hang timeout. Each phase of a step may take this many times its longest
+    recent duration, and a wait within the phase this many times its longest recent wait."""
     progress_initial_seconds: Seconds = 120.0
-    """Seconds an activity may take while no duration of it is known: in the first step after each
-    change of generation, and during the change."""
+    """Hang timeout, in seconds, for a phase whose duration has not been measured yet. It applies
+    during each reconfiguration and the first step after it, to saves, and to kernel compilation. On
+    Megatron's loop it also applies to the start, the first two steps, the first evaluation and CUDA
+    graph capture."""
     data_timeout_seconds: Seconds = 600.0
-    """Seconds a worker may wait for the samples of a step. Then the read counts as an exception of
-    the data set (docs/user-code.md)."""
+    """Seconds that a worker may wait for the samples of a step. After that, the read counts as an
+    exception of the data set (docs/user-code.md). While a worker waits, `everstep status` shows
+    `waiting_for_data`.
+
+    If other ranks time out first, in a gloo collective or while they rebuild their process groups,
+    the wait costs one recovery but no worker. A read that raises OSError is retried for two thirds
+    of health.collective_timeout_seconds in each attempt. On Megatron's loop, a rank is killed if it
+    waits for its data loader for this long plus health.progress_floor_seconds."""
     callback_timeout_seconds: Seconds = 600.0
-    """Seconds a script's callback may take. Then it is interrupted by an exception."""
+    """Seconds that a script's callback may run before an exception interrupts it. While a callback
+    runs, `everstep status` shows `running_callback`."""
     spawn_attempts: int = Field(default=3, ge=1, le=1000)
-    """Processes in a row that may fail on a device before they are ready; then the device is given
-    up for the run."""
+    """Number of consecutive worker processes that may fail to start on a GPU before the run stops
+    using that GPU."""
     lease_seconds: LeaseSeconds = 5.0
-    """Seconds that an agent's record in the store outlives it; then its node counts as lost. Etcd
-    rounds up to whole seconds, at least two."""
+    """Seconds after an agent's last lease renewal at which its node counts as lost. etcd rounds the
+    value up to whole seconds, and to at least two."""
     drain_timeout_seconds: Seconds = 25.0
-    """Seconds that a draining agent waits until its node's work is handed over; then it leaves
-    anyway, and the node is lost. Kubernetes kills after 30 s."""
+    """Seconds that a draining agent waits for other nodes to take over its work. After that it
+    exits anyway, and the node counts as lost. By default, Kubernetes kills a pod after 30 seconds.
+    """
     report_seconds: Seconds = 2.0
-    """Seconds for which an agent collects reports that no process waits for (mostly of committed
-    steps, which two of the job's workers report at once) before it writes them to the store."""
+    """Seconds for which an agent batches non-urgent reports before it writes them to the store.
+    Most of these report committed steps, which two of the job's workers report without delay."""
     leader_lease_seconds: LeaseSeconds = 2.0
-    """Seconds that the lease of the leading controller outlives it; then a standby takes over."""
+    """Seconds after the leading controller's last lease renewal at which a standby takes over."""
     agent_timeout_seconds: Seconds = 0.5
-    """Seconds an agent may take to answer for itself when peers lost connections and no failure
-    explains it; one that does not is lost with its node."""
+    """Seconds that an agent has to answer when workers have lost connections and no known failure
+    explains it. If the agent does not answer, its node counts as lost."""
     corroboration_seconds: Seconds = 1.0
-    """Seconds to wait for the failure behind a broken connection before the generation is rebuilt
-    without a culprit. All nodes must have reported for as long that their workers wait for others,
-    before that counts as a stall."""
+    """Seconds to wait for a report of the failure that broke a connection. Without a report, the
+    process groups are rebuilt and no worker is removed. All nodes must also report for this long
+    that their workers are waiting for others before the job counts as stalled."""
     quiesce_timeout_seconds: Seconds = 45.0
-    """Seconds the survivors of a failure may take to stop at a step boundary; must be longer than a
-    step. A worker that takes longer is killed; keep it above collective_timeout_seconds, as gloo
-    may not notice sooner that a message stopped midway."""
+    """Seconds that the surviving workers may take to stop at a step boundary after a failure. A
+    worker that takes longer is killed. The value must be longer than a step. Keep it above
+    health.collective_timeout_seconds, because gloo may not notice an interrupted message any
+    sooner."""
     rebuild_timeout_seconds: Seconds = 10.0
-    """Seconds the members may take to build the communicators of a generation."""
+    """Seconds that the workers may take to rebuild their process groups."""
     collective_timeout_seconds: Seconds = 30.0
-    """Seconds one collective of a training step may take before it counts as hung."""
+    """Seconds that one collective of a training step may take before it counts as hung."""
     max_recoveries: int = Field(default=1000, ge=0, le=1_000_000)
-    """Generations after the first that one run may need; one more halts the job."""
+    """Number of recoveries and other reconfigurations that a run may have. One more halts the job.
+    """
     max_fruitless_recoveries: int = Field(default=20, ge=1, le=1_000_000)
-    """Generations in a row that may pass without a committed step; one more halts the job, as
-    whatever fails would fail again."""
+    """Number of consecutive recoveries that may pass without a committed step. One more halts the
+    job, because the failure would most likely repeat."""
     flap_window_seconds: Seconds = 600.0
-    """A device that fails again this soon after its return, or after its quarantine, is
-    quarantined; one that stays well for as long is forgiven."""
+    """A GPU that fails again within this many seconds of its return, or of the end of its
+    quarantine, is quarantined. If it stays healthy for this long, its earlier failures are
+    forgotten."""
     quarantine_seconds: Seconds = 60.0
-    """Seconds of the first quarantine; each further one is twice as long."""
+    """Seconds of a GPU's first quarantine. Each further quarantine is twice as long."""
     quarantine_max_seconds: Seconds = 3600.0
-    """Seconds that no quarantine exceeds."""
+    """Maximum length of a quarantine, in seconds."""
     straggler_seconds: Seconds | None = 60.0
-    """Seconds that a device may be slow before a spare takes its place, or its slot is vacated, if
-    that makes the job faster by cluster.least_gain. null: never."""
+    """Seconds that a GPU may be slow before it is replaced by a spare or removed, provided that the
+    job gets faster by cluster.least_gain. If null, stragglers are never removed.
+
+    A removed straggler may be tried again after ten times this long, and the wait doubles each
+    further time."""
 
     probes: bool = True
-    """Watch the hardware of each node: devices, their links and network cards, and the host."""
+    """Monitor the hardware of each node: the GPUs, their links and network cards, and the host.
+    Only the job's GPUs are monitored, and ports and NVLinks that are down when the agent starts
+    count as not connected. With false, health.extra_checks still run."""
     probe_seconds: Seconds = 5.0
-    """Seconds between two readings of a device, a network card or the host. Errors that the driver
-    reports are known at once."""
+    """Seconds between readings of a GPU, a network card or the host. Errors that the driver reports
+    are seen immediately."""
     probe_timeout_seconds: Seconds = 30.0
-    """Seconds a reading may take; then its driver counts as silent. Other probes go on
-    meanwhile."""
+    """Seconds that a hardware reading may take before the driver counts as unresponsive. Other
+    probes continue in the meantime."""
     policy: Text | None = None
-    """File with rules that replace single rows of those about hardware trouble
-    (docs/hardware.md)."""
+    """File whose rows override the built-in rules for hardware errors (docs/hardware.md). The file
+    must exist on every node. An unknown name or severity is rejected before the job starts."""
     extra_checks: tuple[Text, ...] = ()
-    """Further checks of a node, as package.module:callable; each returns whether the node is
-    well."""
+    """Your own node health checks, each as `package.module:callable`. The module must exist on
+    every node. `GPUHealthCheck` of nvidia-resiliency-ext works unchanged.
+
+    A check returns True or None if the node is healthy, and any other value marks all GPUs of the
+    node as degraded. An exception only marks the probe as failing."""
     extra_check_seconds: Seconds = 60.0
-    """Seconds between two calls of an extra check."""
+    """Seconds between calls of each check in health.extra_checks."""
     burn_in: Literal["auto", "off", "quick", "long"] = "auto"
-    """Checks that a device has to pass before its worker takes part: quick takes a second or two,
-    long a minute. auto: quick on accelerators, and none on CPUs. One that failed before has to pass
-    the long ones, unless this is off."""
+    """Tests of matmuls in train.dtype and of memory that a GPU must pass before it joins the job.
+    `quick` takes a second or two, and `long` takes a minute. `auto` means `quick` on GPUs and `off`
+    on CPUs.
+
+    Unless the value is `off`, a GPU that has failed before must pass the long tests. A GPU that
+    fails the tests gets no worker until its agent restarts."""
 
     @property
     def pause_timeout_seconds(self) -> float:
-        """How long the workers may take to stop where the step in flight is to be finished first:
-        as long as a collective of it may take, and then as after a failure."""
+        """The time that workers may take to finish the current step and then stop."""
         return self.collective_timeout_seconds + self.quiesce_timeout_seconds
 
     @property
     def slow_user_code_seconds(self) -> float:
-        """After so long, a worker reports that it waits for data or runs a callback. The controller
-        has to know before any deadline of the other workers passes."""
+        """The time after which a worker reports that it is waiting for data or running a callback.
+
+        The controller must learn this before any timeout of the other workers expires.
+        """
         others = min(self.collective_timeout_seconds, self.quiesce_timeout_seconds)
         return min(self.progress_floor_seconds, others / 3)
 
     @property
     def data_retry_seconds(self) -> float:
-        """For so long a worker retries a read that raises OSError. Its peers wait in a collective
-        meanwhile, which must not time out."""
+        """The time for which a worker retries a read that raises OSError.
+
+        The other workers wait in a collective meanwhile, which must not time out.
+        """
         return self.collective_timeout_seconds * 2 / 3
 
     @model_validator(mode="after")
@@ -153,25 +182,26 @@ class HealthConfig(Settings):
             self._follow(**{shorter: min(getattr(self, shorter), most)})
         if self.quiesce_timeout_seconds <= self.rebuild_timeout_seconds:
             raise ValueError(
-                f"health.quiesce_timeout_seconds: {self.quiesce_timeout_seconds:g} must be above "
-                f"health.rebuild_timeout_seconds ({self.rebuild_timeout_seconds:g}), or a survivor "
-                "that waits for a dead peer in a rebuild is killed as silent"
+                f"health.quiesce_timeout_seconds: The value {self.quiesce_timeout_seconds:g} must "
+                f"be above health.rebuild_timeout_seconds ({self.rebuild_timeout_seconds:g}). "
+                "Otherwise, a worker that waits for a dead peer during a rebuild is killed as "
+                "hung."
             )
         if self.heartbeat_timeout_seconds <= overdue_seconds(self):
             raise ValueError(
-                f"health.heartbeat_timeout_seconds: {self.heartbeat_timeout_seconds:g} must be "
-                f"above 2 x heartbeat_seconds ({overdue_seconds(self):g}), or one late heartbeat "
-                "would count as a failure"
+                f"health.heartbeat_timeout_seconds: The value {self.heartbeat_timeout_seconds:g} "
+                f"must be above 2 x heartbeat_seconds ({overdue_seconds(self):g}). Otherwise, one "
+                "late heartbeat would count as a failure."
             )
         if self.progress_initial_seconds < self.progress_floor_seconds:
             raise ValueError(
-                f"health.progress_initial_seconds: {self.progress_initial_seconds:g} must be at "
-                f"least progress_floor_seconds ({self.progress_floor_seconds:g}), as it applies "
-                "while less is known"
+                f"health.progress_initial_seconds: The value {self.progress_initial_seconds:g} "
+                f"must be at least progress_floor_seconds ({self.progress_floor_seconds:g}), "
+                "because it applies before any duration has been measured."
             )
         if self.quarantine_max_seconds < self.quarantine_seconds:
             raise ValueError(
-                f"health.quarantine_max_seconds: {self.quarantine_max_seconds:g} must be at least "
-                f"quarantine_seconds ({self.quarantine_seconds:g})"
+                f"health.quarantine_max_seconds: The value {self.quarantine_max_seconds:g} must be "
+                f"at least quarantine_seconds ({self.quarantine_seconds:g})."
             )
         return self

@@ -1,4 +1,4 @@
-"""The `kubernetes` section of the configuration: what the job hears of its Kubernetes nodes."""
+"""The `kubernetes` section: how the job reacts to the state of its Kubernetes nodes."""
 
 from __future__ import annotations
 
@@ -10,46 +10,49 @@ from everstep.elastic.config.base import Seconds, Settings, Text
 
 
 class KubernetesConfig(Settings):
-    """The Kubernetes nodes that the job runs on. In all patterns * stands for any characters.
+    """The signals on which the job drains a Kubernetes node. In patterns, * matches any text.
 
-    A node that is to leave hands its work over, if the job can do without it, and gets it back when
-    the sign is gone.
+    A marked node hands over its work if the job can continue without it, and rejoins when the mark
+    is removed.
     """
 
     watch: bool = False
-    """Whether the leading controller watches them; it may list and watch nodes then."""
+    """Have the leading controller watch the job's Kubernetes nodes. The controller then needs
+    permission to list and watch nodes."""
     leave_on_taints: tuple[Text, ...] = (
         "ToBeDeletedByClusterAutoscaler",
         "karpenter.sh/disrupted",
         "aws-node-termination-handler/*",
         "cloud.google.com/impending-node-termination",
     )
-    """Taints, by key, on which a node is to leave."""
+    """Keys of the taints that make the job drain a node. `*` matches any text."""
     leave_on_conditions: tuple[Text, ...] = ("KernelDeadlock", "ReadonlyFilesystem")
-    """Conditions on which a node is to leave, such as those of the node-problem-detector."""
+    """Node conditions that make the job drain a node, such as those of node-problem-detector. `*`
+    matches any text."""
     leave_on_labels: tuple[Text, ...] = (
         "dgxc.nvidia.com/nvsentinel-state=quarantined",
         "dgxc.nvidia.com/nvsentinel-state=drain*",
         "dgxc.nvidia.com/nvsentinel-state=remediating",
     )
-    """Labels, as key=value, on which a node is to leave, such as those of NVSentinel."""
+    """Labels, as `key=value`, that make the job drain a node, such as those of NVSentinel. `*`
+    matches any text."""
     leave_when_cordoned: bool = False
-    """Whether a cordoned node is to leave. Often its pods may go on."""
+    """Drain a node when it is cordoned. This is off by default, because the pods of a cordoned node
+    may often keep running."""
     replace_lost_pods_after_seconds: Seconds | None = None
-    """Delete the pods of lost agents once their Kubernetes node was unreachable for so long.
-
-    Otherwise such a pod is not replaced before its node comes back or is deleted. Their agents'
-    leases have ended by then, so none of them works any more. null: never."""
+    """Delete the pod of a lost agent after its Kubernetes node has been unreachable for this many
+    seconds. The agent's lease has expired by then, so the agent has stopped working. If null,
+    Kubernetes replaces the pod only when its node returns or is deleted."""
     namespace: Text = "default"
-    """Where the agents' pods are."""
+    """Namespace of the agents' pods."""
     pods: Text | None = None
-    """Selector of the agents' pods, as label=value,label=value."""
+    """Label selector of the agents' pods, as `label=value,label=value`."""
 
     @model_validator(mode="after")
     def _settings_fit_together(self) -> Self:
         if self.replace_lost_pods_after_seconds is not None and self.pods is None:
             raise ValueError(
-                "kubernetes.replace_lost_pods_after_seconds needs to know the agents' pods; set "
-                "kubernetes.pods to a selector that fits no others"
+                "kubernetes.replace_lost_pods_after_seconds needs to know the agents' pods. Set "
+                "kubernetes.pods to a selector that matches only those pods."
             )
         return self

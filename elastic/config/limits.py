@@ -20,45 +20,45 @@ from typing import Any, Final
 MIB: Final = 1 << 20
 
 MOST_FILE_BYTES: Final = 8 * MIB
-"""A job, faults, rules or prompts file, a certificate, and any other small file."""
+"""The size limit of a job, faults, rules or prompts file, a certificate, or another small file."""
 MOST_HF_CONFIG_BYTES: Final = 2 * MIB
-"""A config.json. It is smaller, as the config.yaml of a run holds a copy."""
+"""The size limit of a config.json. It is lower because a run's config.yaml holds a copy."""
 MOST_INDEX_BYTES: Final = 128 * MIB
-"""A file with an entry for each tensor or token, such as a safetensors index."""
+"""The size limit of a file with an entry for each tensor or token, such as a safetensors index."""
 MOST_RECORD_BYTES: Final = 256 * MIB
-"""One JSON line, JSON item or CSV row of a data set."""
+"""The size limit of one JSON line, JSON item or CSV row of a data set."""
 
 MOST_NESTING: Final = 100
 MOST_RECORD_NESTING: Final = 500
-"""Records of a data set may carry syntax trees beside their text."""
+"""The nesting limit of a data set's records, which may carry syntax trees next to their text."""
 MOST_YAML_VALUES: Final = 250_000
-"""Keys, scalars, lists and mappings, with aliases expanded."""
+"""The limit on the keys, scalars, lists and mappings of a YAML file, with aliases expanded."""
 MOST_JSON_VALUES: Final = 5_000_000
-"""Keys and values of a JSON file, or of one record of a data set."""
+"""The limit on the keys and values of a JSON file, or of one record of a data set."""
 
 MOST_LAYERS: Final = 10_000
 MOST_EXPERTS: Final = 1_000_000
-"""Layers x experts of a layer."""
+"""The limit on the number of layers times the experts per layer."""
 MOST_DIMENSION: Final = 100_000_000
-"""A size or count in model.megatron."""
+"""The limit on any size or count in model.megatron."""
 MOST_SAMPLED_TOKENS: Final = 1_000_000
 
 PIPE_WRITER_SECONDS: Final = 5.0
-"""How long a named pipe may be without a writer."""
+"""The time to wait for a process to open a named pipe for writing."""
 PIPE_SECONDS: Final = 60.0
-"""How long a pipe or a terminal may take to deliver its content."""
+"""The time that a pipe or a terminal may take to deliver its content."""
 MOST_PROBLEMS: Final = 50
-"""Problems of one file that are explained."""
+"""The maximum number of problems that are reported for one file."""
 
 _JSON_STRING: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"?')
 
 
 class LimitExceeded(ValueError):
-    """An input is beyond a limit. The message is one line, with the limit and the remedy."""
+    """An input exceeds a limit. The message is one line, with the limit and the remedy."""
 
 
 def read_limited(path: Path, most_bytes: int = MOST_FILE_BYTES) -> bytes:
-    """The content of a file or pipe. Raises OSError, and LimitExceeded, which names the file."""
+    """Read a file or pipe. Raises OSError, or LimitExceeded with the file's name."""
     with open(path, "rb", buffering=0, opener=_open_at_once) as file:
         is_regular = stat.S_ISREG(os.fstat(file.fileno()).st_mode)
         parts = iter(lambda: file.read(MIB), b"") if is_regular else _streamed(file.fileno(), path)
@@ -67,25 +67,25 @@ def read_limited(path: Path, most_bytes: int = MOST_FILE_BYTES) -> bytes:
             content += part
             if len(content) > most_bytes:
                 raise LimitExceeded(
-                    f"{path} is larger than the limit of {most_bytes // MIB} MiB; check that it "
-                    "is the right file"
+                    f"{path} is larger than the limit of {most_bytes // MIB} MiB. Check that it is "
+                    "the right file."
                 )
     return bytes(content)
 
 
 def read_json(path: Path, most_bytes: int = MOST_FILE_BYTES) -> Any:
-    """The value of a JSON file. Raises OSError, and ValueError, which names the file."""
+    """Read and parse a JSON file. Raises OSError, or ValueError with the file's name."""
     content = read_limited(path, most_bytes)
     try:
         return parse_json(content.decode(json.detect_encoding(content), "surrogatepass"))
     except LimitExceeded as error:
-        raise LimitExceeded(f"{path}: {error}; check that it is the right file") from None
+        raise LimitExceeded(f"{path}: {error}. Check that it is the right file.") from None
     except ValueError as error:
         raise ValueError(f"{path} is not JSON: {error}") from None
 
 
 def parse_json(text: str, most_nesting: int = MOST_NESTING) -> Any:
-    """The value of a JSON text. Raises what `json.loads` does, and LimitExceeded."""
+    """Parse a JSON text. Raises the errors of `json.loads`, or LimitExceeded."""
     if len(text) > MOST_JSON_VALUES and _has_too_many_values(text):
         raise too_many_json_values()
     try:
@@ -106,25 +106,28 @@ def parse_json(text: str, most_nesting: int = MOST_NESTING) -> Any:
 
 
 def too_many_json_values() -> LimitExceeded:
-    """The error for JSON with more than MOST_JSON_VALUES."""
+    """Return the error, worded as a clause, for JSON with more than MOST_JSON_VALUES values."""
     return LimitExceeded(f"the JSON has more than the limit of {MOST_JSON_VALUES:,} values")
 
 
 def too_deep_json(most_nesting: int) -> LimitExceeded:
-    """The error for JSON that is nested deeper than `most_nesting`."""
+    """Return the error, worded as a clause, for JSON that is nested deeper than `most_nesting`."""
     return LimitExceeded(f"the JSON is nested deeper than the limit of {most_nesting} levels")
 
 
 def first_problems(problems: Iterable[str]) -> list[str]:
-    """The lines for a refusal. Further ones are not computed, as each may search for a remedy."""
+    """Return the first MOST_PROBLEMS problems, and a note if there are more.
+
+    The rest are not computed, because each one may involve a search for a similar name.
+    """
     lines = list(islice(problems, MOST_PROBLEMS + 1))
     if len(lines) > MOST_PROBLEMS:
-        lines[-1] = f"there are more problems than these {MOST_PROBLEMS}"
+        lines[-1] = f"There are more problems than these {MOST_PROBLEMS}."
     return lines
 
 
 def _has_too_many_values(text: str) -> bool:
-    """Counts without parsing, which takes tens of bytes of memory for each value."""
+    """Count the values of a JSON text without parsing it, which takes tens of bytes per value."""
 
     def separators(part: str) -> int:
         # Each key or value but the first follows one of these.
@@ -136,12 +139,12 @@ def _has_too_many_values(text: str) -> bool:
 
 
 def _open_at_once(path: str, flags: int) -> int:
-    # Opening a named pipe would otherwise wait for a writer for ever.
+    # Opening a named pipe would otherwise wait forever for a writer.
     return os.open(path, flags | os.O_NONBLOCK)
 
 
 def _streamed(descriptor: int, path: Path) -> Iterator[bytes]:
-    """What a pipe or a device delivers, until its end."""
+    """Yield the content of a pipe or a device file until it ends."""
     waiting = select.poll()
     waiting.register(descriptor, select.POLLIN)
     deadline = time.monotonic() + PIPE_SECONDS
@@ -156,7 +159,7 @@ def _streamed(descriptor: int, path: Path) -> Iterator[bytes]:
         elif is_ready:
             return
         else:
-            raise LimitExceeded(f"{path} is a pipe that no process writes to; give a file")
+            raise LimitExceeded(f"{path} is a pipe that no process writes to. Give a file instead.")
     raise LimitExceeded(
-        f"{path} has not ended within the limit of {PIPE_SECONDS:g} s; write it to a file first"
+        f"{path} has not ended within the limit of {PIPE_SECONDS:g} s. Write it to a file first."
     )

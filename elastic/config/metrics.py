@@ -1,4 +1,4 @@
-"""The `metrics` section of the configuration: figures for Prometheus."""
+"""The `metrics` section: the HTTP endpoints for Prometheus."""
 
 from __future__ import annotations
 
@@ -13,28 +13,36 @@ Port = Annotated[int, Field(ge=0, le=65535)]
 
 
 class MetricsConfig(Settings):
-    """Figures of the job for Prometheus, over HTTP: /metrics, /healthz and /readyz."""
+    """The job's HTTP endpoints: /metrics, /healthz and /readyz."""
 
     port: Port = 0
-    """Port of each controller, and of everstep run, whose page has the agents' figures too; 0:
-    none."""
+    """Port on which each controller serves Prometheus metrics, or 0 for none. `everstep run` serves
+    the agents' metrics on this port too.
+
+    `/healthz` answers while the process is alive, and `/readyz` once it is working. When a job
+    ends, `/metrics` stays up until a regular scraper has read it once more."""
     agent_port: Port = 0
-    """Port of each agent of a job on many hosts; 0: none."""
+    """Port on which each agent of a multi-node job serves Prometheus metrics, or 0 for none. In a
+    single-machine run with etcd, the agent of node n listens on this port plus n."""
     address: Text = "0.0.0.0"
-    """Address of this host on which to listen; 127.0.0.1 for none but this host."""
+    """Address on which the metrics endpoints listen. Use 127.0.0.1 to accept only local
+    connections."""
     cert: Path | None = None
-    """PEM file of the server's certificate; the pages use TLS if it is given."""
+    """PEM file of the server certificate. If it is set, the metrics endpoints use TLS."""
     key: Path | None = None
-    """PEM file of the certificate's key."""
+    """PEM file of the private key of metrics.cert."""
     client_ca: Path | None = None
-    """PEM file of the authority whose clients alone may read the pages; None: anybody may."""
+    """PEM file of the certificate authority whose clients may read the metrics. If null, anyone may
+    read them."""
 
     @model_validator(mode="after")
     def _settings_fit_together(self) -> Self:
         if (self.cert is None) != (self.key is None):
-            raise ValueError("a certificate needs its key; set metrics.cert and metrics.key")
+            raise ValueError(
+                "TLS needs a certificate and its key. Set metrics.cert and metrics.key."
+            )
         if self.client_ca is not None and self.cert is None:
             raise ValueError(
-                "metrics.client_ca means nothing without TLS; set metrics.cert and metrics.key"
+                "metrics.client_ca has no effect without TLS. Set metrics.cert and metrics.key."
             )
         return self

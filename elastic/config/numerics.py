@@ -1,5 +1,6 @@
-"""The sections `rerun`, `spike` and `sdc` of the configuration: what is done about numbers that are
-wrong. docs/numerics.md has the whole story.
+"""The `rerun`, `spike` and `sdc` sections: NaNs, loss spikes and silent data corruption.
+
+docs/numerics.md explains how they work together.
 """
 
 from __future__ import annotations
@@ -12,62 +13,91 @@ from everstep.elastic.config.base import Seconds, Settings
 
 
 class RerunConfig(Settings):
-    """How a step is treated whose loss or gradient is not what it should be."""
+    """The handling of a suspect step: one whose loss or gradient is not finite, or is a spike."""
 
     mode: Literal["validate_results", "report_determinism_stats", "disabled"] = "validate_results"
-    """validate_results: run such a step again, to tell a device that is wrong from the data;
-    report_determinism_stats: run every step twice, and write statistics of the differences to
-    summary.json, without a search for a device; disabled: skip the update where loss or gradient is
-    not finite, and apply all others."""
+    """What everstep does with a step whose loss or gradient is not finite or is a spike.
+    `validate_results` reruns the step, to tell a faulty GPU from bad data.
+    `report_determinism_stats` runs every step twice and writes statistics of the differences to
+    summary.json, without looking for a faulty GPU. `disabled` skips the update if the loss or
+    gradient is not finite, and applies all other updates."""
     tolerance: float | None = Field(default=None, ge=0, le=1)
-    """Relative difference up to which two runs of a step on the same devices count as equal. With
-    0, GPUs always use deterministic kernels, which are slower; with more, they never do. null: GPUs
-    use them only to rerun a suspect step, and the tolerance follows from train.dtype, up to 0.01.
-    On CPUs, and for a run that began when 0 was the default, null means 0."""
+    """Relative difference up to which two runs of a step on the same GPUs count as equal. With 0,
+    GPUs always use deterministic kernels, which are slower. With a larger value, they never do. If
+    null, GPUs use deterministic kernels only to rerun a suspect step, and the tolerance is 1 % in
+    bfloat16 and float16, and 0.03 % in float32. On CPUs, and for a run that began when 0 was the
+    default, null means 0.
+
+    With a tolerance, the L2 norms that locate a faulty GPU count as equal within the tolerance or
+    the square root of the dtype's epsilon (9 % in bfloat16), whichever is larger. In reruns of a
+    script or provider, torch only warns about operators that have no deterministic kernel. If you
+    resume an earlier version's checkpoint in a new run directory, set 0 to keep deterministic
+    kernels."""
     transients_before_report: int = Field(default=3, ge=1, le=1_000_000)
-    """Transient errors of a device, within transient_window_seconds, at which it is taken out."""
+    """Number of transient errors within rerun.transient_window_seconds at which a GPU is removed
+    from the job."""
     transient_window_seconds: Seconds = 86_400.0
-    """Seconds for which a transient error of a device is remembered."""
+    """Seconds for which a transient error counts against its GPU."""
     on_correct_result: Literal["continue", "skip_batch", "rollback", "halt"] = "continue"
-    """When all devices agree, so that data or model are the cause: continue: apply the update, or
-    skip it where it is not finite; skip_batch: skip it; rollback: go back rollback_steps, and leave
-    out the samples from there to here; halt: end the job with exit code 17."""
+    """What to do when all reruns of a suspect step agree, which means that the data or the model is
+    the cause. `continue` applies the update, or skips it if it is not finite. `skip_batch` skips
+    the update. `rollback` rolls back rerun.rollback_steps, and skips the samples from there to the
+    suspect step. `halt` ends the job with exit code 17."""
     on_undecided: Literal["continue", "exit"] = "continue"
-    """When no other device can repeat the step: continue: treat it as a correct result; exit: end
-    the job with exit code 16, so that it can be resumed on other devices."""
+    """What to do when no other GPU can rerun a suspect step. `continue` treats the result as
+    correct. `exit` ends the job with exit code 16, so that you can resume it on other GPUs.
+
+    GPUs are identified by node number and index, so a new host with the old number counts as the
+    same GPUs. Add a spare instead. If the job resumes without other GPUs, it does not exit again
+    for that step."""
     rollback_steps: int = Field(default=1, ge=1, le=10**9)
-    """Steps to go back at least, with rollback."""
+    """Minimum number of steps to roll back with `rerun.on_correct_result: rollback`."""
     max_rollbacks: int = Field(default=3, ge=1, le=1_000_000)
-    """Rollbacks within rollback_window_steps; one more halts the job."""
+    """Number of rollbacks allowed within rerun.rollback_window_steps. One more ends the job with
+    exit code 3. Rollbacks for sdc.on_tie count too. A newly elected controller counts rollbacks and
+    transient errors from zero."""
     rollback_window_steps: int = Field(default=1000, ge=1, le=10**9)
-    """Steps for which a rollback counts."""
+    """Number of steps for which a rollback counts toward rerun.max_rollbacks."""
 
 
 class SpikeConfig(Settings):
-    """When a finite loss or gradient norm is too large to be believed."""
+    """The detection of spikes in the loss and the gradient norm."""
 
     rule: Literal["robust", "megatron"] = "robust"
-    """robust: far above the newest values, beside how they scatter; megatron: threshold times the
-    largest of the first 100 values, as megatron-core's is_unexpectedly_large has it."""
+    """Rule that detects a spike in the loss or the gradient norm. With `megatron`, a spike exceeds
+    spike.threshold times the largest of the first 100 values, as in megatron-core's
+    `is_unexpectedly_large`.
+
+    With `robust`, a loss or the logarithm of a gradient norm is a spike if it is spike.threshold
+    median absolute deviations above the recent median, and three times as far above it as any other
+    value in spike.window. If one of the two previous steps came near that bound, the bound drops to
+    two thirds of the threshold and 1.3 times a large deviation of the window (the fourth largest of
+    256)."""
     threshold: float = Field(default=6.0, gt=0, le=1e9)
-    """With robust: median absolute deviations above the trend; with megatron: the factor, for which
-    its users take 10."""
+    """Size of a loss spike. With `spike.rule: robust`, it is the number of median absolute
+    deviations above the trend. With `megatron`, it is a factor, for which Megatron uses 10."""
     window: int = Field(default=256, ge=8, le=1_000_000)
-    """Steps from which the scatter is estimated. No spike is found until 9/8 as many are known."""
+    """Number of recent steps from which the normal variation is estimated. No spike is detected
+    until 9/8 as many steps have run."""
     patience: int = Field(default=3, ge=1, le=1_000_000)
-    """Steps in a row with a spike before rerun.on_correct_result: rollback goes back, as single
-    spikes mostly heal by themselves; until then updates are applied."""
+    """Number of consecutive steps with a spike before `rerun.on_correct_result: rollback` rolls
+    back. Until then the updates are applied, because training usually recovers from a single spike.
+    """
 
 
 class SdcConfig(Settings):
-    """How silent corruption of data is looked for: bits that change without an error."""
+    """The detection of silent data corruption (SDC): bits that flip without an error."""
 
     every_steps: int | None = Field(default=10, ge=1, le=10**9)
-    """Steps between two comparisons of parameters and moments between replicas; null: never. Null
-    where there is one replica, if left out."""
+    """Number of steps between comparisons of the replicas' parameters and Adam moments, which
+    detect silent data corruption. If null, they are never compared. The default is null for a job
+    with one replica."""
     check_reduced: bool = False
-    """Compare the summed gradients of all replicas in each step, before the update is applied. This
-    reads them once more."""
+    """Compare the all-reduced gradients across replicas in every step, before the update is
+    applied. This costs one more pass over the gradients. With train.shard_optimizer, it does not
+    detect a wrong reduce-scatter, whose result reaches both the owner of a shard and its mirror."""
     on_tie: Literal["restore", "halt", "continue"] = "restore"
-    """When two replicas differ and nothing tells which is wrong: go back to a checkpoint of before
-    the last comparison, end the job, or go on. Without checkpoints the default is continue."""
+    """What to do when two replicas differ and nothing shows which one is corrupted. `restore` rolls
+    back to a checkpoint from before the last comparison, or to the start of training if no
+    checkpoint is old enough. `halt` ends the job with exit code 16, and `continue` keeps training.
+    The default is `continue` for a job without checkpoints."""

@@ -1,4 +1,4 @@
-"""Paths as people write them in settings."""
+"""Resolves the paths that users write in settings."""
 
 from __future__ import annotations
 
@@ -7,10 +7,11 @@ from pathlib import Path
 
 
 def located(path: str | Path, folder: Path = Path()) -> Path:
-    """Where `path` is, seen from `folder`; ~ is the home directory on this host.
+    """Resolve `path` against `folder`, and expand ~ to the home directory on this host.
 
-    What exists below a folder that is named ~ stays there: it may be the state of a run.
+    A path that exists under a directory literally named ~ is not expanded, because it may hold the
+    state of a run.
     """
-    # Path.expanduser raises for a name such as ~old, which is no user's.
+    # Path.expanduser raises for a name such as ~old if there is no such user.
     home = os.path.expanduser(path)  # noqa: PTH111
     return folder / (path if home == str(path) or os.path.lexists(folder / path) else home)

@@ -1,4 +1,4 @@
-"""The `store` section of the configuration: where coordination state is kept."""
+"""The `store` section: where the coordination state is kept."""
 
 from __future__ import annotations
 
@@ -17,41 +17,45 @@ class StoreConfig(Settings):
     """Where the coordination state (plans, leases, reports) is kept."""
 
     kind: Literal["memory", "etcd"] = "memory"
-    """Store adapter; memory: embedded in the launcher's process (one machine); etcd: for any number
-    of machines. Left out: etcd, if endpoints are given."""
+    """Store for the job's coordination state. `memory` runs inside the launcher's process, on one
+    machine. `etcd` works for any number of machines. The default is `etcd` if store.endpoints is
+    set."""
     controllers: int = Field(default=2, ge=1, le=16)
-    """Controllers that everstep run starts with etcd: one leads, the others stand by. In the memory
-    store there is always one."""
+    """Number of controllers that `everstep run` starts with etcd. One is the leader, and the others
+    are standbys. The memory store always has one controller."""
     endpoints: tuple[Text, ...] = Field(default=(), max_length=100)
-    """host:port of etcd's members: several addresses, or one name that resolves to all of them.
-    Empty with kind etcd: a private etcd is started for the run, on one machine."""
+    """Members of the etcd cluster, as `host:port`. Give several IP addresses, or one name that
+    resolves to all of them. If the list is empty and store.kind is `etcd`, a single-machine run
+    starts a private etcd."""
     prefix: str = Field(
         default="",
         max_length=200,
         pattern=r"^(/[^/\s]+)*$",
-        json_schema_extra={"patternErrorMessage": "empty, or names that follow a slash: /team-a"},
+        json_schema_extra={"patternErrorMessage": "empty, or a path such as /team-a"},
     )
-    """Goes before every key in etcd, such as /team-a: begins with a slash, does not end with one.
-    Empty: keys begin with /everstep/."""
+    """Prefix of every key in etcd, such as `/team-a`. It must begin with a slash and must not end
+    with one. Without a prefix, keys begin with `/everstep/`."""
     user: Text | None = None
-    """User of etcd, if it requires one."""
+    """User name for etcd, if etcd requires authentication."""
     password: SecretStr | None = None
-    """The user's password. It is left out of the files that a run writes."""
+    """Password of store.user. It is omitted from the files that a run writes."""
     password_env: Text | None = None
-    """Name of the environment variable that holds the password, instead of it."""
+    """Name of the environment variable that holds the password of store.user. Use it instead of
+    store.password."""
     ca: Path | None = None
-    """PEM file of the authority that signed etcd's certificates; connections use TLS if it is
-    given."""
+    """PEM file of the certificate authority that signed etcd's certificates. If it is set,
+    connections to etcd use TLS."""
     cert: Path | None = None
-    """PEM file of this client's certificate, if etcd requires one."""
+    """PEM file of the client certificate, if etcd requires one."""
     key: Path | None = None
-    """PEM file of the certificate's key."""
+    """PEM file of the private key of store.cert."""
     server_name: Text | None = None
-    """Name to expect in the members' certificates; needed with TLS and several endpoints."""
+    """Name to expect in the certificates of etcd's members. It is required with TLS and several
+    endpoints."""
 
     @field_validator("ca", "cert", "key")
     @classmethod
-    def _files_may_be_at_home(cls, path: Path | None) -> Path | None:
+    def _expand_home(cls, path: Path | None) -> Path | None:
         return path and located(path)
 
     @field_validator("endpoints")
@@ -60,8 +64,8 @@ class StoreConfig(Settings):
         for endpoint in endpoints:
             if "@" in endpoint:
                 raise ValueError(
-                    "an endpoint is host:port, and what is before an @ may be a password; give it "
-                    "by store.user and store.password_env"
+                    "An endpoint must be host:port, and the text before an @ may be a password. "
+                    "Use store.user and store.password_env instead."
                 )
             host, _, port = endpoint.rpartition(":")
             if (
@@ -70,14 +74,14 @@ class StoreConfig(Settings):
                 or not 0 < int(port) < 2**16
             ):
                 raise ValueError(
-                    f"{endpoint!r} is not host:port; write, for example, 10.0.0.1:2379 (TLS is "
-                    "asked for by store.ca, not by https://)"
+                    f"{endpoint!r} is not host:port. Write it like 10.0.0.1:2379. For TLS, set "
+                    "store.ca instead of writing https://."
                 )
         versions = {_ip_version(endpoint) for endpoint in endpoints}
         if len(endpoints) > 1 and (None in versions or len(versions) > 1):
             raise ValueError(
-                f"{len(endpoints)} endpoints must all be IPv4 or all IPv6 addresses; give such, or "
-                "one name that resolves to all members"
+                f"The {len(endpoints)} endpoints must be all IPv4 or all IPv6 addresses. Give such "
+                "addresses, or one name that resolves to all members."
             )
         return endpoints
 
@@ -90,36 +94,40 @@ class StoreConfig(Settings):
         ]
         given = [name for name in given if name not in ("kind", "controllers")]
         if given and self.kind != "etcd":
-            raise ValueError(f"store.{given[0]} means nothing to the memory store; set kind: etcd")
+            raise ValueError(
+                f"store.{given[0]} has no effect on the memory store. Set store.kind to etcd."
+            )
         if given and not self.endpoints:
             raise ValueError(
-                f"store.{given[0]} means nothing to a private etcd; set store.endpoints to reach "
-                "another one"
+                f"store.{given[0]} has no effect on a private etcd. Set store.endpoints to use "
+                "your own etcd."
             )
         if self.password is not None and self.password_env is not None:
-            raise ValueError("store.password and store.password_env exclude each other; keep one")
+            raise ValueError(
+                "store.password and store.password_env are both set. Remove one of them."
+            )
         if (self.user is None) != (self.password is None and self.password_env is None):
             raise ValueError(
-                "store.user needs a password and a password a user; set store.user and "
-                "store.password_env, or neither"
+                "Authentication needs both a user and a password. Set store.user and "
+                "store.password_env, or neither."
             )
         if (self.cert is None) != (self.key is None) or (self.cert is not None and self.ca is None):
             raise ValueError(
-                "a client's certificate needs its key and the servers' authority; set store.ca, "
-                "store.cert and store.key"
+                "A client certificate needs its key and the servers' certificate authority. Set "
+                "store.ca, store.cert and store.key."
             )
         if self.server_name is not None and self.ca is None:
-            raise ValueError("store.server_name means nothing without TLS; set store.ca")
+            raise ValueError("store.server_name has no effect without TLS. Set store.ca.")
         if self.ca is not None and self.server_name is None and len(self.endpoints) > 1:
             raise ValueError(
                 f"TLS with {len(self.endpoints)} endpoints needs a name that all their "
-                "certificates hold; set store.server_name"
+                "certificates contain. Set store.server_name."
             )
         return self
 
 
 def _ip_version(endpoint: str) -> int | None:
-    """4 or 6; None for a name."""
+    """Return the IP version of an endpoint's address, or None for a host name."""
     try:
         return ip_address(endpoint.rpartition(":")[0].strip("[]")).version
     except ValueError:
