@@ -1,4 +1,5 @@
-# DeepSeek-V3 on 1,024 devices: one team of 32 replicas, so each expert has a mirror.
+# DeepSeek-V3 on 1,024 GPUs. All 32 replicas form one expert-parallel group, so each expert gets a
+# mirror (a backup copy on another GPU).
 #
 #   everstep plan configs/deepseek-v3.yaml --fail node0/0
 
@@ -26,7 +27,7 @@ model:
     qk_head_dim: 128
     qk_pos_emb_head_dim: 64
     v_head_dim: 128
-    # Three dense layers, and then experts.
+    # The first three layers are dense, and the others are MoE layers.
     moe_layer_freq: [0, 0, 0,
       1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1,
       1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1]

@@ -1,4 +1,4 @@
-# Slot 2 of replica 1 dies in the backward pass of step 20; its device returns at step 40.
+# TP rank 2 of replica 1 is killed in the backward pass of step 20, and returns at step 40.
 - at_step: 20
   phase: backward
   target: {replica: 1, slot: 2}

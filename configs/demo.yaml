@@ -1,5 +1,5 @@
-# Two replicas of a small GPT at TP4, as eight CPU workers on this machine, posing as two nodes.
-# Run it: everstep demo
+# A small GPT with TP=4 and DP=2. Eight CPU workers on this machine simulate two nodes.
+# Run it with `everstep demo`.
 job: demo
 
 cluster:
@@ -26,7 +26,7 @@ train:
   global_batch_size: 8
   micro_batch_size: 4
   seq_length: 64
-  # float64, so that a run with failures can be held against one without to the last digits.
+  # In float64, runs with and without failures can be compared to the last digits.
   dtype: float64
   # Compare the weights of the replicas after every step.
   weights_digest_every: 1

@@ -1,40 +1,40 @@
-# A small GPT on two replicas of two devices each: GPUs, or processors where there are none.
+# A small GPT with TP=2 and DP=2. It runs on four GPUs, or on CPUs if there are no GPUs.
 #
-#   everstep plan job.yaml --fail 1.0           what would follow if a device were lost
-#   everstep run job.yaml --run-dir runs/mine   called again, it goes on with the job
-#   everstep config                             every setting: default, meaning and bounds
+#   everstep plan job.yaml --fail 1.0           shows what happens if a GPU fails
+#   everstep run job.yaml --run-dir runs/mine   trains, or resumes if the run exists
+#   everstep config                             lists every setting with its default
 
 job: mine
 
-# cluster:                  # by default one node, or the nodes that Slurm or torchrun gives the job
-#   spare_devices: 1        # devices that wait to take the place of lost ones
+# cluster:                  # the default is one node, or the nodes from Slurm or torchrun
+#   spare_devices: 1        # idle GPUs that replace failed ones
 
 parallel:
-  tensor: 2                 # devices that share a layer; a replica that loses some goes on with fewer
+  tensor: 2                 # TP size; a replica that loses a GPU continues at a lower one
   pipeline: 1
-  replicas: 2               # with two or more, a lost device costs no step
+  replicas: 2               # DP size; with two or more, a failed GPU loses no step
 
-model:                      # names of Megatron's TransformerConfig
+model:                      # the names follow Megatron's TransformerConfig
   num_layers: 4
   hidden_size: 128
   num_attention_heads: 8
   num_query_groups: 4
   ffn_hidden_size: 344
-  vocab_size: 257           # bytes, and the end of a document
+  vocab_size: 257           # 256 byte values and an end-of-document token
 
 data:
-  kind: builtin_text        # Python's own sources, to try things out
-  # kind: megatron          # your texts: everstep data build texts/*.jsonl --out data/mine
+  kind: builtin_text        # the sources of Python's standard library, for a first try
+  # kind: megatron          # your data: everstep data build texts/*.jsonl --out data/mine
   # path: data/mine
 
 train:
   steps: 200
-  global_batch_size: 8      # samples of a step, whatever has failed
+  global_batch_size: 8      # stays the same after a failure
   micro_batch_size: 4
   seq_length: 128
   learning_rate: 0.001
-  dtype: float32            # on GPUs: bfloat16
+  dtype: float32            # use bfloat16 on GPUs
 
 checkpoint:
-  every_seconds: auto       # as often as costs the least time; or every_steps: 500
+  every_seconds: auto       # picks the interval that loses the least time; or use every_steps: 500
   # location: s3://bucket/mine

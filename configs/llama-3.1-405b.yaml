@@ -1,4 +1,4 @@
-# Llama 3.1 405B on 1,024 devices: eight replicas, of which two at a time share their sequences.
+# Llama 3.1 405B on 1,024 GPUs. The eight replicas form four context-parallel groups of two.
 #
 #   everstep plan configs/llama-3.1-405b.yaml --fail node0/0
 

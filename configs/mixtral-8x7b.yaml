@@ -1,4 +1,4 @@
-# Mixtral 8x7B on 64 devices: two teams of eight replicas, each slot with one expert of a layer.
+# Mixtral 8x7B on 64 GPUs, in two expert-parallel groups. Each GPU has one expert per layer.
 #
 #   everstep plan configs/mixtral-8x7b.yaml --fail node0/0
 

@@ -1,9 +1,10 @@
-"""Writes what the Helm chart has of the program: the schema of its values, and its README.
+"""Generates the Helm chart's values.schema.json and README.md.
 
     python -m deploy.chart
 
-`job` is checked by the schema that `everstep config --schema` prints, so chart and program cannot
-disagree. The rest follows from values.yaml: types from the defaults, words from the comments.
+`job` is validated by the schema that `everstep config --schema` prints, so the chart and the
+program cannot disagree. The other values take their types from the defaults in values.yaml, and
+their descriptions from its comments.
 """
 
 from __future__ import annotations
@@ -11,7 +12,6 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
-from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +21,7 @@ from everstep.trainer.config.schema import json_schema
 
 CHART = Path(__file__).resolve().parents[1] / "helm" / "everstep"
 ADDED = ("store", "metrics")
-"""Sections of the configuration that the chart writes."""
+"""The sections of the job file that the chart fills in."""
 CHOICES = {
     "monitoring.operator": ["auto", "always", "never"],
     "agent.workload": ["statefulset", "job", "jobset"],
@@ -31,21 +31,20 @@ CHOICES = {
 }
 LEAST = {"controller.replicas": 1, "agent.maxUnavailable": 0, "agent.pods": 0}
 OPEN = ("resources", "nodeSelector", "labels", "annotations", "serviceAccountAnnotations")
-"""Objects of Kubernetes, which the API server checks."""
+"""The values that hold Kubernetes objects, whose keys the API server validates."""
 
 
 def schema() -> dict[str, Any]:
-    """The content of values.schema.json."""
+    """Return the content of values.schema.json."""
     values = yaml.safe_load((CHART / "values.yaml").read_text())
-    # It is made once, and belongs to all.
-    job = deepcopy(json_schema())
+    job = json_schema()
     for name in ADDED:
         del job["properties"][name]
     definitions = job.pop("$defs")
     job.pop("$schema", None)
     found = _typed(values, "")
     found["properties"]["job"] = job
-    # Helm passes values of subcharts and of all charts under this name.
+    # Helm passes the values that all charts and subcharts share under this name.
     found["properties"]["global"] = {"type": "object"}
     return {
         "$schema": "https://json-schema.org/draft/2020-12/schema",
@@ -55,14 +54,14 @@ def schema() -> dict[str, Any]:
 
 
 def _typed(value: Any, path: str) -> dict[str, Any]:
-    """The schema of a value, from its default."""
+    """Derive the schema of a value from its default."""
     name = path.rpartition(".")[2]
     match value:
         case dict() if name in OPEN:
             return {"type": "object"}
         case dict():
             properties = {
-                key: _typed(each, f"{path}.{key}".strip(".")) for key, each in value.items()
+                key: _typed(inner, f"{path}.{key}".strip(".")) for key, inner in value.items()
             }
             return {"type": "object", "additionalProperties": False, "properties": properties}
         case bool():
@@ -78,7 +77,7 @@ def _typed(value: Any, path: str) -> dict[str, Any]:
 
 
 def described(text: str) -> Iterator[tuple[str, str, str]]:
-    """Each value of values.yaml: its path, its default as JSON, and the comment above it."""
+    """Yield the path, the JSON default and the comment of each value in values.yaml."""
     values = yaml.safe_load(text)
     section, comment = "", ""
     for line in text.splitlines():
@@ -97,7 +96,7 @@ def described(text: str) -> Iterator[tuple[str, str, str]]:
 
 
 def readme() -> str:
-    """The content of README.md."""
+    """Return the content of README.md."""
     rows = "\n".join(
         f"| `{path}` | `{default}` | {comment} |"
         for path, default, comment in described((CHART / "values.yaml").read_text())
@@ -105,25 +104,25 @@ def readme() -> str:
     return README.replace("ROWS", rows)
 
 
-README = """# The chart of everstep
+README = """# The everstep Helm chart
 
     helm install run1 helm/everstep -f job-values.yaml
 
-runs a job on the nodes of a cluster: a pod for each node, two controllers, and an etcd of its own
-or yours. [docs/kubernetes.md](../../docs/kubernetes.md) says how to drain, upgrade and uninstall
-it. `examples/` has values for one machine, for H100s with Kueue and JobSet, and for machines that
-may be reclaimed.
+This chart runs a training job with one agent pod per node, two controllers, and either a bundled
+etcd or your own. [docs/kubernetes.md](../../docs/kubernetes.md) explains how to drain nodes,
+upgrade and uninstall. `examples/` has values for a single machine, for H100s with Kueue and JobSet,
+and for spot instances.
 
-`deploy/chart.py` writes this page and the schema of the values.
+`python -m deploy.chart` generates this page and values.schema.json.
 
-| value | default | |
+| Value | Default | Description |
 | --- | --- | --- |
 ROWS
 """
 
 
 def main() -> None:
-    """Write both files."""
+    """Write values.schema.json and README.md."""
     (CHART / "values.schema.json").write_text(json.dumps(schema(), indent=2) + "\n")
     (CHART / "README.md").write_text(readme())
 

@@ -3,7 +3,7 @@
 from itertools import groupby
 
 from docs.reference.text import blocks, prose
-from everstep.trainer.config.schema import Setting, all_settings
+from everstep.trainer.config.schema import Setting, with_entries
 
 INTRODUCTION = """
 # Settings
@@ -12,13 +12,16 @@ This page lists every setting of a [job file](job-files.md). A dotted name is a 
 file: `train.steps` is the key `steps` in the section `train`. On the command line,
 `--set train.steps=200` overrides a setting. `everstep config` prints the same list, and
 [Megatron-LM and torchtitan names](megatron-names.md) translates the names that differ.
+
+Some settings have an alias, which you can write wherever the setting's name is accepted. A name
+such as `train.stages[].path` is a key in each entry of a list.
 """
 
 
 def page() -> str:
-    """The Markdown of settings.md."""
+    """Return the Markdown of settings.md."""
     parts = [INTRODUCTION]
-    for section, settings in groupby(sorted(all_settings(), key=_section), key=_section):
+    for section, settings in groupby(sorted(with_entries(), key=_section), key=_section):
         parts += [f"## Section `{section}`" if section else "## Top level", *map(_entry, settings)]
     return blocks(*parts)
 
@@ -34,6 +37,7 @@ def _entry(setting: Setting) -> str:
     }.get(setting.default, f"Default: `{setting.default}`.")
     return blocks(
         f"### `{setting.name}`",
+        f"Alias: `{setting.alias}`" if setting.alias else "",
         prose(setting.meaning),
         f"{default} Allowed: {prose(setting.allowed)}.",
     )

@@ -1,9 +1,9 @@
-"""YAML files that people write: read strictly, and quoted in messages as they were written.
+"""Reads users' YAML files strictly, and quotes their values in messages.
 
-PyYAML takes the last of two equal keys without a word, and lets what its conversions of scalars
-raise pass through. Here the first is refused, and whatever cannot be read is a YamlRefused that
-names the line. PyYAML also follows YAML 1.1, where 010 is 8 and 1:30 is 90: here the one is 10,
-and the other no number. A text beyond `elastic.config.limits` is refused before its aliases are
+PyYAML silently takes the last of two equal keys, and lets the errors of its scalar conversions
+escape. This module rejects duplicate keys, and turns every parse error into a YamlRefused that
+names the line. PyYAML also follows YAML 1.1, where 010 is 8 and 1:30 is 90. Here, 010 is 10 and
+1:30 is text. A text that exceeds `elastic.config.limits` is rejected before its aliases are
 expanded.
 """
 
@@ -32,9 +32,9 @@ from everstep.elastic.config.limits import (
 )
 
 LONGEST_NUMBER = 10**18
-"""Whole numbers from here on are quoted by their size."""
+"""The smallest integer for which messages give only the number of digits."""
 LONGEST_TEXT = 60
-"""Characters of a text that are quoted."""
+"""The maximum number of characters of a string that messages quote."""
 NUMBER = re.compile(r"[-+]?[\d.]+(e[-+]?\d+)?", re.ASCII | re.IGNORECASE)
 NO_BREAK_SPACE = re.compile("[\xa0\u202f]")
 # The look-behind keeps the search linear in a long run of spaces.
@@ -44,15 +44,15 @@ LAYOUT = re.compile(
 
 
 class YamlRefused(ValueError):
-    """A text is not YAML, or a file cannot be read; the message is one line."""
+    """A text is not valid YAML, or a file cannot be read. The message is one line."""
 
 
 class YamlTooLarge(YamlRefused):
-    """A text may be YAML, but is beyond a limit."""
+    """A YAML text exceeds a limit on its size or nesting."""
 
 
 def yaml_text(path: Path) -> str:
-    """The text of a file. Raises YamlRefused, which names it."""
+    """Read the text of a YAML file. Raises YamlRefused with the file's name."""
     try:
         data = read_limited(path)
         is_wide = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
@@ -60,22 +60,22 @@ def yaml_text(path: Path) -> str:
     except LimitExceeded as error:
         raise YamlTooLarge(str(error)) from None
     except OSError as error:
-        raise YamlRefused(f"{path} cannot be read: {error.strerror}") from None
+        raise YamlRefused(f"{path} cannot be read: {error.strerror}.") from None
     except UnicodeDecodeError as error:
-        raise YamlRefused(f"{path} cannot be read: byte {error.start} is not UTF-8") from None
+        raise YamlRefused(f"{path} cannot be read: byte {error.start} is not UTF-8.") from None
     if not NO_BREAK_SPACE.search(text):
         return text
-    # Copied from a page, indentation and the space behind a colon are often no-break spaces.
+    # Text copied from a web page often has no-break spaces as indentation and after colons.
     return LAYOUT.sub(lambda found: NO_BREAK_SPACE.sub(" ", found[0]), text)
 
 
 def read_yaml(path: Path, *, as_typed: bool = False) -> Any:
-    """What the file holds; None if it is empty. Raises YamlRefused, which names the file."""
+    """Parse a YAML file, or return None if it is empty. Raises YamlRefused with its name."""
     return parse_yaml_file(path, yaml_text(path), as_typed=as_typed)
 
 
 def parse_yaml_file(path: Path, text: str, *, as_typed: bool = False) -> Any:
-    """`read_yaml` for a caller that has the text already; a pipe can be read only once."""
+    """Parse the `text` that was already read from `path`. A pipe can be read only once."""
     try:
         return parse_yaml(text, as_typed=as_typed)
     except YamlTooLarge as error:
@@ -85,9 +85,10 @@ def parse_yaml_file(path: Path, text: str, *, as_typed: bool = False) -> Any:
 
 
 def parse_yaml(text: str, *, as_typed: bool = False) -> Any:
-    """The value of a text. Raises YamlRefused with the place, counted from 1, and the reason.
+    """Parse a YAML text. Raises YamlRefused with the line, the column and the reason.
 
-    `as_typed`: numbers and dates stay text, for who knows where one is meant (`as_number`).
+    With `as_typed`, numbers and dates stay strings, so that the caller can convert only those that
+    it expects to be numbers (`as_number`).
     """
     _check_limits_quickly(text)
     try:
@@ -96,14 +97,14 @@ def parse_yaml(text: str, *, as_typed: bool = False) -> Any:
         mark = error.problem_mark
         place = f"line {mark.line + 1}, column {mark.column + 1}: " if mark is not None else ""
         is_alias = "alias" in f"{error.context} {error.problem}"
-        remedy = "; put text that begins with * into quotes" if is_alias else ""
-        raise YamlRefused(f"{place}{error.problem}{remedy}") from None
+        remedy = " Put quotes around text that begins with *." if is_alias else ""
+        raise YamlRefused(f"{place}{error.problem}.{remedy}") from None
     except yaml.YAMLError as error:
         raise YamlRefused(" ".join(str(error).split())) from None
 
 
 def as_number(text: str) -> int | float | str:
-    """The number that a text spells, or else the text. 010, 1_000, 0x10 and 1e5 are whole."""
+    """Convert a text to a number, or return it unchanged. 010, 1_000, 0x10 and 1e5 are integers."""
     digits = text.strip().replace("_", "").lower()
     with suppress(ValueError):
         return int(digits, 0 if re.match("[-+]?0[xob]", digits) else 10)
@@ -116,7 +117,7 @@ def as_number(text: str) -> int | float | str:
 
 
 def shown(value: object) -> str:
-    """A value as a message quotes it: on one line, of bounded length, words as YAML has them."""
+    """Format a value for a message: on one line, with bounded length, and in YAML's spelling."""
     match value:
         case None:
             return "null"
@@ -131,7 +132,7 @@ def shown(value: object) -> str:
         case list() | tuple() | set() | bytes():
             return f"a {type(value).__name__}"
         case str() if NUMBER.fullmatch(value):
-            return value  # YAML takes 1e-9 for text; who wrote it does not.
+            return value  # YAML reads 1e-9 as a string, but the user meant a number.
         case str():
             return repr(value)
         case _:
@@ -139,7 +140,7 @@ def shown(value: object) -> str:
 
 
 def closest(name: str, known: Iterable[str]) -> str | None:
-    """The known name that a misspelled one probably means; None if none is close."""
+    """Return the known name that is most similar to a misspelled one, or None if none is close."""
     return next(iter(difflib.get_close_matches(name, list(known), n=1)), None)
 
 
@@ -153,9 +154,9 @@ class _Extent:
 
 
 class _ExpansionCheck:
-    """Follows the events of a parser, and raises YamlTooLarge at the first beyond a limit.
+    """A consumer of parser events that raises YamlTooLarge as soon as a limit is exceeded.
 
-    A merge key counts as the alias that it has, which is at least what it adds.
+    A merge key counts as the full size of its alias, which is at least as much as it adds.
     """
 
     def __init__(self) -> None:
@@ -176,7 +177,7 @@ class _ExpansionCheck:
                 self._complete(*self._open.pop())
             case yaml.AliasEvent():
                 if any(anchor == event.anchor for anchor, _ in self._open):
-                    self._refuse(event, "an alias is inside the value that it names; remove it")
+                    self._refuse(event, "an alias is inside the value that it names. Remove it.")
                 # The loader refuses an alias without an anchor.
                 self._count(event, extent := self._anchors.get(event.anchor, _Extent()))
                 self._complete(None, extent)
@@ -186,7 +187,7 @@ class _ExpansionCheck:
         self._total.characters += extent.characters
         if len(self._open) + extent.levels > MOST_NESTING:
             limit = f"{MOST_NESTING} levels"
-            self._refuse(event, f"the YAML is nested deeper than the limit of {limit}; flatten it")
+            self._refuse(event, f"the YAML is nested deeper than the limit of {limit}. Flatten it.")
         if self._total.values > MOST_YAML_VALUES:
             limit = f"{MOST_YAML_VALUES:,} values"
         elif self._total.characters > MOST_FILE_BYTES:
@@ -194,7 +195,7 @@ class _ExpansionCheck:
         else:
             return
         self._refuse(
-            event, f"with its aliases expanded, the YAML exceeds the limit of {limit}; shorten it"
+            event, f"with its aliases expanded, the YAML exceeds the limit of {limit}. Shorten it."
         )
 
     def _complete(self, anchor: str | None, extent: _Extent) -> None:
@@ -211,10 +212,10 @@ class _ExpansionCheck:
 
 
 def _check_limits_quickly(text: str) -> None:
-    """Check a text with libyaml, which reaches a limit many times as fast as PyYAML's own parser.
+    """Check the limits with libyaml, which is many times faster than PyYAML's own parser.
 
-    The two differ in the syntax that they accept, so the loader has the last word on that, and
-    checks the limits again.
+    The two parsers accept slightly different syntax, so syntax errors are left to the loader, which
+    also checks the limits again.
     """
     if yaml.__with_libyaml__:
         check = _ExpansionCheck()
@@ -224,7 +225,7 @@ def _check_limits_quickly(text: str) -> None:
 
 
 class _StrictLoader(yaml.SafeLoader):
-    """Refuses equal keys, scalars that do not fit their type, and what is beyond the limits."""
+    """A loader that rejects duplicate keys, invalid scalars and input that exceeds the limits."""
 
     def __init__(self, text: str) -> None:
         super().__init__(text)
@@ -236,7 +237,7 @@ class _StrictLoader(yaml.SafeLoader):
         return event
 
     def compose_mapping_node(self, anchor: Any) -> yaml.MappingNode:
-        # Here every mapping passes once, before "<<" adds keys that others may replace.
+        # Every mapping passes through here once, before "<<" adds keys that may be overridden.
         node: yaml.MappingNode = super().compose_mapping_node(anchor)
         lines: dict[tuple[str, str], int] = {}
         for key, _ in node.value:
@@ -245,7 +246,7 @@ class _StrictLoader(yaml.SafeLoader):
             name = (key.tag, key.value)
             if name in lines:
                 problem = (
-                    f"{shown(key.value)} is given twice, first in line {lines[name]}; keep one"
+                    f"{shown(key.value)} is given twice, first in line {lines[name]}. Keep only one"
                 )
                 raise yaml.MarkedYAMLError(problem=problem, problem_mark=key.start_mark)
             lines[name] = key.start_mark.line + 1
@@ -259,13 +260,13 @@ class _StrictLoader(yaml.SafeLoader):
         except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError):
             kind = node.tag.rpartition(":")[2]
             raise yaml.MarkedYAMLError(
-                problem=f"{shown(node.value)} cannot be read as {kind}; quote it if it is text",
+                problem=f"{shown(node.value)} cannot be read as {kind}. Quote it if it is text",
                 problem_mark=node.start_mark,
             ) from None
 
 
 class _TypedLoader(_StrictLoader):
-    """Leaves numbers and dates as they were typed."""
+    """A strict loader that leaves numbers and dates as strings."""
 
     def construct_object(self, node: yaml.Node, deep: bool = False) -> Any:
         if isinstance(node, yaml.ScalarNode) and node.tag.endswith(

@@ -1,137 +1,146 @@
-# Values of the chart. Each is described by the comment above it, which begins with two dashes.
+# The values of the chart. The comments that begin with two dashes are copied into README.md.
 
-# -- The job, as in its YAML file (`everstep config` lists the settings). The chart adds the sections
-# `store` and `metrics`. If they are left out, `job.job` is the name of the release,
-# `job.cluster.start_timeout_seconds` an hour, and `job.cluster.return_timeout_seconds` a day.
+# -- The job's settings, as in a job file (`everstep config` lists them). The chart adds the
+# sections `store` and `metrics`. By default, `job.job` is the release name,
+# `job.cluster.start_timeout_seconds` is an hour, and `job.cluster.return_timeout_seconds` is a day.
 job: {}
 
 image:
-  # -- Image of everstep; deploy/Dockerfile builds one.
+  # -- Container image with everstep. deploy/Dockerfile builds one.
   repository: everstep
-  # -- Tag; the chart's appVersion if it is empty.
+  # -- Image tag. If empty, the chart's appVersion is used.
   tag: ""
-  # -- When to pull it.
+  # -- Image pull policy.
   pullPolicy: IfNotPresent
-  # -- Names of secrets for the registry.
+  # -- Names of the image pull secrets.
   pullSecrets: []
 
 pods:
-  # -- Annotations of the pods of controllers and agents.
+  # -- Annotations of the controller and agent pods.
   annotations: {}
-  # -- Environment variables of all containers with everstep, such as credentials for
+  # -- Environment variables of all everstep containers, such as credentials for
   # job.checkpoint.location.
   env: []
-  # -- Volumes of the same pods.
+  # -- Extra volumes of the controller and agent pods.
   volumes: []
-  # -- Where they are mounted.
+  # -- Mounts of the extra volumes.
   volumeMounts: []
-  # -- Annotations of the service accounts, such as the role that a cloud gives them.
+  # -- Annotations of the service accounts, such as a cloud IAM role.
   serviceAccountAnnotations: {}
 
 runDirectory:
-  # -- Claim with the run's files and checkpoints; the chart makes one if it is empty.
+  # -- PersistentVolumeClaim for the run directory and checkpoints. If empty, the chart creates one.
   existingClaim: ""
-  # -- ReadWriteMany for any number of controllers and agents. With ReadWriteOnce there may be one
-  # controller, and job.checkpoint.location must be a place that all nodes reach.
+  # -- Access mode of the claim. ReadWriteMany allows any number of controllers and agents.
+  # ReadWriteOnce allows one controller, and needs a job.checkpoint.location that all nodes can
+  # reach.
   accessMode: ReadWriteMany
-  # -- Storage class of the claim; the cluster's default if it is empty.
+  # -- Storage class of the claim. If empty, the cluster's default is used.
   storageClass: ""
-  # -- Size of the claim: several checkpoints, and gigabytes for months of steps.
+  # -- Size of the claim. Allow for several checkpoints, and a few gigabytes for months of logs.
   size: 1Ti
-  # -- Where it is mounted.
+  # -- Path at which the run directory is mounted.
   path: /var/lib/everstep
 
 controller:
-  # -- One leads, the others stand by.
+  # -- Number of controllers. One is the leader, and the others are standbys.
   replicas: 2
-  # -- Resources of each.
+  # -- Resources of each controller pod.
   resources:
     requests: {cpu: "1", memory: 1Gi}
     limits: {memory: 4Gi}
-  # -- Labels of nodes that may run them.
+  # -- Node selector of the controller pods.
   nodeSelector: {}
-  # -- Taints that they bear.
+  # -- Tolerations of the controller pods.
   tolerations: []
-  # -- Priority class.
+  # -- Priority class of the controller pods.
   priorityClassName: ""
 
 agent:
-  # -- What makes the pods of the nodes: statefulset; job (Indexed, from Kubernetes 1.29 on); jobset.
+  # -- Kind of workload that runs the agent pods, one per node: statefulset, job (an Indexed Job, on
+  # Kubernetes 1.29 or newer) or jobset.
   workload: statefulset
-  # -- Pods of nodes; 0: job.cluster.nodes. With job.parallel.max_replicas a running job takes more,
-  # and after everstep scale it needs fewer. Only for a statefulset.
+  # -- Number of agent pods of a statefulset, or 0 for job.cluster.nodes. Raise it to grow a running
+  # job up to job.parallel.max_replicas, and lower it after shrinking the job with `everstep scale`.
   pods: 0
-  # -- Resource name of the devices; empty for CPUs.
+  # -- Resource name of the GPUs. Leave it empty to train on CPUs.
   deviceResource: nvidia.com/gpu
-  # -- Further resources of each pod, such as rdma/hca.
+  # -- Other resources of each agent pod, such as rdma/hca.
   resources:
     requests: {cpu: "8", memory: 64Gi}
     limits: {memory: 256Gi}
-  # -- Size of /dev/shm, which is memory of the pod.
+  # -- Size of /dev/shm, which counts toward the pod's memory.
   sharedMemory: 64Gi
-  # -- Runtime class, such as nvidia.
+  # -- Runtime class of the agent pods, such as nvidia.
   runtimeClassName: ""
-  # -- Use the network of the host, for RDMA without a plugin. Pods are then not "restricted".
+  # -- Use the host network, for RDMA without a plugin. The pods then do not meet the "restricted"
+  # Pod Security Standard.
   hostNetwork: false
-  # -- Labels of nodes that may run them.
+  # -- Node selector of the agent pods.
   nodeSelector: {}
-  # -- Further taints that they bear; those of nodes that are not ready are borne for 30 seconds.
+  # -- Extra tolerations of the agent pods. Nodes that are not ready are always tolerated for 30
+  # seconds.
   tolerations: []
-  # -- Prefer nodes that share this label's value, such as topology.kubernetes.io/zone or
+  # -- Prefer nodes that have the same value of this label, such as topology.kubernetes.io/zone or
   # nvidia.com/gpu.clique.
   topologyKey: ""
-  # -- Priority class.
+  # -- Priority class of the agent pods.
   priorityClassName: ""
-  # -- Never put two agents on one machine, where both would be lost together.
+  # -- Never schedule two agents on one machine, where they would fail together.
+  antiAffinity: true
+  # -- Another name for agent.antiAffinity. Setting either to false turns anti-affinity off.
   apart: true
-  # -- Pods that may be evicted at a time.
+  # -- Number of agent pods that may be evicted at a time.
   maxUnavailable: 1
-  # -- Kueue's queue, for jobset and job.
+  # -- Kueue queue, for the workloads jobset and job.
   queue: ""
 
 etcd:
-  # -- bundled: three members for this job; external: your own.
+  # -- Which etcd the job uses: bundled deploys three members for this job, and external uses your
+  # own.
   mode: bundled
-  # -- host:port of the members, for external.
+  # -- Members of an external etcd, as host:port.
   endpoints: []
-  # -- Goes before all keys, such as /team-a, for external.
+  # -- Key prefix in an external etcd, such as /team-a.
   prefix: ""
-  # -- Secret with ca.crt, tls.crt and tls.key, for external with TLS.
+  # -- Secret with ca.crt, tls.crt and tls.key, for an external etcd with TLS.
   tlsSecret: ""
-  # -- Name in the members' certificates, if there are several endpoints with TLS.
+  # -- Name in the members' certificates. It is required with TLS and several endpoints.
   serverName: ""
-  # -- User of etcd; its password is in authSecret.
+  # -- User name for etcd. The password is in etcd.authSecret.
   user: ""
-  # -- Secret whose key `password` has the user's password.
+  # -- Secret whose key `password` holds the password of etcd.user.
   authSecret: ""
-  # -- Image of the bundled members.
+  # -- Image of the bundled etcd.
   image: gcr.io/etcd-development/etcd:v3.6.14
-  # -- Storage of each bundled member.
+  # -- Storage size of each bundled etcd member.
   size: 8Gi
-  # -- Storage class of the bundled members; it should be a fast disk.
+  # -- Storage class of the bundled etcd. Choose a fast disk.
   storageClass: ""
-  # -- Labels of nodes that may run the bundled members.
+  # -- Node selector of the bundled etcd pods.
   nodeSelector: {}
-  # -- Taints that they bear.
+  # -- Tolerations of the bundled etcd pods.
   tolerations: []
-  # -- Resources of each bundled member.
+  # -- Resources of each bundled etcd member.
   resources:
     requests: {cpu: 500m, memory: 1Gi}
     limits: {memory: 4Gi}
 
 networkPolicy:
-  # -- Let only this release's pods reach each other, and anybody the metrics.
+  # -- Allow connections only between this release's pods, except to the metrics ports, which stay
+  # open.
   enabled: true
 
 monitoring:
-  # -- Whether the cluster has the Prometheus operator: auto (ask it), always, never. Renderers without a
-  # cluster need to be told.
+  # -- Whether the cluster has the Prometheus operator: auto (detect it), always or never. Tools
+  # that render the chart without a cluster cannot detect it.
   operator: auto
-  # -- Make a PodMonitor, if there is the operator.
+  # -- Create a PodMonitor if the cluster has the operator.
   podMonitor: true
-  # -- Make a PrometheusRule with the alerts, if there is the operator.
+  # -- Create a PrometheusRule with the alerts if the cluster has the operator.
   rules: true
-  # -- Make ConfigMaps with the dashboards, for Grafana's sidecar.
+  # -- Create ConfigMaps with the dashboards, for Grafana's sidecar.
   dashboards: false
-  # -- Labels of all three, by which Prometheus and Grafana choose.
+  # -- Labels by which Prometheus and Grafana select the PodMonitor, the PrometheusRule and the
+  # dashboards.
   labels: {}

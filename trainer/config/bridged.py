@@ -1,4 +1,4 @@
-"""A model.hf of no family is left to Megatron Bridge, if that is installed. Without torch."""
+"""Hands a model.hf that no built-in family covers to Megatron Bridge. Does not import torch."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from everstep.trainer.config.hf import is_known, text_model
 from everstep.trainer.config.model import BESIDE_PROVIDER, ModelConfig
 
 BRIDGE_MODEL: Final = "everstep.trainer.megatron_loop.adapter.bridge_models:provider"
-"""The model.provider of such a job. It is the only one that is called with model.hf_config."""
+"""The model.provider of a model that Bridge builds. Only this provider receives model.hf_config."""
 
 
 def has_bridge() -> bool:
-    """Whether Megatron Bridge is installed."""
+    """Return whether Megatron Bridge is installed."""
     return bool(find_spec("megatron") and find_spec("megatron.bridge"))
 
 
 def bridged_settings(config: Mapping[str, Any], own: Mapping[str, Any]) -> dict[str, Any] | None:
-    """The settings that a config.json adds to a job's `own`; None unless Bridge builds the model.
+    """Return the settings that a config.json adds to the job's `own`, if Bridge builds the model.
 
-    A run that began with Bridge's model keeps it. Raises ModelRefused.
+    Returns None otherwise. A run that began with Bridge's model keeps it. Raises ModelRefused.
     """
     if own.get("provider") != BRIDGE_MODEL and (is_known(config) or not has_bridge()):
         return None
@@ -32,6 +32,6 @@ def bridged_settings(config: Mapping[str, Any], own: Mapping[str, Any]) -> dict[
     ):
         raise ModelRefused(
             f"Megatron Bridge builds a {text.get('model_type')} from its config.json alone, so "
-            f"model.{sizes[0]} would be ignored; change that in a copy of the config.json"
+            f"model.{sizes[0]} would be ignored. Change it in a copy of the config.json instead."
         )
     return {"provider": BRIDGE_MODEL, "vocab_size": text["vocab_size"]}

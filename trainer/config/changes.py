@@ -1,8 +1,8 @@
-"""How two jobs differ in what a training stage can set, and how one continues as the other. Pure.
+"""Compares the training stages of two jobs, and joins them at a step. All functions are pure.
 
-Jobs are compared by the values that each step has, so a ramp equals the stages that give the same
-batches, and a longer WSD schedule equals a shorter one until that decays. `left_out` are always
-the data steps that no step takes (`elastic.protocol.data_order`).
+Jobs are compared by the values that each step has. So a batch ramp equals the stages that give the
+same batch sizes, and a longer WSD schedule equals a shorter one until the shorter one decays.
+`left_out` always holds the skipped data steps (`elastic.protocol.data_order`).
 """
 
 from __future__ import annotations
@@ -44,9 +44,9 @@ STAGED: Final = (
     *("train.steps", "train.global_batch_size", "train.batch_ramp", "train.seq_length"),
     *(f"train.{name}" for name in (*SCHEDULE_SETTINGS, "stages")),
 )
-"""The settings from which the data, the batch, the rotary base and the rate of each step follow."""
+"""The settings that determine each step's data, batch, rotary base and learning rate."""
 PROBES: Final = 8
-"""Two smooth pieces of schedules are the same if they agree at their ends and this often within."""
+"""The number of intervals at whose ends two smooth pieces of schedules are compared."""
 DEFERRED: Final = (
     "the run has deferred samples to later steps (train.batch_tolerance), so its batch size and "
     "sequence length cannot change"
@@ -56,55 +56,64 @@ LeftOut = tuple[Range, ...]
 
 
 def staged_settings(config: RunConfig) -> dict[str, Any]:
-    """The values of `STAGED`, as JSON has them."""
+    """Return the JSON values of the settings in `STAGED`."""
     return {name: value_of(config, name) for name in STAGED}
 
 
 def with_staged(config: RunConfig, settings: Mapping[str, Any]) -> RunConfig:
-    """The job with other values for some of `STAGED`. Raises ValueError for one that is never
-    allowed; whether they fit the rest of the job is for `check_stages` to say."""
+    """Return the job with new values for some settings in `STAGED`.
+
+    Raises ValueError if a value is invalid in itself. `check_stages` checks whether the values are
+    consistent with the rest of the job.
+    """
     sections: dict[str, Any] = {}
     for name, value in settings.items():
         if name in STAGED and value != value_of(config, name):
             section, setting = name.split(".")
             sections.setdefault(section, getattr(config, section).model_dump())[setting] = value
-    made = {name: getattr(config, name).model_validate(each) for name, each in sections.items()}
+    made = {name: getattr(config, name).model_validate(values) for name, values in sections.items()}
     return config.model_copy(update=made)
 
 
 def check_stages(config: RunConfig) -> None:
-    """Raises ValueError if a job that was put together here is not consistent."""
+    """Raise ValueError if a job that this module put together is inconsistent."""
     if problems := problems_of(config):
-        head = "the run keeps the settings of its earlier steps, and these do not fit the new ones:"
+        head = "The run keeps the settings of its earlier steps, which conflict with the new ones:"
         raise ValueError("\n  ".join([head, *problems]))
 
 
 def blend_at(config: RunConfig, step: int) -> tuple[BlendPart, ...]:
-    """The data sets or the text of a step; () for data that have no path."""
+    """Return the data sets that a step trains on, or () if the data has no path."""
     own = (BlendPart(path=config.data.path, weight=1),) if config.data.path else config.data.blend
     return stage_at(config.train, step).blend or own
 
 
 def paths_of(config: RunConfig, steps: int = MOST_STEPS + 1) -> list[str]:
-    """The paths of the data that the first `steps` train on, in the order of their first use."""
-    firsts = (each.first_step for each in stages_of(config.train) if each.first_step < steps)
+    """Return the data paths of the first `steps` steps, in the order of their first use."""
+    firsts = (stage.first_step for stage in stages_of(config.train) if stage.first_step < steps)
     return list(dict.fromkeys(part.path for step in firsts for part in blend_at(config, step)))
 
 
 def resizes(trained: TrainConfig, new: TrainConfig) -> bool:
-    """Whether `new` has batches that a run cannot take once it has deferred samples: its plans
-    then advance by the same number of samples in every step."""
-    has_stage = any(each.seq_length or each.global_batch_size for each in new.stages)
+    """Return whether `new` changes the batch size or sequence length of `trained`.
+
+    A run that has deferred samples cannot take such a change, because its plans advance by the same
+    number of samples in every step.
+    """
+    has_stage = any(stage.seq_length or stage.global_batch_size for stage in new.stages)
     return has_stage or largest_batch(new) != largest_batch(trained)
 
 
 def tokens_before(train: TrainConfig, step: int) -> int:
-    """How many tokens the steps before `step` have."""
+    """Return the number of tokens in the steps before `step`."""
     return stage_at(train, step).tokens_until(step)
 
 
 def first_step_in(stage: StageConfig, trained: TrainConfig, step: int) -> int:
-    """Where a stage would have begun in the run so far; `step` or more if it has not."""
+    """Return the step at which a stage would have begun in the run so far.
+
+    The result is at least `step` if the stage would not have begun yet.
+    """
     if stage.from_tokens is None:
         return stage.from_step or step
     return bisect_left(range(step), stage.from_tokens, key=partial(tokens_before, trained))
@@ -113,7 +122,7 @@ def first_step_in(stage: StageConfig, trained: TrainConfig, step: int) -> int:
 def first_difference(
     one: RunConfig, other: RunConfig, steps: range, left_out: LeftOut = ()
 ) -> int | None:
-    """The first of `steps` that two jobs train differently; None if there is none."""
+    """Return the first of `steps` that two jobs train differently, or None if there is none."""
     if not steps:
         return None
     found = _first_other_batch(one, other, steps, left_out), _first_other_rate(one, other, steps)
@@ -123,36 +132,45 @@ def first_difference(
 def from_step_on(
     trained: RunConfig, wanted: RunConfig, step: int, left_out: LeftOut = ()
 ) -> RunConfig:
-    """The job that trains like `trained` before `step`, and like `wanted` from there on.
+    """Return a job that trains like `trained` before `step`, and like `wanted` from then on.
 
-    All settings other than `STAGED` are those of `wanted`. Raises ValueError if stages cannot
+    All settings outside `STAGED` come from `wanted`. Raises ValueError if training stages cannot
     express the change.
     """
     if step <= 0:
         return wanted
     if trained.data.kind != wanted.data.kind:
         raise ValueError(
-            f"data.kind: a stage cannot change it from {trained.data.kind} to {wanted.data.kind}; "
-            "set it back, or start a new run from these weights with checkpoint.initial"
+            f"data.kind: A training stage cannot change it from {trained.data.kind} to "
+            f"{wanted.data.kind}. Set it back, or start a new run from these weights with "
+            "checkpoint.initial."
         )
     given, wanted = wanted.train.stages, _counting_tokens_of(trained.train, wanted, step)
-    stages = {first: each for first, each in _explicit(trained.train).items() if first < step}
+    stages = {
+        first: settings for first, settings in _explicit(trained.train).items() if first < step
+    }
     # The length of a schedule follows train.steps unless it is given.
     kept = staged_settings(trained) | {"train.decay_steps": trained.train.schedule_steps}
     kept["train.steps"] = wanted.train.steps
     past = with_staged(wanted, kept | {"train.stages": list(stages.values())})
 
-    # A schedule that counts samples has its lengths in the batches of the first stage.
+    # A schedule that counts samples measures its lengths in batches of the first stage.
     unit = wanted.train.global_batch_size / trained.train.global_batch_size
     stages[step] = _new_stage(past, wanted, step, unit)
-    stages |= {first: each for first, each in _explicit(wanted.train, unit).items() if first > step}
+    stages |= {
+        first: settings for first, settings in _explicit(wanted.train, unit).items() if first > step
+    }
     for first, samples in _remaining_ramp(past.train, wanted.train, step, left_out):
         stages.setdefault(first, {})["global_batch_size"] = samples
-    listed = {first: each | {"from_step": first} for first, each in sorted(stages.items()) if each}
-    for each, stage in zip(given, stages_of(wanted.train)[1:], strict=True):
+    listed = {
+        first: settings | {"from_step": first}
+        for first, settings in sorted(stages.items())
+        if settings
+    }
+    for entry, stage in zip(given, stages_of(wanted.train)[1:], strict=True):
         # Such a stage moves again if the batch size changes once more before it.
-        if each.from_tokens and stage.first_step > step:
-            listed[stage.first_step] |= {"from_step": None, "from_tokens": each.from_tokens}
+        if entry.from_tokens and stage.first_step > step:
+            listed[stage.first_step] |= {"from_step": None, "from_tokens": entry.from_tokens}
     joined = with_staged(past, {"train.stages": list(listed.values())})
     check_stages(joined)
     return joined
@@ -161,11 +179,13 @@ def from_step_on(
 def change_lines(
     before: RunConfig, after: RunConfig, step: int, left_out: LeftOut = ()
 ) -> list[str]:
-    """A line for each value that `after` changes from `step` on, with the old and the new one."""
-    borders = {_step_of(each, left_out) for each in _borders(before, after, left_out=left_out)}
+    """Describe each value that `after` changes from `step` on, with its old and new value."""
+    borders = {_step_of(border, left_out) for border in _borders(before, after, left_out=left_out)}
     lines, shown = [], dict[str, str]()
-    for first in sorted({step, *(each for each in borders if step < each < after.train.steps)}):
-        old, new = (_shown_values(each, first, left_out) for each in (before, after))
+    for first in sorted(
+        {step, *(border for border in borders if step < border < after.train.steps)}
+    ):
+        old, new = (_shown_values(config, first, left_out) for config in (before, after))
         changed = {
             name: f"{old.get(name, 'unset')} -> {value}"
             for name, value in new.items()
@@ -182,7 +202,7 @@ def change_lines(
     return lines
 
 
-# Data, sequence length, batch size and rotary base: they change only at borders.
+# Data, sequence length, batch size and rotary base change only where a stage or a ramp part begins.
 
 
 def _values(config: RunConfig, step: int) -> dict[str, Any]:
@@ -190,7 +210,7 @@ def _values(config: RunConfig, step: int) -> dict[str, Any]:
     weights = [Fraction(repr(part.weight)) for part in blend]
     total = sum(weights)
     return {
-        "blend": [(part.path, each / total) for part, each in zip(blend, weights, strict=True)],
+        "blend": [(part.path, weight / total) for part, weight in zip(blend, weights, strict=True)],
         "seq_length": stage.train.seq_length,
         "global_batch_size": batch_size(config.train, step),
         "rotary_base": stage.rotary_base
@@ -203,8 +223,8 @@ def _by_data_steps(config: RunConfig, left_out: LeftOut) -> RunConfig:
 
 
 def _step_of(number: int, left_out: LeftOut) -> int:
-    """The first step that takes this data step or a later one."""
-    return number - sum(max(0, min(each.stop, number) - each.start) for each in left_out)
+    """Return the first step that trains on data step `number` or a later one."""
+    return number - sum(max(0, min(skipped.stop, number) - skipped.start) for skipped in left_out)
 
 
 def _ramp_borders(train: TrainConfig) -> Iterator[int]:
@@ -212,7 +232,7 @@ def _ramp_borders(train: TrainConfig) -> Iterator[int]:
 
 
 def _borders(*configs: RunConfig, left_out: LeftOut) -> set[int]:
-    """The data steps at which a stage or a part of a ramp begins."""
+    """Return the data steps at which a stage or a part of a batch ramp begins."""
     trains = [in_data_steps(config.train, left_out) for config in configs]
     firsts = {stage.first_step for train in trains for stage in stages_of(train)}
     return firsts.union(*map(_ramp_borders, trains))
@@ -221,11 +241,11 @@ def _borders(*configs: RunConfig, left_out: LeftOut) -> set[int]:
 def _first_other_batch(
     one: RunConfig, other: RunConfig, steps: range, left_out: LeftOut
 ) -> int | None:
-    # The size of a batch that was left out counts too: it decides where the next one begins.
-    start, stop = (data_step(each - 1, left_out) + 1 for each in (steps.start, steps.stop))
+    # The size of a skipped batch counts too, because it decides where the next batch begins.
+    start, stop = (data_step(step - 1, left_out) + 1 for step in (steps.start, steps.stop))
     borders = _borders(one, other, left_out=left_out)
     one, other = _by_data_steps(one, left_out), _by_data_steps(other, left_out)
-    for number in sorted({start, *(each for each in borders if start < each < stop)}):
+    for number in sorted({start, *(border for border in borders if start < border < stop)}):
         if _values(one, number) != _values(other, number):
             return _step_of(number, left_out)
     return None
@@ -235,12 +255,12 @@ def _first_other_batch(
 
 
 def _is_close(one: float, other: float) -> bool:
-    """A default that is written out, such as a tenth of the peak, may differ in its last bit."""
+    """Compare two learning rates, allowing for the rounding of a default that was written out."""
     return isclose(one, other, rel_tol=1e-12)
 
 
 def _corners(train: TrainConfig) -> Iterator[int]:
-    """Steps such that the learning rate is a smooth curve between any two neighbours."""
+    """Yield steps such that the learning rate is a smooth curve between any two adjacent ones."""
     for stage, (origin, rates) in zip(stages_of(train), stage_schedules(train), strict=True):
         yield stage.first_step
         schedule = schedule_of(rates)
@@ -258,7 +278,7 @@ def _first_other_rate(one: RunConfig, other: RunConfig, steps: range) -> int | N
         return not all(map(_is_close, rates_of(one.train, step), rates_of(other.train, step)))
 
     corners = {*_corners(one.train), *_corners(other.train)}
-    cuts = sorted({steps.start, steps.stop, *(each for each in corners if each in steps)})
+    cuts = sorted({steps.start, steps.stop, *(corner for corner in corners if corner in steps)})
     for start, stop in pairwise(cuts):
         for probe in sorted({start + (stop - 1 - start) * n // PROBES for n in range(PROBES + 1)}):
             if differs(probe):
@@ -267,7 +287,7 @@ def _first_other_rate(one: RunConfig, other: RunConfig, steps: range) -> int | N
 
 
 def _schedule_settings(schedule: StageSchedule, unit: float = 1) -> dict[str, Any]:
-    """The settings of a stage with this schedule, without a default that others could move."""
+    """Return a stage's settings for this schedule, with every default made explicit."""
     origin, rates = schedule
     unit = unit if rates.schedule_by_samples else 1
     return {
@@ -283,7 +303,7 @@ def _schedule_settings(schedule: StageSchedule, unit: float = 1) -> dict[str, An
 
 
 def _in_use(settings: dict[str, Any]) -> dict[str, Any]:
-    """Those settings of a schedule that its style reads."""
+    """Return only the schedule settings that the decay style uses."""
     style = settings["lr_decay_style"]
     idle = set() if style == "WSD" else {"lr_wsd_decay_steps", "lr_wsd_decay_style"}
     if style == "constant":
@@ -291,11 +311,11 @@ def _in_use(settings: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in settings.items() if name not in idle}
 
 
-# The stages of a job that continues as another one.
+# Helpers of `from_step_on`.
 
 
 def _explicit(train: TrainConfig, unit: float = 1) -> dict[int, dict[str, Any]]:
-    """The settings of each listed stage by its first step, with the whole of its schedule."""
+    """Return the settings of each listed stage, with its complete schedule, by its first step."""
     found = {}
     resolved = zip(train.stages, stages_of(train)[1:], stage_schedules(train)[1:], strict=True)
     for given, stage, schedule in resolved:
@@ -307,7 +327,7 @@ def _explicit(train: TrainConfig, unit: float = 1) -> dict[int, dict[str, Any]]:
 
 
 def _counting_tokens_of(trained: TrainConfig, wanted: RunConfig, step: int) -> RunConfig:
-    """`wanted` with each from_tokens counting what the run has really trained on before `step`."""
+    """Return `wanted` with each from_tokens adjusted to the tokens really trained before `step`."""
 
     def with_stages(stages: list[StageConfig]) -> TrainConfig:
         return wanted.train.model_copy(update={"stages": tuple(stages)})
@@ -325,13 +345,13 @@ def _counting_tokens_of(trained: TrainConfig, wanted: RunConfig, step: int) -> R
 
 
 def _new_stage(past: RunConfig, wanted: RunConfig, step: int, unit: float) -> dict[str, Any]:
-    """What a stage at `step` has to name, other than its batch size."""
+    """Return the settings that a new stage at `step` needs, except for its batch size."""
     old, new = _values(past, step), _values(wanted, step)
     stage = {name: new[name] for name in ("seq_length", "rotary_base") if new[name] != old[name]}
     if None in stage.values():
         raise ValueError(
-            f"the run trains with rotary_base {old['rotary_base']}, and the job no longer names "
-            f"one; list a stage from step {step} with the rotary_base that it is to have"
+            f"The run trains with rotary_base {old['rotary_base']}, but the job does not set one. "
+            f"List a stage from step {step} with the rotary_base that you want."
         )
     if old["blend"] != new["blend"]:
         blend = blend_at(wanted, step)
@@ -345,13 +365,18 @@ def _new_stage(past: RunConfig, wanted: RunConfig, step: int, unit: float) -> di
 def _remaining_ramp(
     past: TrainConfig, wanted: TrainConfig, step: int, left_out: LeftOut
 ) -> Iterator[tuple[int, int]]:
-    """The batch sizes of `wanted` from `step` on, each with its first step, until one of its own
-    stages sets one. There are none if `past` continues with the same."""
+    """Yield the first step and the batch size of each remaining part of `wanted`'s ramp.
+
+    The ramp ends at the first stage of `wanted` that sets a batch size. Nothing is yielded if
+    `past` continues with the same batch sizes.
+    """
     old, new = stage_at(past, step).train, stage_at(wanted, step).train
-    later = (each for each in stages_of(wanted) if each.first_step > step)
-    end = next((each.first_step for each in later if not each.train.batch_ramp), MOST_STEPS)
-    borders = {_step_of(each, left_out) for train in (old, new) for each in _ramp_borders(train)}
-    firsts = sorted({step, *(each for each in borders if step < each)})
+    later = (stage for stage in stages_of(wanted) if stage.first_step > step)
+    end = next((stage.first_step for stage in later if not stage.train.batch_ramp), MOST_STEPS)
+    borders = {
+        _step_of(border, left_out) for train in (old, new) for border in _ramp_borders(train)
+    }
+    firsts = sorted({step, *(border for border in borders if step < border)})
     was, now = ([batch_size(e, data_step(first, left_out)) for first in firsts] for e in (old, new))
     if was != now:
         for first, samples, before in zip(firsts, now, [0, *now], strict=False):

@@ -1,7 +1,7 @@
-"""The checks across the settings of a run.
+"""The checks that span several settings of a run.
 
-All problems are collected and reported at once, one line each, with the dotted name of the setting,
-the numbers and the remedy.
+All problems are reported together, one per line, each with the setting's dotted name, the values
+and the remedy.
 """
 
 import re
@@ -30,13 +30,13 @@ ELSEWHERE = {
     "sequence_parallel": "parallel.sequence_parallel",
     **dict.fromkeys(("params_dtype", "bf16", "fp16"), "train.dtype"),
 }
-"""Fields of megatron-core's configuration that are settings of another name."""
+"""The fields of megatron-core's configuration that are job settings under another name."""
 DIMENSION = re.compile(r".*(size|dim|rank|heads|groups|channels|length|embeddings|topk|experts)")
-"""Fields of megatron-core's configuration that size a tensor or a loop."""
+"""The fields of megatron-core's configuration that give the size of a tensor or a loop."""
 
 
 def problems_of(config: RunConfig) -> list[str]:
-    """What does not fit together, of settings that are each allowed."""
+    """Return the conflicts between settings whose values are each valid."""
     if config.on_megatron_loop:
         own = [*megatron_problems(config), *stage_problems(config)]
         return [*_cluster_problems(config), *range_problems(config), *own]
@@ -55,32 +55,35 @@ def problems_of(config: RunConfig) -> list[str]:
 
 
 def beyond_limits(model: ModelConfig) -> Iterator[str]:
-    """The counts with which building the model would take time or memory without end."""
+    """Yield an error for each count so large that building the model would never finish."""
     for name, value in model.megatron.items():
         if name.endswith("layer_pattern") and isinstance(value, str):
             if len(value) > MOST_LAYERS:
                 yield (
-                    f"model.megatron.{name}: {len(value):,} layers are more than the limit of"
-                    f" {MOST_LAYERS:,}; shorten it"
+                    f"model.megatron.{name}: {len(value):,} layers are more than the limit of "
+                    f"{MOST_LAYERS:,}. Shorten the pattern."
                 )
         elif isinstance(value, int | float) and ("layers" in name or DIMENSION.fullmatch(name)):
             most = MOST_LAYERS if "layers" in name else MOST_DIMENSION
             if value > most:
-                yield f"model.megatron.{name}: {shown(value)} given; the limit is {most:,}"
+                yield (
+                    f"model.megatron.{name}: The value is {shown(value)}, but the limit is "
+                    f"{most:,}."
+                )
     layers, experts = model.num_layers or 0, model.num_moe_experts or 0
     if layers * experts > MOST_EXPERTS:
         yield (
-            f"model.num_moe_experts: {experts:,} in each of {layers:,} layers are more than the"
-            f" limit of {MOST_EXPERTS:,} experts in a model; use fewer experts or layers"
+            f"model.num_moe_experts: {experts:,} experts in each of {layers:,} layers are more "
+            f"than the limit of {MOST_EXPERTS:,} experts in a model. Use fewer experts or layers."
         )
 
 
 def _cluster_problems(config: RunConfig) -> Iterator[str]:
     if config.cluster.devices > MOST_DEVICES:
         yield (
-            f"cluster.devices_per_node: {config.cluster.devices_per_node:,} on each of"
-            f" cluster.nodes ({config.cluster.nodes:,}) are {config.cluster.devices:,} devices;"
-            f" a job may have up to {MOST_DEVICES:,}"
+            f"cluster.devices_per_node: {config.cluster.devices_per_node:,} on each of "
+            f"cluster.nodes ({config.cluster.nodes:,}) are {config.cluster.devices:,} devices, but "
+            f"a job may have at most {MOST_DEVICES:,}."
         )
         return
     try:
@@ -90,19 +93,26 @@ def _cluster_problems(config: RunConfig) -> Iterator[str]:
 
 
 def _source_problems(model: ModelConfig, parallel: ParallelConfig) -> Iterator[str]:
-    """A model is given in one way, and each thing in one place."""
+    """Check that the model is defined in only one way, and each of its options in only one
+    place."""
     ours = dict.fromkeys(("vocab_size", "recompute_granularity", "transformer_impl"), "model.{}")
     ours |= dict.fromkeys(() if model.provider else model.as_megatron(), "model.{}") | ELSEWHERE
     for name in sorted(model.megatron.keys() & ours.keys()):
-        yield f"model.megatron.{name}: has a setting of its own; use {ours[name].format(name)}"
+        yield (
+            f"model.megatron.{name}: This field has its own setting. Use {ours[name].format(name)} "
+            "instead."
+        )
     if model.provider:
         for name in sorted(model.model_dump(exclude_defaults=True).keys() - BESIDE_PROVIDER):
             yield (
-                f"model.{name}: would be ignored, as model.provider gives the model; set it there"
+                f"model.{name}: This setting would be ignored, because model.provider defines the "
+                "model. Set it in the provider instead."
             )
     elif missing := [f"model.{name}" for name in SIZES if getattr(model, name) is None]:
         for name in missing:
-            yield f"{name}: required; set it in the file, or with --set {name}=VALUE"
+            yield (
+                f"{name}: This setting is required. Set it in the file, or with --set {name}=VALUE."
+            )
     else:
         yield from _model_problems(model)
         yield from _expert_problems(model)
@@ -113,23 +123,23 @@ def _model_problems(model: ModelConfig) -> Iterator[str]:
     heads, groups = model.num_attention_heads or 0, model.query_groups
     if heads % groups:
         yield (
-            f"model.num_query_groups: {heads} attention heads do not divide into {groups} KV"
-            " groups; set it to a divisor of model.num_attention_heads"
+            f"model.num_query_groups: {heads} attention heads do not divide into {groups} KV "
+            "groups. Set it to a divisor of model.num_attention_heads."
         )
     if model.kv_channels is None and (model.hidden_size or 0) % heads:
         yield (
-            f"model.kv_channels: model.hidden_size ({model.hidden_size}) does not divide by"
-            f" model.num_attention_heads ({heads}); set model.kv_channels, or make the former a"
-            " multiple of the latter"
+            f"model.kv_channels: model.hidden_size ({model.hidden_size}) is not divisible by "
+            f"model.num_attention_heads ({heads}). Set model.kv_channels, or make the hidden size "
+            "a multiple of the number of heads."
         )
-        return  # The channels of a head are not known: what follows would only confuse.
+        return  # The head size is unknown, so the next check would only confuse.
     rotated = int(model.head_channels * model.rotary_percent)
     if rotated < 2 or rotated % 2:
         source = "" if model.kv_channels else " (model.hidden_size / model.num_attention_heads)"
         yield (
-            f"model.kv_channels: RoPE rotates pairs, but {model.head_channels} channels{source} x"
-            f" rotary_percent {model.rotary_percent} = {rotated} is not an even number of at least"
-            " 2; set model.kv_channels or model.rotary_percent so that it is"
+            f"model.kv_channels: RoPE rotates pairs, but {model.head_channels} channels{source} x "
+            f"rotary_percent {model.rotary_percent} = {rotated} is not an even number of at least "
+            "2. Change model.kv_channels or model.rotary_percent."
         )
 
 
@@ -138,45 +148,46 @@ def _expert_problems(model: ModelConfig) -> Iterator[str]:
     if experts is None:
         if model.moe_ffn_hidden_size is not None:
             yield (
-                f"model.moe_ffn_hidden_size: {model.moe_ffn_hidden_size} would be ignored, as the"
-                " model is dense; set model.num_moe_experts, or remove model.moe_ffn_hidden_size"
+                f"model.moe_ffn_hidden_size: The value {model.moe_ffn_hidden_size} would be "
+                "ignored, because the model is dense. Set model.num_moe_experts, or remove "
+                "model.moe_ffn_hidden_size."
             )
         return
     if model.moe_router_topk > experts:
         yield (
-            f"model.moe_router_topk: a token cannot take {model.moe_router_topk} of {experts}"
-            f" experts; set model.num_moe_experts to {model.moe_router_topk} or more"
-            + (f", or model.moe_router_topk to {experts} or less" if experts >= 2 else "")
+            f"model.moe_router_topk: A token cannot be routed to {model.moe_router_topk} of "
+            f"{experts} experts. Set model.num_moe_experts to {model.moe_router_topk} or more"
+            + (f", or model.moe_router_topk to {experts} or less." if experts >= 2 else ".")
         )
     is_sigmoid = model.megatron.get("moe_router_score_function") == "sigmoid"
     if model.moe_router_topk == 1 and not (
         is_sigmoid or model.megatron.get("moe_router_pre_softmax")
     ):
         yield (
-            "model.moe_router_topk: the gate of 1 expert is 1 whatever its logit, so the router"
-            " would never learn; set it to 2 or more, or model.megatron.moe_router_pre_softmax to"
-            " true"
+            "model.moe_router_topk: The softmax over a single expert is always 1, so the router "
+            "would never learn. Set it to 2 or more, or set model.megatron.moe_router_pre_softmax "
+            "to true."
         )
 
 
 def _split_problems(model: ModelConfig, parallel: ParallelConfig) -> Iterator[str]:
-    mlp = [("ffn_hidden_size", model.ffn_size, "MLP columns cannot be cut")]
+    mlp = [("ffn_hidden_size", model.ffn_size, "an MLP column cannot be split")]
     if model.num_moe_experts is not None:
-        why = "experts are whole without parallel.expert_atoms"
-        # `trainer.model.fit` counts the atoms of experts that are cut.
+        why = "an expert cannot be split without parallel.expert_atoms"
+        # If experts are split, `trainer.model.fit` counts their atoms.
         is_cut = parallel.expert_atoms or parallel.shares_experts
         mlp = [] if is_cut else [("num_moe_experts", model.num_moe_experts, why)]
     sizes = (
-        ("num_attention_heads", model.num_attention_heads or 0, "heads cannot be cut"),
+        ("num_attention_heads", model.num_attention_heads or 0, "a head cannot be split"),
         *mlp,
-        ("vocab_size", model.vocab_size, "vocabulary rows cannot be cut"),
+        ("vocab_size", model.vocab_size, "a vocabulary row cannot be split"),
     )
     for name, size, why in sizes:
         if size < parallel.tensor:
             yield (
-                f"model.{name}: {size} is less than parallel.tensor ({parallel.tensor}), and {why};"
-                f" set parallel.tensor to {size} or less, or model.{name} to at least"
-                f" {parallel.tensor}"
+                f"model.{name}: {size} is less than parallel.tensor ({parallel.tensor}), and "
+                f"{why}. Set parallel.tensor to {size} or less, or model.{name} to at least "
+                f"{parallel.tensor}."
             )
 
 
@@ -184,14 +195,14 @@ def _pipeline_problems(model: ModelConfig, parallel: ParallelConfig) -> Iterator
     chunks = parallel.pipeline * parallel.virtual_pipeline
     if parallel.virtual_pipeline > 1 and parallel.pipeline == 1:
         yield (
-            f"parallel.virtual_pipeline: {parallel.virtual_pipeline} chunks need more than one"
-            " stage; set it to 1, or parallel.pipeline to 2 or more"
+            f"parallel.virtual_pipeline: {parallel.virtual_pipeline} virtual stages need more than "
+            "one pipeline stage. Set it to 1, or parallel.pipeline to 2 or more."
         )
     if model.num_layers and model.num_layers < chunks:
         yield (
             f"model.num_layers: {model.num_layers} layers cannot fill parallel.pipeline"
             f" ({parallel.pipeline}) x parallel.virtual_pipeline ({parallel.virtual_pipeline}) ="
-            f" {chunks} chunks; set it to {chunks} or more, or use fewer stages"
+            f" {chunks} chunks. Set it to {chunks} or more, or use fewer pipeline stages."
         )
 
 
@@ -201,81 +212,82 @@ def _ep_group_problems(config: RunConfig) -> Iterator[str]:
     context, ep_group = parallel.context, parallel.ep_group
     if expert > 1 and expert % tensor:
         yield (
-            f"parallel.expert: {expert} slots are not those of whole replicas, which have"
-            f" parallel.tensor ({tensor}) each; set it to {expert + -expert % tensor}"
+            f"parallel.expert: {expert} is not a multiple of parallel.tensor ({tensor}), but an "
+            "expert-parallel group consists of whole replicas. Set it to "
+            f"{expert + -expert % tensor}."
         )
     elif parallel.replicas % ep_group:
-        name, each = ("expert", tensor) if parallel.shares_experts else ("context", 1)
+        name, unit = ("expert", tensor) if parallel.shares_experts else ("context", 1)
         fewer = max(n for n in range(1, ep_group) if not parallel.replicas % n)
         yield (
-            f"parallel.{name}: teams of {ep_group} replicas do not divide parallel.replicas"
-            f" ({parallel.replicas}); set it to {fewer * each}, or parallel.replicas to"
-            f" {parallel.replicas + -parallel.replicas % ep_group}"
+            f"parallel.{name}: {name.capitalize()}-parallel groups of {ep_group} replicas do not "
+            f"divide parallel.replicas ({parallel.replicas}). Set it to {fewer * unit}, or "
+            f"parallel.replicas to {parallel.replicas + -parallel.replicas % ep_group}."
         )
     elif ep_group % context:
         yield (
-            f"parallel.context: {context} replicas share a sequence, which does not divide the"
-            f" {ep_group} that share the experts; set parallel.expert to a multiple of"
-            f" {context * tensor}"
+            f"parallel.context: {context} does not divide the {ep_group} replicas of an "
+            f"expert-parallel group. Set parallel.expert to a multiple of {context * tensor}."
         )
     if train.seq_length < context:
         yield (
-            f"parallel.context: {context} replicas cannot each have a position of"
-            f" train.seq_length ({train.seq_length}); set it to {train.seq_length} or less"
+            f"parallel.context: {context} context-parallel ranks cannot each have a token of "
+            f"train.seq_length ({train.seq_length}). Set it to {train.seq_length} or less."
         )
     if context > 1 and largest_batch(train) < (groups := parallel.replicas // context):
         yield (
-            f"train.global_batch_size: {train.global_batch_size} samples cannot give each of"
-            f" {groups} context groups at least one; set it to {groups} or more"
+            f"train.global_batch_size: {train.global_batch_size} samples are too few for {groups} "
+            f"context-parallel groups. Set it to {groups} or more."
         )
     if ep_group > 1 and train.split_batch_by == "speed":
         yield (
-            f"train.split_batch_by: the {ep_group} replicas of a team wait for each other, so their"
-            " speed cannot be measured; set it to degree"
+            f"train.split_batch_by: The {ep_group} replicas of an expert-parallel or "
+            "context-parallel group wait for each other, so their speed cannot be measured. Set "
+            "it to degree."
         )
 
 
 def _train_problems(config: RunConfig) -> Iterator[str]:
     train, replicas = config.train, config.parallel.replicas
-    # A smaller batch of another stage leaves some replicas idle, as that of a ramp does.
+    # Only the largest batch counts. A smaller one, in a ramp or a stage, leaves replicas idle.
     if largest_batch(train) < replicas and config.parallel.context == 1:
         yield (
-            f"train.global_batch_size: {train.global_batch_size} samples cannot give each of"
-            f" parallel.replicas ({replicas}) at least one; set it to {replicas} or more, or"
-            f" parallel.replicas to {train.global_batch_size} or less"
+            f"train.global_batch_size: {train.global_batch_size} samples are too few for "
+            f"parallel.replicas ({replicas}). Set it to {replicas} or more, or parallel.replicas "
+            f"to {train.global_batch_size} or less."
         )
     if (
         most := max((part.samples for part in train.batch_ramp), default=0)
     ) > train.global_batch_size:
         yield (
             f"train.batch_ramp: {most} samples are more than train.global_batch_size"
-            f" ({train.global_batch_size}); set that to the largest batch"
+            f" ({train.global_batch_size}). Set train.global_batch_size to the largest batch."
         )
     if train.lr_decay_style == "WSD" and train.wsd_steps > train.schedule_steps:
         yield (
-            f"train.lr_wsd_decay_steps: {train.wsd_steps} steps are more than the schedule has"
-            f" ({train.schedule_steps}); set it to that or less, or train.decay_steps to more"
+            f"train.lr_wsd_decay_steps: {train.wsd_steps} steps are more than the schedule has "
+            f"({train.schedule_steps}). Lower it, or raise train.decay_steps."
         )
     if train.shard_optimizer and replicas == 1:
         yield (
-            "train.shard_optimizer: true, but with parallel.replicas 1 there is nobody to share"
-            " with; leave it out, or set parallel.replicas to 2 or more"
+            "train.shard_optimizer: The optimizer cannot be sharded, because parallel.replicas is "
+            "1. Remove the setting, or set parallel.replicas to 2 or more."
         )
     elif train.optimizer_copies > replicas:
         yield (
-            f"train.optimizer_mirrors: {train.optimizer_mirrors} beside the owner need"
-            f" {train.optimizer_copies} replicas, but parallel.replicas is {replicas}; set it to"
-            f" {replicas - 1} or less"
+            f"train.optimizer_mirrors: The value {train.optimizer_mirrors} needs "
+            f"{train.optimizer_copies} replicas, including the owner of each shard, but "
+            f"parallel.replicas is {replicas}. Set it to {replicas - 1} or less."
         )
     if train.min_loss_scale > train.initial_loss_scale:
         yield (
             f"train.min_loss_scale: {train.min_loss_scale:g} is above train.initial_loss_scale"
-            f" ({train.initial_loss_scale:g}); set it to that or less"
+            f" ({train.initial_loss_scale:g}). Lower it."
         )
     if train.last_learning_rate > train.learning_rate:
         yield (
             f"train.min_learning_rate: {train.min_learning_rate:g} is above train.learning_rate"
-            f" ({train.learning_rate:g}); set it to that or less, or leave it out"
+            f" ({train.learning_rate:g}). Lower it, or remove it."
         )
 
 
@@ -286,44 +298,51 @@ def _data_problems(config: RunConfig) -> Iterator[str]:
         config.model.provider == SCRIPT_MODEL and not is_script
     ):
         yield (
-            f"script.path: goes with data.kind script, and model.provider {SCRIPT_MODEL} needs"
-            " both; have `everstep megatron --dry-run` write the job"
+            "script.path: This setting and data.kind: script must be set together, and "
+            f"model.provider {SCRIPT_MODEL} needs both. Generate the job file with `everstep "
+            "megatron --dry-run`."
         )
     if data.kind != "megatron" and not is_script and vocabulary < BYTE_VALUES:
         yield (
-            f"model.vocab_size: {vocabulary} token ids cannot name the {BYTE_VALUES} values"
-            f" of a byte; set it to {BYTE_VALUES} or more"
+            f"model.vocab_size: {vocabulary} token ids are too few for the {BYTE_VALUES} values of "
+            f"a byte. Set it to {BYTE_VALUES} or more."
         )
     if data.kind == "text" and not data.path:
-        yield "data.path: required when data.kind is text; set it to a file, directory or glob"
+        yield (
+            "data.path: This setting is required when data.kind is text. Set it to a file, "
+            "directory or glob."
+        )
     if data.kind == "megatron" and bool(data.path) == bool(data.blend):
         yield (
-            "data.path: kind megatron needs either this, PREFIX of PREFIX.bin and PREFIX.idx, or"
-            " data.blend for several data sets"
+            "data.path: With data.kind megatron, set either data.path or data.blend. data.path is "
+            "the PREFIX of PREFIX.bin and PREFIX.idx, and data.blend lists several data sets."
         )
     if not any(map(float, data.split.split(","))):
-        yield f"data.split: {data.split!r} has no part that is above 0; give training one"
+        yield (
+            f"data.split: All weights in {data.split!r} are 0. Make the first, for training, "
+            "positive."
+        )
     if data.kind == "megatron" and len(data.weighted_paths) < len(data.blend):
-        yield "data.blend: a path is there twice; give it once, with the sum of its weights"
+        yield "data.blend: A path is listed twice. List it once, with the sum of its weights."
     if data.kind in ("builtin_text", "mock", "script") and data.path is not None:
         yield (
-            f"data.path: {data.path!r} would be ignored, as data.kind is {data.kind};"
-            " set data.kind to text or megatron, or remove data.path"
+            f"data.path: {data.path!r} would be ignored, because data.kind is {data.kind}. Set "
+            "data.kind to text or megatron, or remove data.path."
         )
     if data.kind != "megatron" and data.blend:
         yield (
-            f"data.blend: would be ignored, as data.kind is {data.kind}; set that to megatron, or"
-            " remove data.blend"
+            f"data.blend: The blend would be ignored, because data.kind is {data.kind}. Set "
+            "data.kind to megatron, or remove data.blend."
         )
     if config.train.document_masking and data.kind != "megatron":
         yield (
-            f"train.document_masking: data of kind {data.kind} have no documents; tokenize them"
-            " with `everstep data build`, and set data.kind to megatron"
+            f"train.document_masking: Data of kind {data.kind} has no document boundaries. "
+            "Tokenize it with `everstep data build`, and set data.kind to megatron."
         )
     if config.train.valid_every and data.kind not in ("megatron", "script") and data.valid is None:
         yield (
-            f"data.valid: required for train.valid_every where data.kind is {data.kind}; set it to"
-            " a file, directory or glob with text"
+            "data.valid: This setting is required for train.valid_every when data.kind is "
+            f"{data.kind}. Set it to a file, directory or glob with text."
         )
 
 
@@ -334,28 +353,28 @@ def _numerics_problems(config: RunConfig) -> Iterator[str]:
         kept = checkpoint.every_steps and checkpoint.every_steps * (checkpoint.keep - 1)
         if not checkpoint.is_on:
             yield (
-                "rerun.on_correct_result: rollback needs a checkpoint to go back to; set"
-                " checkpoint.every_steps, or choose continue, skip_batch or halt"
+                "rerun.on_correct_result: The value rollback needs checkpoints. Set "
+                "checkpoint.every_steps, or choose continue, skip_batch or halt."
             )
         elif kept is not None and steps > kept:
             yield (
-                f"rerun.rollback_steps: {steps} steps back there may be no checkpoint any more, as"
-                f" checkpoint.keep ({checkpoint.keep}) of one every checkpoint.every_steps"
-                f" ({checkpoint.every_steps}) reach {kept} back; set it to {kept} or less, or"
-                " checkpoint.keep to more"
+                f"rerun.rollback_steps: There may be no checkpoint from {steps} steps ago, because "
+                f"checkpoint.keep ({checkpoint.keep}) and checkpoint.every_steps "
+                f"({checkpoint.every_steps}) cover only {kept} steps. Set it to {kept} or less, or "
+                "raise checkpoint.keep."
             )
     if sdc.every_steps is not None and replicas == 1:
         yield (
-            f"sdc.every_steps: {sdc.every_steps} steps, but with parallel.replicas 1 there is"
-            " nothing to compare; leave it out, or set parallel.replicas to 2 or more"
+            f"sdc.every_steps: The value is {sdc.every_steps}, but with parallel.replicas 1 there "
+            "is nothing to compare. Remove it, or set parallel.replicas to 2 or more."
         )
     if sdc.check_reduced and replicas == 1:
         yield (
-            "sdc.check_reduced: true, but with parallel.replicas 1 there are no other sums to"
-            " compare with; leave it out, or set parallel.replicas to 2 or more"
+            "sdc.check_reduced: With parallel.replicas 1 there are no other gradients to compare "
+            "with. Remove the setting, or set parallel.replicas to 2 or more."
         )
     if sdc.on_tie == "restore" and not checkpoint.is_on:
         yield (
-            "sdc.on_tie: restore needs a checkpoint to go back to; set checkpoint.every_steps, or"
-            " choose halt or continue"
+            "sdc.on_tie: The value restore needs checkpoints. Set checkpoint.every_steps, or "
+            "choose halt or continue."
         )

@@ -1,7 +1,7 @@
-"""A run's YAML file, and settings given on the command line -> a RunConfig.
+"""Loads a `RunConfig` from a job file and from `--set` overrides.
 
-Each problem is reported as one line: the dotted name of the setting, what was given, and what may
-be. For a setting that does not exist the line names the one that was probably meant, if any.
+Each problem is reported on one line, with the setting's dotted name, the given value and the
+allowed values. For an unknown setting, the line suggests the one that was probably meant.
 """
 
 from __future__ import annotations
@@ -36,12 +36,13 @@ from everstep.elastic.config.yaml_file import (
     shown,
 )
 from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.trainer.config.aliases import ALIASES, name_in
 from everstep.trainer.config.bridged import BRIDGE_MODEL, bridged_settings
 from everstep.trainer.config.checks import beyond_limits
 from everstep.trainer.config.hf import settings_of
 from everstep.trainer.config.hub import main_file
 from everstep.trainer.config.model import ModelConfig
-from everstep.trainer.config.other_names import OTHER_NAMES
+from everstep.trainer.config.other_names import DERIVED, OTHER_NAMES
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.schema import all_settings, allowed, is_secret, schema_at, types_at
 from everstep.trainer.config.script import ScriptConfig
@@ -51,17 +52,17 @@ _OTHER_SECTIONS = {other.rpartition(".")[0] for other in _OURS}
 
 
 class ConfigError(ValueError):
-    """A configuration cannot be used; the message has one line per problem."""
+    """A configuration is invalid. The message has one line per problem."""
 
 
 def load(
     path: Path, overrides: Sequence[str] = (), allocation: Allocation | None = None
 ) -> RunConfig:
-    """Read a run's configuration from a YAML file.
+    """Read a run's configuration from a YAML file, and fit it into an `allocation` if given.
 
-    `overrides` are settings as `section.name=value`, applied in order; values are read as YAML,
-    but for text without quotes. The job is fitted into an `allocation`.
-    Raises ConfigError if the file, an override or a setting cannot be used.
+    `overrides` have the form `section.name=value`, and are applied in order. Their values are read
+    as YAML, except for unquoted values of string settings. Raises ConfigError if the file, an
+    override or a setting is invalid.
     """
     return load_settings(read_settings(path), str(path), overrides, allocation)
 
@@ -72,15 +73,17 @@ def load_settings(
     overrides: Sequence[str] = (),
     allocation: Allocation | None = None,
 ) -> RunConfig:
-    """`load` for settings by section, which messages call `source`."""
+    """Load a configuration from nested `settings`, as `load` does. Errors call them `source`."""
     tree = deepcopy(settings)
+    _resolve_aliases(tree)
     for override in overrides:
         _apply(tree, override)
     try:
         tree = _with_hf(_meant(tree, ()))
         config = RunConfig.model_validate(_fitted(tree, allocation) if allocation else tree)
     except ValidationError as error:
-        lines = first_problems(line for detail in error.errors() for line in _explain(detail))
+        problems = (line for detail in error.errors() for line in _explain(detail))
+        lines = first_problems(map(_with_alias, problems))
         # A setting that may be of several types has an error for each of them.
         lines = list(dict.fromkeys([f"{source} cannot be used:", *lines]))
         raise ConfigError("\n".join(lines)) from None
@@ -90,11 +93,13 @@ def load_settings(
 
 
 def overridden(overrides: Sequence[str]) -> dict[str, Any]:
-    """The settings that `overrides` give, by section, not yet checked. Raises ConfigError."""
+    """Return the settings that `overrides` give, by section, unvalidated. Raises ConfigError."""
     tree: dict[str, Any] = {}
     for override in overrides:
         _apply(tree, override)
-    return {name: each for name, each in _meant(tree, ()).items() if isinstance(each, dict)}
+    return {
+        name: section for name, section in _meant(tree, ()).items() if isinstance(section, dict)
+    }
 
 
 def _fitted(tree: dict[str, Any], allocation: Allocation) -> dict[str, Any]:
@@ -104,7 +109,7 @@ def _fitted(tree: dict[str, Any], allocation: Allocation) -> dict[str, Any]:
         is_megatron = ScriptConfig.model_validate(tree.get("script", {})).loop == "megatron"
         fitted = allocation.fit(cluster, parallel, keeps_replicas=is_megatron)
     except ValidationError:
-        # That is refused with all other settings.
+        # Validating the whole configuration reports this error along with all others.
         return tree
     except ValueError as error:
         raise ConfigError(str(error)) from None
@@ -112,34 +117,36 @@ def _fitted(tree: dict[str, Any], allocation: Allocation) -> dict[str, Any]:
 
 
 def _with_hf(tree: dict[str, Any]) -> dict[str, Any]:
-    """The tree with the settings that model.hf gives, where it has none of its own."""
+    """Fill in the omitted model settings from the config.json that model.hf names."""
     own, train = tree.get("model"), tree.get("train")
     if not isinstance(own, dict) or not isinstance(name := own.get("hf"), str):
         return tree
     if own.get("provider") not in (None, BRIDGE_MODEL):
-        raise ConfigError("model.hf and model.provider both name a model; leave one of them out")
+        raise ConfigError("model.hf and model.provider both name a model. Remove one of them.")
     length = train.get("seq_length") if isinstance(train, dict) else None
-    # What is no number is refused with all other settings.
+    # A value that is not a number is rejected later, along with all other problems.
     layers, length = (n if isinstance(n, int) else 0 for n in (own.get("num_layers"), length))
     try:
         if not (text := own.get("hf_config")):
             if (file := main_file(name, "config.json")) is None:
-                raise ModelRefused("it has no config.json; give that file, or its folder")
+                raise ModelRefused(
+                    "The model has no config.json. Give that file, or its directory."
+                )
             text = json.dumps(read_json(file, MOST_HF_CONFIG_BYTES))
         named = parse_json(text)
         fields = bridged_settings(named, own) or settings_of(named, layers, length)
     except (ModelRefused, LimitExceeded) as error:
         raise ConfigError(f"model.hf: {name}: {error}") from None
     except (OSError, ValueError, TypeError, LookupError, AttributeError, ArithmeticError) as error:
-        raise ConfigError(f"model.hf: {name}: its config.json cannot be used: {error!r}") from None
+        raise ConfigError(f"model.hf: {name}: Its config.json cannot be used: {error!r}") from None
     model = {key: fields.pop(key) for key in ModelConfig.model_fields if key in fields} | own
-    if isinstance(further := own.get("megatron", {}), dict):
-        model["megatron"] = fields | further
+    if isinstance(given := own.get("megatron", {}), dict):
+        model["megatron"] = fields | given
     return tree | {"model": model | {"hf_config": text}}
 
 
 def read_settings(path: Path) -> dict[str, Any]:
-    """The settings of a file, not yet checked; numbers are still text. Raises ConfigError."""
+    """Read the settings of a file, unvalidated and with numbers as text. Raises ConfigError."""
     try:
         tree = read_yaml(path, as_typed=True)
     except YamlRefused as error:
@@ -148,32 +155,53 @@ def read_settings(path: Path) -> dict[str, Any]:
         return {}
     if not isinstance(tree, dict):
         raise ConfigError(
-            f"{path} holds {shown(tree)}; write sections, such as 'train:', at its top"
+            f"{path} contains {shown(tree)}. Write sections, such as 'train:', at its top level."
         )
+    _resolve_aliases(tree)
     return tree
 
 
+def _resolve_aliases(tree: dict[str, Any]) -> None:
+    """Replace each alias in the tree by its setting's released name. Raises ConfigError."""
+    for name, alias in ALIASES.items():
+        (section, key), other = name.split("."), alias.partition(".")[2]
+        if isinstance(settings := tree.get(section), dict) and other in settings:
+            value = settings.pop(other)
+            first = settings.setdefault(key, value)
+            if _meant(first, (section, key)) != _meant(value, (section, key)):
+                raise ConfigError(
+                    f"{name} ({shown(first)}) and its alias {alias} ({shown(value)}) have "
+                    "different values. Remove one of them."
+                )
+
+
+def _with_alias(problem: str) -> str:
+    """Add the setting's alias to an error, because the user may know only that name."""
+    alias = ALIASES.get(problem.partition(":")[0])
+    return f"{problem} (Alias: {alias})" if alias else problem
+
+
 def _apply(tree: dict[str, Any], override: str) -> None:
-    """Put one `section.name=value` into the tree, making sections that are not there yet."""
+    """Put one `section.name=value` into the tree, and create any missing sections."""
     name, equals, text = override.partition("=")
-    keys = name.strip().split(".")
+    keys = name_in(override).split(".")
     if not equals or not all(keys):
-        raise ConfigError(f"--set {override}: write it as section.name=value")
+        raise ConfigError(f"--set {override}: Write it as section.name=value.")
     if len(keys) > MOST_NESTING:
         raise ConfigError(
-            f"--set {shown(name)}: the name has more than the limit of {MOST_NESTING} parts"
+            f"--set {shown(name)}: The name has more than the limit of {MOST_NESTING} parts."
         )
     for depth in range(len(keys)):
         _refuse_secret(keys[: depth + 1])
     try:
-        # In a path, * [ { # and : are not YAML's.
+        # Strings are not parsed as YAML, because a path may contain * [ { # and :.
         is_text = types_at(keys) - {"null"} == {"string"}
         is_plain = is_text and not re.match(r"""\s*(["']|!!|(?i:~|null|none|)\s*$)""", text)
         value = text.strip() if is_plain else parse_yaml(text, as_typed=True)
     except YamlTooLarge as error:
         raise ConfigError(f"--set {name}: {error}") from None
     except YamlRefused as error:
-        raise ConfigError(f"--set {override}: not YAML: {error}") from None
+        raise ConfigError(f"--set {override}: The value is not YAML: {error}") from None
     if isinstance(value, dict):
         for key in value:
             _refuse_secret([*keys, str(key)])
@@ -184,30 +212,32 @@ def _apply(tree: dict[str, Any], override: str) -> None:
         inner = node[key]
         if not isinstance(inner, dict):
             raise ConfigError(
-                f"--set {override}: {'.'.join(keys[:depth])} is {shown(inner)}, not a section"
+                f"--set {override}: {'.'.join(keys[:depth])} is {shown(inner)}, not a section."
             )
         node = inner
     node[keys[-1]] = value
+    # The value may be a whole section.
+    _resolve_aliases(tree)
 
 
 def _meant(value: Any, place: tuple[str | int, ...]) -> Any:
-    """A value as it was typed -> what it means at this setting: text stays text."""
+    """Convert a value as typed to the type of the setting at `place`. Strings stay strings."""
     # megatron-core's fields have no schema here.
     is_free = place[:2] == ("model", "megatron")
     types = {"object", "array", "number", "null"} if is_free else types_at(place)
     match value:
         case dict() if "object" in types:
-            return {key: _meant(each, (*place, key)) for key, each in value.items()}
+            return {key: _meant(inner, (*place, key)) for key, inner in value.items()}
         case list() if "array" in types:
-            return [_meant(each, (*place, 0)) for each in value]
+            return [_meant(inner, (*place, 0)) for inner in value]
         case False if "off" in (schema_at(place) or {}).get("enum", ()):
             return "off"
         case "None" if "null" in types:
             return None
         case str() if "integer" in types and re.fullmatch(r"[1-9]\d{,2}\.000", value):
             raise ConfigError(
-                f"{'.'.join(map(str, place))}: {value} given, which may mean two numbers; write "
-                f"{value[:-4]} or {value.replace('.', '')}"
+                f"{'.'.join(map(str, place))}: The value {value} is ambiguous. Write {value[:-4]} "
+                f"or {value.replace('.', '')}."
             )
         case str() if types & {"integer", "number"}:
             return as_number(value)
@@ -219,8 +249,8 @@ def _refuse_secret(keys: Sequence[str]) -> None:
     if schema is not None and is_secret(schema):
         name = ".".join(keys)
         raise ConfigError(
-            f"--set {name}: everybody on this host can read the arguments of a process; set "
-            f"{name}_env to the name of an environment variable that has it"
+            f"--set {name}: Everyone on this host can read the arguments of a process. Set "
+            f"{name}_env to the name of an environment variable that holds the value."
         )
 
 
@@ -228,11 +258,11 @@ def _explain(detail: ErrorDetails) -> Iterator[str]:
     """Turn one of pydantic's errors into readable lines."""
     place, value = detail["loc"], detail["input"]
     if len(place) > 1 and "anyOf" in (schema_at(place[:-1]) or ()):
-        place = place[:-1]  # without the type that the value does not have
+        place = place[:-1]  # For a union, pydantic appends the type that it tried.
     name = ".".join(_written(part) for part in place)
     match detail["type"]:
         case "value_error" if len(place) <= 1:
-            # Cross checks of a section or of the whole: their lines name the settings themselves.
+            # The checks of a section, or of the whole configuration, name the settings themselves.
             yield from str(detail["ctx"]["error"]).splitlines()
         case "value_error":
             yield f"{name}: {detail['ctx']['error']}"
@@ -240,14 +270,16 @@ def _explain(detail: ErrorDetails) -> Iterator[str]:
             for key in value:
                 yield from _explain({**detail, "loc": (name, key), "input": None})
         case "extra_forbidden" | "invalid_key":
-            yield f"{name}: no such setting; {_instead(place)}"
+            yield f"{name}: There is no such setting. {_instead(place)}"
         case "missing":
-            yield f"{name}: required; set it in the file, or with --set {name}=VALUE"
+            yield (
+                f"{name}: This setting is required. Set it in the file, or with --set {name}=VALUE."
+            )
         case _:
             schema = schema_at(place)
             assert schema is not None, f"a setting that exists has a schema: {name}"
-            given = "a value that is not shown" if is_secret(schema) else shown(value)
-            yield f"{name}: {given} given; must be {allowed(schema)}"
+            given = "" if is_secret(schema) else f", but it is {shown(value)}"
+            yield f"{name}: The value must be {allowed(schema)}{given}."
 
 
 def _written(key: str | int) -> str:
@@ -255,30 +287,33 @@ def _written(key: str | int) -> str:
 
 
 def _instead(place: tuple[str | int, ...]) -> str:
-    """What was probably meant by a setting that does not exist."""
-    names = [each.name for each in all_settings()]
+    """Return a sentence that suggests a replacement for an unknown setting."""
+    names = [setting.name for setting in all_settings()]
     section, leaf = ".".join(map(str, place[:-1])), str(place[-1]).lstrip("-").replace("-", "_")
+    names += ALIASES.values()
+    if leaf in DERIVED:
+        return DERIVED[leaf]
     if not section.startswith("megatron"):
-        # These are written by `everstep megatron`, so a user hardly means them.
-        names = [each for each in names if not each.startswith("megatron.load.")]
+        # `everstep megatron` writes these, so a user is unlikely to mean them.
+        names = [name for name in names if not name.startswith("megatron.load.")]
     if any(isinstance(part, int) for part in place[:-1]):
         # An entry of a list, such as a stage, has settings of its own.
         own = list((schema_at(place[:-1]) or {}).get("properties", ()))
         meant = closest(leaf, own)
-        return f"did you mean {meant}?" if meant else f"this entry may have {', '.join(own)}"
+        return f"Did you mean {meant}?" if meant else f"This entry may have {', '.join(own)}."
     if ours := _OURS.get(f"{section}.{leaf}"):
-        return f"did you mean {ours}?"
-    # A right name in the wrong section is closer than any spelling, and a sibling than others.
-    for each in (*names, *_OURS):
-        # What ends another program's name, such as interval, is ours only in the right section.
-        fits = each not in _OURS or "." not in each or _OURS[each].startswith(section)
-        if fits and each.rpartition(".")[2] == leaf:
-            return f"did you mean {_OURS.get(each, each)}?"
-    beside = [each for each in names if each.rpartition(".")[0] == section]
+        return f"Did you mean {ours}?"
+    # The right name in the wrong section is the best match, then a similar name in this section.
+    for name in (*names, *_OURS):
+        # The last part of a torchtitan name, such as interval, matches only in the right section.
+        fits = name not in _OURS or "." not in name or _OURS[name].startswith(section)
+        if fits and name.rpartition(".")[2] == leaf:
+            return f"Did you mean {_OURS.get(name, name)}?"
+    siblings = [name for name in names if name.rpartition(".")[0] == section]
     if not section:
-        beside += RunConfig.model_fields
-    for choices in (beside, names) if beside else ():
-        leaves = {each.rpartition(".")[2]: each for each in choices}
+        siblings += RunConfig.model_fields
+    for choices in (siblings, names) if siblings else ():
+        leaves = {name.rpartition(".")[2]: name for name in choices}
         if (meant := closest(leaf, leaves)) is not None:
-            return f"did you mean {leaves[meant]}?"
-    return "everstep config lists them all"
+            return f"Did you mean {leaves[meant]}?"
+    return "`everstep config` lists all settings."

@@ -1,6 +1,7 @@
-"""A config.json of Hugging Face -> the settings of the section ``model``.
+"""Translates a Hugging Face config.json into the settings of the `model` section.
 
-Each key is taken out as it is used. One that is left, and not known to change nothing, is refused.
+Each key is removed as it is used. A key that remains is rejected, unless it is known to have no
+effect on the model.
 """
 
 from __future__ import annotations
@@ -37,8 +38,10 @@ ROPE_KEYS: Final = ("rope_theta", "rope_scaling", "rope_parameters")
 
 
 def text_model(config: Mapping[str, Any]) -> Theirs:
-    """The keys of the language model in a config.json, which may be that of a multimodal model,
-    with the defaults of their family."""
+    """Return the language model's keys of a config.json, with its family's defaults filled in.
+
+    The config.json may belong to a multimodal model.
+    """
     if isinstance(inner := config.get("text_config"), dict):
         # Some keys of the text model are only given outside it.
         shared = re.compile("tie_word_embeddings|(bos|eos|pad)_token_id").fullmatch
@@ -51,28 +54,34 @@ def text_model(config: Mapping[str, Any]) -> Theirs:
 
 
 def is_known(config: Mapping[str, Any]) -> bool:
-    """Whether the language model of a config.json is of one of everstep's families."""
+    """Return whether the language model of a config.json belongs to a built-in family."""
     return str(text_model(config).get("model_type")) in FAMILIES
 
 
 def text_tensor(config: Mapping[str, Any], name: str) -> str | None:
-    """The name that a stored tensor has in the language model alone. None for a tensor of another
-    part: an encoder of images or sound, its projector, or a module of multi-token prediction."""
+    """Return the name that a stored tensor has in the language model alone.
+
+    Returns None for a tensor of an image or audio encoder, of its projector, or of a multi-token
+    prediction module.
+    """
     own = re.sub(r"\blanguage_model\.", "", name)
     is_text = own != name or "text_config" not in config or name.startswith("lm_head.")
     return own if is_text and not re.search(r"\bmtp(_layers)?\.", name) else None
 
 
 def model_of(config: Mapping[str, Any], length: int = 0) -> ModelConfig:
-    """The section ``model`` that a config.json describes. Raises ModelRefused."""
+    """Return the `model` section that a config.json describes. Raises ModelRefused."""
     fields = settings_of(config, None, length)
     own = {name: fields.pop(name) for name in ModelConfig.model_fields if name in fields}
     return ModelConfig(**own, megatron=fields, hf_config=json.dumps(config))
 
 
 def settings_of(config: Mapping[str, Any], layers: int | None, length: int) -> dict[str, Any]:
-    """Settings and fields of megatron-core, side by side, for a model cut to so many `layers` that
-    sees sequences of `length`. Raises ModelRefused."""
+    """Return the model settings and megatron-core fields for a config.json, in one dict.
+
+    `layers` overrides the number of layers, and `length` is the sequence length. Raises
+    ModelRefused.
+    """
     keys = Keys(text_model(config))
     if (kind := str(keys.take("model_type"))) not in FAMILIES:
         raise ModelRefused(_unknown(kind, keys.get("architectures")))
@@ -90,8 +99,8 @@ def settings_of(config: Mapping[str, Any], layers: int | None, length: int) -> d
         ours["attention_dropout"] = dropout
     if kind == "llama4_text" and length > (most := one_chunk(keys)):
         raise ModelRefused(
-            f"train.seq_length is {length}, and beyond {most} {BEYOND_CHUNK}; set it to {most} or "
-            "less"
+            f"train.seq_length is {length}, but beyond {most} tokens {BEYOND_CHUNK}. Set it to "
+            f"{most} or less."
         )
     ours |= FAMILIES[kind].settings(keys, ours)
     if ours.get("position_embedding_type") == "none":
@@ -103,40 +112,43 @@ def settings_of(config: Mapping[str, Any], layers: int | None, length: int) -> d
 
 
 def too_long(config: Mapping[str, Any], length: int, accepted: float) -> str | None:
-    """Why a later stage cannot have sequences of `length`, with the remedy; None if it can. The
-    job trains with sequences of `accepted` length whatever max_position_embeddings says."""
+    """Return why a later stage cannot have sequences of `length`, or None if it can.
+
+    The reason begins as a clause, and ends with the remedy. Lengths up to `accepted` are allowed
+    even if they exceed max_position_embeddings.
+    """
     keys = Keys(text_model(config))
     if keys.get("model_type") == "llama4_text" and length > (most := one_chunk(keys)):
-        return f"beyond {most} {BEYOND_CHUNK}; set it to {most} or less"
+        return f"beyond {most} tokens {BEYOND_CHUNK}. Set it to {most} or less."
     positions = keys.get("max_position_embeddings")
     if not isinstance(positions, int) or length <= max(positions, accepted):
         return None
     return (
-        f"the model has {positions} positions (max_position_embeddings); set it to that or less, "
-        "or extend the context by giving the stage a rotary_base"
+        f"the model has {positions} positions (max_position_embeddings). Set it to {positions} or "
+        "less, or extend the context by giving the stage a rotary_base."
     )
 
 
 def _unknown(kind: str, architectures: Any) -> str:
-    """The refusal of a model_type. It suggests another spelling, but never another version."""
+    """Word the error for an unknown model_type. Suggest another spelling, but no other version."""
     by_class = [n for n, f in FAMILIES.items() if [f.architecture] == architectures]
     same_version = [n for n in FAMILIES if re.sub(r"\D", "", n) == re.sub(r"\D", "", kind)]
     meant = by_class or get_close_matches(kind.lower(), same_version, 1, 0.8)
-    hint = f"; did you mean {meant[0]}?" if meant else "."
+    hint = f" Did you mean {meant[0]}?" if meant else ""
     return (
-        f"model_type {shown(kind)} is not supported{hint} The supported ones are "
+        f"model_type {shown(kind)} is not supported.{hint} The supported types are "
         f"{', '.join(FAMILIES)} (docs/families.md). Describe the model with model.megatron or "
-        "model.provider, or install Megatron Bridge, which everstep uses for further architectures"
+        "model.provider, or install Megatron Bridge, which everstep uses for other architectures."
     )
 
 
 def _layers(of_job: int | None, of_config: Any) -> int:
-    """The number of layers. It is checked here, as the families make lists of that length."""
+    """Return the number of layers, checked early because families build lists of that length."""
     name, layers = ("model.num_layers", of_job) if of_job else ("num_hidden_layers", of_config)
     if not isinstance(layers, int | float) or not 1 <= layers <= MOST_LAYERS or layers % 1:
         raise ModelRefused(
-            f"{name} is {shown(layers)}; it must be a whole number from 1 to the limit of "
-            f"{MOST_LAYERS:,}"
+            f"{name} is {shown(layers)}, but it must be a whole number from 1 to the limit of "
+            f"{MOST_LAYERS:,}."
         )
     return int(layers)
 
@@ -144,8 +156,8 @@ def _layers(of_job: int | None, of_config: Any) -> int:
 def _rope(keys: Keys, is_latent: bool, is_whole: bool) -> Ours:
     rope = Keys(keys.take("rope_scaling", "rope_parameters", default={}))
     ours = {"rotary_base": rope.take("rope_theta", default=keys.pop("rope_theta", 10_000))}
-    for each in (keys, rope):
-        each.choice("partial_rotary_factor", 1.0)
+    for source in (keys, rope):
+        source.choice("partial_rotary_factor", 1.0)
     # Multimodal rotary embeddings have three positions, which are equal for a token of text.
     rope.take("mrope_section", "mrope_interleaved", default=None)
     rope["type"] = rope.take("rope_type", "type", default=None)

@@ -1,7 +1,7 @@
-"""The files of a Hugging Face model or tokenizer, which users name by hub name, folder or file.
+"""Finds the files of a Hugging Face model or tokenizer, given a hub name, directory or file.
 
-A file stands for its folder. If it has a name of its own, such as qwen.json, it also takes the
-place of the file that is asked for with `main_file`.
+A file stands for its directory. A file with a non-standard name, such as qwen.json, also replaces
+the file that `main_file` is asked for.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from everstep.elastic.config.paths import located
 from everstep.ntp.layout.model_metadata import ModelRefused
 
 REPORT_SECONDS: Final = (2.0, 15.0)
-"""When a download first reports its progress to a log, and how often after that."""
+"""The delay before a download first logs its progress, and the interval after that."""
 _HUB_NAME: Final = re.compile(r"\w[\w.-]*(/[\w.-]+)?(?<!\.json)(?<!\.safetensors)")
 _USUAL_FILES: Final = re.compile(
     r"((generation_|tokenizer_)?config|tokenizer|special_tokens_map|.*\.index)\.json"
@@ -27,22 +27,22 @@ _USUAL_FILES: Final = re.compile(
 
 
 def local_path(model: str) -> Path | None:
-    """The folder or file that a name means on this machine, if there is one."""
+    """Return the local directory or file that a model's name refers to, or None."""
     path = located(model.removeprefix("hf:"))
     return path if path.exists() else None
 
 
 def model_place(model: str) -> str:
-    """The model's folder or hub name, as from_pretrained takes it. Raises ModelRefused."""
+    """Return the model's directory or hub name, for from_pretrained. Raises ModelRefused."""
     if path := local_path(model):
         return str(path if path.is_dir() else path.parent)
     if not _HUB_NAME.fullmatch(name := model.removeprefix("hf:")):
-        raise ModelRefused(f"{name} does not exist; give a folder, a file or a name on the hub")
+        raise ModelRefused(f"{name} does not exist. Give a directory, a file or a hub name.")
     return name
 
 
 def main_file(model: str, name: str) -> Path | None:
-    """As `model_file`, for the file that a user may have named in the place of the model."""
+    """Return the file that the user named instead of a model, or else `model_file`."""
     path = local_path(model)
     if path is None or path.is_dir() or _USUAL_FILES.fullmatch(path.name):
         return model_file(model, name)
@@ -51,7 +51,7 @@ def main_file(model: str, name: str) -> Path | None:
 
 
 def model_file(model: str, name: str) -> Path | None:
-    """A file of a model, downloaded if need be; None if it has none. Raises ModelRefused."""
+    """Return a model's file, downloaded if needed, or None if it has none. Raises ModelRefused."""
     place = model_place(model)
     if local_path(model):
         return path if (path := Path(place, name)).is_file() else None
@@ -59,7 +59,7 @@ def model_file(model: str, name: str) -> Path | None:
         from huggingface_hub import constants, errors, hf_hub_download, try_to_load_from_cache
     except ImportError:
         raise ModelRefused(
-            f"{place} is no folder; for models of the hub, pip install 'everstep[data]'"
+            f"{place} is not a directory. For a hub model, run pip install 'everstep[data]'."
         ) from None
     try:
         if isinstance(cached := try_to_load_from_cache(place, name), str):
@@ -67,18 +67,21 @@ def model_file(model: str, name: str) -> Path | None:
         blobs = Path(constants.HF_HUB_CACHE, f"models--{place.replace('/', '--')}", "blobs")
         with _reported(f"{name} of {place}", blobs):
             return Path(hf_hub_download(place, name))
-    except Exception as error:  # those of its HTTP client differ between versions
+    except Exception as error:  # The errors of the hub's HTTP client differ between versions.
         is_answer = not isinstance(error, errors.LocalEntryNotFoundError)
         if is_answer and isinstance(error, errors.EntryNotFoundError):
             return None
         raise ModelRefused(
-            f"{place} is no folder, and the hub does not give its {name}: {error}\n"
-            "check the name, set HF_TOKEN for a gated model, or give a folder"
+            f"{place} is not a directory, and its {name} cannot be downloaded: {error}\n"
+            "Check the name, set HF_TOKEN for a gated model, or give a directory."
         ) from None
 
 
 def optional_file(model: str, name: str) -> Path | None:
-    """A file that a model may lack, which neither a mirror nor the cache can tell for certain."""
+    """Return a file that a model may lack, or None if it cannot be fetched for any reason.
+
+    Neither a hub mirror nor the cache can tell for certain that a file does not exist.
+    """
     try:
         return model_file(model, name)
     except ModelRefused:
@@ -87,7 +90,7 @@ def optional_file(model: str, name: str) -> Path | None:
 
 @contextmanager
 def _reported(what: str, blobs: Path) -> Iterator[None]:
-    """Print how far a download into `blobs` is. The hub draws its own bar only on terminals."""
+    """Log the progress of a download into `blobs`. The hub shows its own bar only on terminals."""
     done = threading.Event()
 
     def report() -> None:
@@ -95,8 +98,8 @@ def _reported(what: str, blobs: Path) -> Iterator[None]:
         while not done.wait(wait):
             wait = later
             with suppress(OSError):
-                size = sum(each.stat().st_size for each in blobs.glob("*.incomplete"))
-                print(f"downloading {what}: {size / 1e6:,.0f} MB", file=sys.stderr, flush=True)
+                size = sum(blob.stat().st_size for blob in blobs.glob("*.incomplete"))
+                print(f"Downloading {what}: {size / 1e6:,.0f} MB", file=sys.stderr, flush=True)
 
     if not sys.stderr.isatty():
         threading.Thread(target=report, daemon=True).start()

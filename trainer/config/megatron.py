@@ -1,4 +1,4 @@
-"""The section ``megatron``: what everstep must know of a job that runs Megatron's own loop."""
+"""The `megatron` section: everstep's settings for a job on Megatron's own loop."""
 
 from __future__ import annotations
 
@@ -16,51 +16,51 @@ class LoadConfig(Settings):
     """The script's flags that decide at which iteration a new run starts."""
 
     folder: Text | None = None
-    """--load, as an absolute path."""
+    """The script's `--load` directory, as an absolute path."""
     non_persistent: Text | None = None
-    """The folder of global non-persistent checkpoints, if the script uses them."""
+    """Directory of Megatron's global non-persistent checkpoints, if the script uses them."""
     step: int | None = Field(default=None, ge=0, le=10**9)
-    """--ckpt-step."""
+    """The script's `--ckpt-step`."""
     finetune: bool = False
-    """Whether only weights are loaded, as with --finetune."""
+    """Whether the script loads only the weights, as with `--finetune`."""
     iteration: int | None = Field(default=None, ge=0, le=10**9)
-    """The iteration that follows a load, whatever was loaded: --override-ckpt-iteration, or 1 with
-    --moe-use-upcycling."""
+    """Iteration at which training starts regardless of the loaded checkpoint. It is the script's
+    `--override-ckpt-iteration`, or 1 with `--moe-use-upcycling`."""
     pretrained: Text | None = None
-    """--pretrained-checkpoint, as an absolute path."""
+    """The script's `--pretrained-checkpoint`, as an absolute path."""
 
 
 class ModelSizesConfig(Settings):
-    """The sizes of the script's model, from which the planner estimates pace and memory."""
+    """The sizes of the script's model, from which the planner estimates speed and memory."""
 
     layers: int = Field(default=1, ge=1, le=LARGEST)
-    """Transformer layers, with those of multi-token prediction."""
+    """Number of transformer layers, including multi-token prediction layers."""
     expert_layers: int = Field(default=0, ge=0, le=LARGEST)
-    """How many of them are MoE layers."""
+    """Number of MoE layers."""
     hidden: int = Field(default=1, ge=1, le=LARGEST)
     """The hidden size."""
     vocabulary: int = Field(default=0, ge=0, le=LARGEST)
-    """The size of the vocabulary; 0: the flags do not say."""
+    """Vocabulary size, or 0 if the flags do not give it."""
     heads: int = Field(default=1, ge=1, le=LARGEST)
-    """Attention heads."""
+    """Number of attention heads."""
     query_groups: int = Field(default=1, ge=1, le=LARGEST)
-    """Query groups; with multi-latent attention as many as heads."""
+    """Number of query groups. With multi-latent attention, it equals the number of heads."""
     head_channels: int = Field(default=1, ge=1, le=LARGEST)
-    """The mean of the channels of a head's keys and of its values."""
+    """Mean of a head's key dimension and value dimension."""
     head_parameters: int = Field(default=1, ge=1, le=LARGEST)
-    """The parameters of one head's query and output projections."""
+    """Number of parameters in one head's query and output projections."""
     group_parameters: int = Field(default=0, ge=0, le=LARGEST)
-    """The parameters of one query group's key and value projections."""
+    """Number of parameters in one query group's key and value projections."""
     latent_parameters: int = Field(default=0, ge=0, le=LARGEST)
-    """The parameters of a layer's down projections, with multi-latent attention."""
+    """Number of parameters in a layer's down projections, with multi-latent attention."""
     ffn: int = Field(default=1, ge=1, le=LARGEST)
     """The hidden size of a dense MLP."""
     mlp_matrices: int = Field(default=2, ge=2, le=3)
-    """3 if the MLPs are gated, and else 2."""
+    """Number of weight matrices in an MLP: 3 if it is gated, and 2 otherwise."""
     experts: int = Field(default=0, ge=0, le=LARGEST)
-    """Routed experts of a MoE layer."""
+    """Number of routed experts in an MoE layer."""
     experts_per_token: int = Field(default=0, ge=0, le=LARGEST)
-    """--moe-router-topk."""
+    """The script's `--moe-router-topk`."""
     expert_hidden: int = Field(default=0, ge=0, le=LARGEST)
     """The size of an expert's input."""
     expert_ffn: int = Field(default=0, ge=0, le=LARGEST)
@@ -72,102 +72,124 @@ class ModelSizesConfig(Settings):
     expert_tensor: int = Field(default=1, ge=1, le=MOST_DEVICES)
     """The tensor-parallel size of the experts."""
     sequence_parallel: bool = False
-    """--sequence-parallel."""
+    """The script's `--sequence-parallel`."""
     gradient_bytes: int = Field(default=4, ge=2, le=4)
-    """The bytes of one element of the gradient."""
+    """Bytes per gradient element."""
     optimizer_bytes: int = Field(default=12, ge=0, le=100)
-    """The bytes of master weights and optimizer state that a GPU holds for a parameter."""
+    """Bytes of master weights and optimizer state that a GPU holds per parameter."""
     optimizer_instances: int = Field(default=0, ge=0, le=MOST_DEVICES)
-    """Instances of the distributed optimizer; 0: the optimizer is not distributed."""
+    """Number of distributed optimizer instances, or 0 without a distributed optimizer."""
 
     @model_validator(mode="after")
     def _fit_together(self) -> Self:
         if self.heads % self.query_groups or self.expert_layers > self.layers:
             raise ValueError(
-                f"{self.heads} heads in {self.query_groups} query_groups, and {self.expert_layers} "
-                f"expert_layers of {self.layers} layers, are no model; have `everstep megatron` "
-                "write the job"
+                f"A model cannot have {self.heads} heads in {self.query_groups} query_groups and "
+                f"{self.expert_layers} expert_layers among {self.layers} layers. Generate the job "
+                "file with `everstep megatron --dry-run`."
             )
         return self
 
 
 class GuestsConfig(Settings):
-    """Whether a damaged replica can run as a guest, at a lower tensor-parallel degree or with
-    adopted experts (docs/reduced-tp.md)."""
+    """The conditions under which a replica that lost a GPU can keep running as a guest.
+
+    A guest runs at a lower TP degree, or with the lost GPU's experts spread over its other GPUs
+    (docs/reduced-tp.md).
+    """
 
     why_not: Text | None = None
-    """Why the job cannot have guests; null: it can, at these degrees."""
+    """Reason why a replica that lost a GPU cannot keep running as a guest (docs/reduced-tp.md), or
+    null if it can. `everstep megatron` derives it from the script's flags."""
     degrees: tuple[Annotated[int, Field(ge=1, le=1000)], ...] = Field(default=(), max_length=1000)
-    """The tensor-parallel degrees that a guest may have; without any, the job has no guests."""
+    """TP degrees at which a replica that lost a GPU may run as a guest. If the list is empty, the
+    job has no guests."""
     why_no_other_degrees: Text | None = None
-    """Why it may not have the others."""
+    """Reason why a guest cannot run at TP degrees other than megatron.guests.degrees."""
     model: ModelSizesConfig | None = None
-    """null: a guest's pace follows from its degree alone, and memory is not checked."""
+    """Sizes of the script's model, from which everstep estimates a guest's speed and memory. If
+    null, the speed follows from the TP degree alone, and memory is not checked."""
 
 
 class ModuleConfig(Settings):
     """A module of a MIMO model, with the grid of ranks that the script gives it."""
 
     name: Text
-    """Its name in the script; that of the language model is language."""
+    """Name of the module in the script. The language model is named `language`."""
     first: int = Field(ge=0, le=MOST_DEVICES)
-    """Its first rank."""
+    """First rank of the module."""
     tensor: int = Field(ge=1, le=MOST_DEVICES)
-    """Its tensor-parallel size."""
+    """Tensor-parallel size of the module."""
     width: int = Field(ge=1, le=MOST_DEVICES)
-    """The ranks of one replica in a pipeline stage: TP x CP."""
+    """Number of ranks in one pipeline stage of one replica of the module: TP x CP."""
     replicas: int = Field(ge=1, le=MOST_DEVICES)
-    """Its data-parallel size."""
+    """Data-parallel size of the module."""
     stages: int = Field(ge=1, le=MOST_DEVICES)
-    """Its pipeline stages."""
+    """Pipeline-parallel size of the module."""
     together: int = Field(ge=1, le=MOST_DEVICES)
-    """It shrinks by so many replicas at a time, so that expert-parallel groups stay whole."""
+    """Number of replicas that the module drops at a time, to keep its expert-parallel groups
+    complete."""
 
 
 class MegatronConfig(Settings):
-    """For script.loop megatron. You may set snapshots, damaged_replicas and network_gbps. The rest
-    follows from the script's flags, and is written by `everstep megatron --dry-run`
-    (docs/fault-tolerance.md)."""
+    """The settings of a job on Megatron's loop (docs/fault-tolerance.md).
+
+    You may set `snapshots`, `damaged_replicas` and `network_gbps`. `everstep megatron` derives the
+    others from the script's flags.
+    """
 
     snapshots: bool = True
-    """Whether the state is copied to host memory after every step. Without that, a recovery loads
-    Megatron's newest checkpoint, and a planned restart saves one first."""
+    """Copy the training state to host memory after every step. Without these snapshots, a recovery
+    loads Megatron's newest checkpoint, and a planned restart saves a checkpoint first.
+
+    A planned restart waits up to 8 minutes for that checkpoint. Raise
+    health.collective_timeout_seconds if a save takes longer."""
     damaged_replicas: Literal["auto", "guest", "drop"] = "auto"
-    """What becomes of a replica that lost a GPU, without a spare. auto: it runs as a guest if that
-    is estimated to be faster than dropping it. guest: it does whenever it can. drop: never."""
+    """What happens to a replica that lost a GPU when there is no spare. With `guest`, it keeps
+    running on its remaining GPUs, as a guest, whenever it can (docs/reduced-tp.md). With `drop`,
+    the whole replica is dropped. `auto` picks the choice that is estimated to be faster.
+
+    When GPUs return, `auto` restarts the ranks if the job then needs no guest and is no slower, or
+    if it gains cluster.least_gain of a replica. `guest` restarts them whenever more GPUs can work.
+    """
     network_gbps: float = Field(default=400.0, ge=0.001, le=1e12)
-    """Gigabits a second between two GPUs of different nodes, for the estimate of how long a guest
-    takes to receive weights and send gradients."""
+    """Bandwidth between two GPUs of different nodes, in Gbit/s. everstep uses it to estimate how
+    long a guest (a replica that runs on fewer GPUs) takes to receive weights and send gradients."""
     bridge: bool = False
-    """Whether the script calls Megatron Bridge, and not Megatron-LM."""
+    """Whether the script calls Megatron Bridge instead of Megatron-LM."""
     context: int = Field(default=1, ge=1, le=MOST_DEVICES)
-    """The context-parallel size."""
+    """The script's `--context-parallel-size`."""
     replicas_together: int = Field(default=1, ge=1, le=MOST_DEVICES)
-    """The job shrinks by so many replicas at a time, so that its context-parallel groups,
-    expert-parallel groups and optimizer instances stay whole."""
+    """Number of replicas that the job drops at a time, to keep its context-parallel groups,
+    expert-parallel groups and optimizer instances complete. `everstep megatron` derives it from the
+    script's flags."""
     adjacent_replicas: int = Field(default=0, ge=0, le=MOST_DEVICES)
-    """With --use-tp-pp-dp-mapping, the replicas whose ranks come before their next pipeline stage;
-    0: all."""
+    """With `--use-tp-pp-dp-mapping`, the number of replicas whose ranks are numbered before those
+    of their next pipeline stage. 0 means all replicas."""
     virtual_stages: int = Field(default=1, ge=1, le=LARGEST)
-    """Virtual pipeline stages of each rank."""
+    """Number of virtual pipeline stages on each rank, from the script's flags."""
     microbatch_group: int = Field(default=0, ge=0, le=LARGEST)
-    """The microbatches that a virtual pipeline stage runs in a row; 0 without virtual stages."""
+    """Number of consecutive microbatches that a virtual pipeline stage runs, from the script's
+    flags. It is 0 without virtual stages."""
     modules: tuple[ModuleConfig, ...] = Field(default=(), max_length=100)
-    """The modules of a MIMO model, by rank, if they have GPUs of their own. Each GPU of such a job
-    counts as one replica in all other settings (docs/workloads.md)."""
+    """Modules of a multimodal (MIMO) model that have their own GPUs, in rank order. In all other
+    settings, each GPU of such a job counts as one replica (docs/workloads.md)."""
     why_not_fewer: Text | None = None
-    """Why the job cannot run on fewer replicas; null: it can."""
+    """Reason why the job cannot run on fewer replicas, or null if it can. `everstep megatron`
+    derives it from the script's flags."""
     why_no_snapshots: Text | None = None
-    """Why a snapshot cannot hold the job's state; null: it can, as far as the flags show."""
+    """Reason why an in-memory snapshot cannot hold the job's state, or null if the script's flags
+    show no obstacle."""
     state_bytes: int = Field(default=0, ge=0, le=10**16, json_schema_extra={"unit": "bytes"})
-    """A low estimate of the size of a snapshot, over all ranks, with which host memory is checked
-    before anything starts; 0: only the ranks check it, exactly, before the first step."""
+    """Low estimate of the size of a snapshot, summed over all ranks, with which host memory is
+    checked before the job starts. With 0, only the ranks check it, exactly, before the first step.
+    """
     guests: GuestsConfig = Field(default_factory=GuestsConfig)
-    """Whether damaged replicas can run as guests, and the sizes of the model."""
+    """Whether replicas that lost a GPU can run as guests, and the sizes of the model."""
     load: LoadConfig = Field(default_factory=LoadConfig)
-    """Where a new run starts."""
+    """The flags that decide where a new run starts."""
 
     @property
     def without_snapshots(self) -> str:
-        """Why the job takes no snapshots, as a clause; empty if it takes them."""
+        """The reason why the job takes no snapshots, as a clause, or "" if it takes them."""
         return (self.why_no_snapshots or "") if self.snapshots else "megatron.snapshots is false"

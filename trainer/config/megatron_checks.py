@@ -1,4 +1,4 @@
-"""The checks of a job on Megatron's own loop. Megatron checks model, data and training itself."""
+"""The checks of a job on Megatron's loop. Megatron itself checks the model, data and training."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ FROM_FLAGS: Final = {
     "megatron.why_no_snapshots": "the script's flags",
     "megatron.load": "--load, the flags that go with it, and the working directory",
 }
-"""The settings that repeat what the script's flags say, each with its source."""
+"""The settings that are derived from the script's flags, each with its source."""
 
 _USED: Final = (
     *FROM_FLAGS,
@@ -51,85 +51,90 @@ _USED: Final = (
     "rerun.rollback_window_steps",
 )
 _INSTEAD: Final = {
-    "parallel.*": "give Megatron's flags for parallelism to the script",
-    "model.*": "the script builds the model",
-    "data.*": "the script builds the data sets",
-    "train.tensorboard": "give --tensorboard-dir to the script",
-    "train.wandb": "give --wandb-project to the script",
-    "train.*": "give Megatron's flag for it to the script",
-    "checkpoint.initial*": "give --load or --pretrained-checkpoint to the script",
-    "checkpoint.keep*": "give --save-retain-interval to the script",
-    "checkpoint.from_step": "start a new run, with another --save, from --load and --ckpt-step",
-    "checkpoint.local.*": "the snapshots in host memory take their place",
-    "checkpoint.*": "Megatron writes and reads its own checkpoints",
-    "rerun.*": "give --rerun-mode to the script",
-    "spike.*": "give --check-for-spiky-loss to the script",
-    "sdc.*": "give --check-weight-hash-across-dp-replicas-interval to the script",
-    "cluster.share_gpus": "each of Megatron's ranks needs a GPU of its own",
-    "health.callback_timeout_seconds": "only everstep.train has a callback",
-    "cluster.placement": "ranks are placed in Megatron's order",
+    "parallel.*": "Give Megatron's flags for parallelism to the script.",
+    "model.*": "The script builds the model.",
+    "data.*": "The script builds the data sets.",
+    "train.tensorboard": "Give --tensorboard-dir to the script.",
+    "train.wandb": "Give --wandb-project to the script.",
+    "train.*": "Give Megatron's flag for it to the script.",
+    "checkpoint.initial*": "Give --load or --pretrained-checkpoint to the script.",
+    "checkpoint.keep*": "Give --save-retain-interval to the script.",
+    "checkpoint.from_step": "Start a new run, with another --save, from --load and --ckpt-step.",
+    "checkpoint.local.*": "Snapshots in host memory replace node-local checkpoints.",
+    "checkpoint.*": "Megatron writes and reads its own checkpoints.",
+    "rerun.*": "Give --rerun-mode to the script.",
+    "spike.*": "Give --check-for-spiky-loss to the script.",
+    "sdc.*": "Give --check-weight-hash-across-dp-replicas-interval to the script.",
+    "cluster.share_gpus": "Each of Megatron's ranks needs a GPU of its own.",
+    "health.callback_timeout_seconds": "Only everstep.train has a callback.",
+    "cluster.placement": "Ranks are placed in Megatron's order.",
 }
-"""The settings of everstep's loop, unless they are `_USED`. The first pattern that fits counts."""
+"""Advice for the settings that only everstep's loop has, except `_USED`. The first match applies.
+"""
 _FORMER_DEFAULTS: Final = {
     "model.transformer_impl": "local",
     "rerun.tolerance": 0,
     "train.weights_digest_every": 1,
 }
-"""The config.yaml of a run that an earlier version started has these, although nobody set them."""
+"""The defaults of earlier versions, which a run's config.yaml holds although nobody set them."""
 
 
 def megatron_problems(config: RunConfig) -> Iterator[str]:
-    """What does not fit together in a job on Megatron's loop."""
-    sections = (each for each in config if isinstance(each[1], Settings))
+    """Yield the conflicts in the settings of a job on Megatron's loop."""
+    sections = (field for field in config if isinstance(field[1], Settings))
     for name in (name for section in sections for name in _changed(*section)):
         if instead := _instead(name):
-            yield f"{name}: has no meaning on Megatron's loop; leave it out: {instead}"
+            yield f"{name}: This setting has no effect on Megatron's loop, so remove it. {instead}"
     script, parallel, checkpoint = config.script, config.parallel, config.checkpoint
     if not script.path:
-        yield "script.loop: megatron needs script.path; have `everstep megatron` write the job"
+        yield (
+            "script.loop: Megatron's loop needs script.path. Generate the job file with `everstep "
+            "megatron --dry-run`."
+        )
     elif script.world_size != parallel.devices:
         yield (
-            f"script.world_size: the script's flags were checked for {script.world_size} ranks, "
-            f"and the job has {parallel.devices}; give `everstep megatron` the --nproc-per-node, "
-            "--nnodes and --set cluster.spare_devices that you mean"
+            f"script.world_size: The script's flags were checked for {script.world_size} ranks, "
+            f"but the job has {parallel.devices}. Run `everstep megatron` with the "
+            "--nproc-per-node, --nnodes and --set cluster.spare_devices that you want."
         )
     is_save = "://" in checkpoint.location or Path(checkpoint.location).is_absolute()
     if checkpoint.is_on and not is_save:
-        yield "checkpoint: Megatron saves no checkpoints without --save; give that to the script"
+        yield "checkpoint: Megatron saves no checkpoints without --save. Give --save to the script."
 
 
 def is_of_own_loop(name: str) -> bool:
-    """Whether only everstep's loop lets a user set the setting with this dotted name."""
+    """Return whether a user can set the setting with this dotted name only on everstep's loop."""
     return name in FROM_FLAGS or bool(_instead(name))
 
 
 def _instead(name: str) -> str:
-    """What replaces a setting that has no meaning on Megatron's loop; empty if it has one."""
-    if any(fnmatchcase(name, each) for each in _USED):
+    """Return advice for a setting that has no effect on Megatron's loop, or "" if it has one."""
+    if any(fnmatchcase(name, pattern) for pattern in _USED):
         return ""
-    return next((_INSTEAD[each] for each in _INSTEAD if fnmatchcase(name, each)), "")
+    return next((_INSTEAD[pattern] for pattern in _INSTEAD if fnmatchcase(name, pattern)), "")
 
 
 def unused_section(config: RunConfig) -> Iterator[str]:
-    """The settings of the section ``megatron`` that a job on everstep's loop has."""
+    """Yield an error for each `megatron` setting that is set in a job on everstep's loop."""
     for name in _changed("megatron", config.megatron):
-        yield f"{name}: only Megatron's loop has it; leave it out, or give --loop megatron"
+        yield f"{name}: Only Megatron's loop has this setting. Remove it, or give --loop megatron."
 
 
 def disagreements(config: RunConfig, of_flags: RunConfig) -> Iterator[str]:
-    """The settings in which a job differs from the job that its script's flags amount to."""
+    """Yield an error for each setting that differs from the value that the script's flags imply."""
     for name, source in FROM_FLAGS.items():
         section, setting = name.split(".")
-        given, meant = (getattr(each, section).model_dump()[setting] for each in (config, of_flags))
+        given, meant = (getattr(job, section).model_dump()[setting] for job in (config, of_flags))
         if given != meant:
             yield (
-                f"{name}: is {given}, but on Megatron's loop it follows from {source}, and is "
-                f"{meant} by that; change those instead, and have `everstep megatron` write the job"
+                f"{name}: The value is {given}, but on Megatron's loop it follows from {source}, "
+                f"and would be {meant}. Change the command line instead, and generate the job file "
+                "again with `everstep megatron --dry-run`."
             )
 
 
 def _changed(section: str, settings: Settings) -> Iterator[str]:
-    """The dotted names of the settings of a section that do not have their defaults."""
+    """Yield the dotted names of a section's settings that differ from their defaults."""
     for name, field in type(settings).model_fields.items():
         value, usual = getattr(settings, name), field.get_default(call_default_factory=True)
         if isinstance(value, Settings):

@@ -1,4 +1,4 @@
-"""The section ``model``: a GPT by its sizes, further fields of megatron-core, or a provider."""
+"""The `model` section: a GPT's sizes and other megatron-core fields, or a model provider."""
 
 from __future__ import annotations
 
@@ -11,19 +11,20 @@ from everstep.elastic.config.base import Settings, Text
 from everstep.elastic.config.limits import MOST_LAYERS
 
 BYTE_VALUES: Final = 256
-"""Tokens are bytes: the smallest vocabulary that can name them all."""
+"""The smallest vocabulary size for data whose tokens are bytes."""
 SIZES: Final = ("num_layers", "hidden_size", "num_attention_heads")
-"""What a model without a provider must have."""
+"""The settings that are required for a model without a provider."""
 BESIDE_PROVIDER: Final = frozenset(
     {"provider", "megatron", "check", "vocab_size", "padded_vocab_size"}
     | {"hf", "hf_config"}  # see `trainer.config.bridged`
     | {"make_vocab_size_divisible_by", "recompute_granularity", "transformer_impl", "peak_flops"}
 )
-"""The settings that a provider leaves to the job."""
+"""The model settings that a job may set together with a provider."""
 
 
 def is_for_speed(name: str) -> bool:
-    """Whether a field of megatron-core's configuration only says how the same is computed."""
+    """Return whether a megatron-core field affects only how the model is computed, not what it
+    is."""
     return bool(
         re.search(
             r"fusion|grouped_gemm|dispatcher|deepep|hybridep|overlap|recompute|parallel|pipeline"
@@ -47,115 +48,148 @@ class ModelConfig(Settings):
         ]
         | None
     ) = None
-    """Function that returns a TransformerConfig, and if needed a layer spec and axes, in the place
-    of the sizes and options here (docs/models.md)."""
+    """Function that defines the model, instead of the sizes and options in this section. It returns
+    a TransformerConfig and, if needed, a layer spec and sharding axes (docs/models.md)."""
     hf: Text | None = None
-    """Hub name, folder or config.json of a Hugging Face model, which gives all settings that are
-    left out here (docs/hugging-face.md). Its weights are for checkpoint.initial to name."""
+    """Hub name, directory or config.json of a Hugging Face model, which supplies all model settings
+    that you omit (docs/hugging-face.md). To load its weights too, set checkpoint.initial. Files in
+    Hugging Face's cache are used without checking for newer ones."""
     hf_config: str | None = None
-    """That config.json as text; null: it is read. A run keeps it, and needs no hub to go on."""
+    """Text of the config.json of model.hf. If null, everstep reads the file and fills in this
+    setting, so that the run can resume without the hub. If Megatron Bridge builds the architecture,
+    it does so from this text, and every node needs Bridge."""
     megatron: dict[str, Any] = {}  # noqa: RUF012
-    """Further fields of megatron-core's TransformerConfig, and arguments of its GPTModel."""
+    """Other fields of megatron-core's TransformerConfig, and arguments of its GPTModel.
+
+    everstep adds some fields of its own. `attn_logit_softcapping` and `final_logit_softcapping` cap
+    the attention scores and the logits. `embedding_multiplier` scales the embeddings.
+    `post_layernorm` adds norms after attention and the MLP (Gemma), and `pre_layernorm: false`
+    removes the norms before them (OLMo). `qk_layernorm_across_heads` makes the QK norm span all
+    heads (OLMo, MiniMax-M2), which costs two small all-reduces per layer in both the forward and
+    the backward pass. `qk_l2_norm` gives the queries and keys of RoPE layers a norm without weights
+    (Llama 4).
+
+    `window_rotary_base` gives sliding-window layers unscaled RoPE with this base in every training
+    stage (Gemma 3), and the value `same` follows `rotary_base` (OLMo 3). `rope_scaling_band` is
+    `[low factor, high factor, original positions]` and replaces `rope_scaling`.
+    `moe_router_group_scores` is the number of top scores that count for a group of experts.
+    `scaled_down` holds the fields for the small copy that `everstep model check` trains, if a
+    module cannot work with a hidden size of 32."""
     check: bool = True
-    """Before its first job, hold a model other than a plain GPT at an uneven degree against the
-    same in one piece, as `everstep model check` does."""
+    """Before a model's first job, check that it computes the same at an uneven TP degree as without
+    sharding, as `everstep model check` does. A plain GPT needs no check.
+
+    A provider's result is cached in `~/.cache/everstep/models` until the settings, megatron-core or
+    a file that the provider imports changes. If the provider reads other files, run `everstep model
+    check` after you change them."""
     num_layers: int | None = Field(default=None, ge=1, le=MOST_LAYERS)
-    """Transformer layers; required, as the next two are, unless the model is named."""
+    """Number of transformer layers. It is required unless model.hf or model.provider is set."""
     hidden_size: int | None = Field(default=None, ge=1, le=1_000_000)
-    """Channels of the residual stream."""
+    """Hidden size of the transformer. It is required unless model.hf or model.provider is set."""
     num_attention_heads: int | None = Field(default=None, ge=1, le=100_000)
-    """Query heads of each attention layer."""
+    """Number of query heads per layer. It is required unless model.hf or model.provider is set."""
     num_query_groups: int | None = Field(default=None, ge=1, le=100_000)
-    """KV groups (GQA); null: one for each attention head."""
+    """Number of KV groups for grouped-query attention. If null, each head is its own group."""
     kv_channels: int | None = Field(default=None, ge=1, le=100_000)
-    """Channels of one head; null: hidden_size / heads."""
+    """Dimension of one attention head. If null, it is hidden_size / num_attention_heads."""
     ffn_hidden_size: int | None = Field(default=None, ge=1, le=10_000_000)
-    """Columns of the MLP; null: 4 x hidden_size."""
+    """Hidden size of the MLP. If null, it is 4 x hidden_size."""
     num_moe_experts: int | None = Field(default=None, ge=1, le=100_000)
-    """Experts of every layer, in the place of its MLP; null: a dense model."""
+    """Number of experts that replace the MLP of each layer. If null, the model is dense."""
     moe_ffn_hidden_size: int | None = Field(default=None, ge=1, le=10_000_000)
-    """Columns of one expert; null: ffn_hidden_size."""
+    """Hidden size of one expert. If null, it is model.ffn_hidden_size."""
     moe_router_topk: int = Field(default=2, ge=1, le=100_000)
-    """Experts of a token, weighted by a softmax over their logits."""
+    """Number of experts that each token is routed to, weighted by a softmax over their logits."""
     vocab_size: int = Field(default=BYTE_VALUES, ge=1, le=10_000_000)
-    """Token ids; at least 256 where tokens are bytes."""
+    """Vocabulary size. It must be at least 256 if the tokens are bytes."""
     gated_linear_unit: bool = True
-    """Gate the MLP (SwiGLU with silu)."""
+    """Use a gated MLP. With the activation `silu`, this is SwiGLU."""
     activation: Literal["silu", "gelu", "gelu_tanh", "quick_gelu", "squared_relu"] = "silu"
     """Activation function of the MLP."""
     add_bias_linear: bool = False
-    """Biases in all linear layers."""
+    """Add a bias to all linear layers."""
     normalization: Literal["RMSNorm", "LayerNorm"] = "RMSNorm"
-    """Norm before each block; LayerNorm has a bias."""
+    """Type of the norm before each block. LayerNorm has a bias."""
     layernorm_epsilon: float = Field(default=1e-5, gt=0, le=1)
-    """Added to the variance inside every norm."""
+    """Epsilon that every norm adds to the variance."""
     qk_layernorm: bool = False
-    """Normalise queries and keys per head."""
+    """Normalize the queries and keys of each head."""
     rotary_base: int = Field(default=10_000, ge=1, le=10**12)
-    """Base period of RoPE, in positions."""
+    """Base of the rotary position embedding (RoPE), also known as `rope_theta`."""
     rotary_percent: float = Field(default=1.0, gt=0, le=1)
-    """Fraction of kv_channels that RoPE rotates."""
+    """Fraction of each head's channels that RoPE rotates."""
     hidden_dropout: float = Field(default=0.0, ge=0, le=0.99)
-    """Dropout rate of the embeddings, and of the outputs of attention and MLP. The masks are the
-    same at any layout, so a failure changes no loss."""
+    """Dropout rate of the embeddings and of the attention and MLP outputs. The masks do not depend
+    on the parallel layout, so a failure does not change the loss. Validation uses no dropout.
+
+    This dropout keeps 1 byte per output element for the backward pass, and takes about 20 small
+    kernels per use where Megatron takes one."""
     attention_dropout: float = Field(default=0.0, ge=0, le=0.99)
     """Dropout rate of the attention weights. Above 0, attention runs without a fused kernel, which
-    is several times slower (docs/models.md)."""
+    is several times slower (docs/models.md).
+
+    The scores of 512 queries are in memory at a time, which takes about 16 bytes x 512 x sequence
+    length x local heads x microbatch size (0.5 GB for 8,192 positions and 8 heads)."""
     untie_embeddings_and_output_weights: bool = True
-    """Give the output projection weights of its own."""
+    """Give the output layer its own weights instead of sharing the embedding's."""
     make_vocab_size_divisible_by: int | None = Field(default=None, ge=1, le=1_000_000)
-    """Pad the vocabulary to a multiple of this x parallel.tensor, as Megatron does; null: no
-    padding, which uneven shards do not need. Padding gets no probability."""
+    """Pad the vocabulary to a multiple of this value times parallel.tensor, as Megatron does. If
+    null, there is no padding, which everstep's uneven shards do not need. Padding rows get no
+    probability. A run that resumes at another TP degree keeps its padded vocabulary size."""
     padded_vocab_size: int | None = Field(default=None, ge=1, le=10**9)
-    """Pad the vocabulary to at least this many rows. A run that resumes at another
-    parallel.tensor sets it to the size that it began with."""
+    """Pad the vocabulary to at least this many rows. When a run resumes with another
+    parallel.tensor, everstep sets this to the padded size that the run began with."""
     recompute_granularity: Literal["selective", "full"] | None = None
-    """Compute again in the backward pass: selective: the attention's core; full: whole layers;
-    null: keep all activations."""
+    """Activation checkpointing. `selective` recomputes core attention in the backward pass, and
+    `full` recomputes whole layers. If null, all activations are kept."""
     transformer_impl: Literal["local", "transformer_engine"] | None = None
-    """Layers: megatron-core's own, or Transformer Engine's (GPU only). null: Transformer Engine's
-    where it is installed and has fused attention for the model (docs/gpus.md); local with a
-    provider, and for a run that began when that was the default."""
+    """Implementation of the layers: megatron-core's own (`local`), or Transformer Engine's, which
+    needs GPUs. If null, Transformer Engine is used if it is installed and has fused attention for
+    the model (docs/gpus.md). With a provider, and for a run that began when `local` was the
+    default, null means `local`."""
     init_method_std: float = Field(default=0.02, gt=0, le=100)
-    """Standard deviation of initial weights."""
+    """Standard deviation of the initial weights."""
     peak_flops: float | None = Field(default=None, ge=1e6, le=1e18)
-    """Dense peak FLOP/s of one GPU in the job's precision, against which MFU is measured. null:
-    by the GPU's name (docs/throughput.md); other GPUs and CPUs then have no MFU."""
+    """Dense peak FLOP/s of one GPU in the job's precision, from which MFU is computed. If null, the
+    value is looked up by the GPU's name (docs/throughput.md), and unknown GPUs and CPUs report no
+    MFU.
+
+    To plan guests on Megatron's loop, everstep assumes that a GPU sustains 40 % of this value, or
+    of an H100's 989e12 if it is not set."""
 
     @property
     def query_groups(self) -> int:
-        """Number of KV groups, defaults resolved."""
+        """The number of KV groups, with the default resolved."""
         return self.num_query_groups or self.num_attention_heads or 0
 
     @property
     def head_channels(self) -> int:
-        """Channels of one head, defaults resolved."""
+        """The dimension of one attention head, with the default resolved."""
         return self.kv_channels or (self.hidden_size or 0) // (self.num_attention_heads or 1)
 
     @property
     def ffn_size(self) -> int:
-        """Columns of the MLP, defaults resolved."""
+        """The hidden size of the MLP, with the default resolved."""
         return self.ffn_hidden_size or 4 * (self.hidden_size or 0)
 
     @property
     def expert_ffn_size(self) -> int:
-        """Columns of one expert, defaults resolved."""
+        """The hidden size of one expert, with the default resolved."""
         return self.moe_ffn_hidden_size or self.ffn_size
 
     @property
     def is_plain(self) -> bool:
-        """Whether it is one of the GPTs that checkpoints of format 2 hold, and that need no
-        check."""
+        """Whether the model is a plain GPT, which needs no check and uses checkpoint format 2."""
         is_usual = self.activation in ("silu", "gelu") and all(map(is_for_speed, self.megatron))
         return (
             is_usual and not self.provider and not (self.num_moe_experts and self.add_bias_linear)
         )
 
     def as_megatron(self) -> dict[str, Any]:
-        """The sizes and options by megatron-core's names, defaults resolved."""
+        """Return the sizes and options under megatron-core's names, with defaults resolved."""
         same = {*SIZES, "num_moe_experts", "moe_router_topk", "gated_linear_unit", "normalization"}
         same |= {"add_bias_linear", "layernorm_epsilon", "qk_layernorm", "init_method_std"}
-        # Only where they are set, as a job file may have these two among the fields of `megatron`.
+        # Include the dropout rates only if set, because a job file may give them in `megatron`.
         same |= {name for name in ("hidden_dropout", "attention_dropout") if getattr(self, name)}
         return self.model_dump(include={*same, "rotary_base", "rotary_percent"}) | {
             "num_query_groups": self.query_groups,

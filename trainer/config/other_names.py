@@ -1,4 +1,8 @@
-"""What Megatron-LM and torchtitan call our settings; docs/megatron-names.md has the same table."""
+"""The names that Megatron-LM and torchtitan have for everstep's settings.
+
+Unlike `trainer.config.aliases`, these names are not accepted, because many differ in section, unit
+or type. They serve the suggestions in error messages, and docs/megatron-names.md.
+"""
 
 OTHER_NAMES: dict[str, tuple[str, ...]] = {
     "model.num_layers": ("n_layers",),
@@ -33,8 +37,7 @@ OTHER_NAMES: dict[str, tuple[str, ...]] = {
     "train.adam_epsilon": ("adam_eps", "optimizer.eps"),
     "train.clip_grad": ("training.max_norm",),
     "train.dtype": ("bf16", "fp16", "training.mixed_precision_param"),
-    "train.shard_optimizer": ("use_distributed_optimizer",),
-    "train.valid_every": ("eval_interval", "validation.freq"),
+    "train.valid_every": ("validation.freq",),
     "train.valid_samples": ("eval_iters", "validation.steps"),
     "train.tensorboard": ("tensorboard_dir", "metrics.enable_tensorboard"),
     "train.wandb": ("wandb_project", "metrics.enable_wandb"),
@@ -43,3 +46,10 @@ OTHER_NAMES: dict[str, tuple[str, ...]] = {
     "checkpoint.keep": ("checkpoint.keep_latest_k",),
     "checkpoint.from_step": ("ckpt_step", "checkpoint.load_step"),
 }
+
+DERIVED: dict[str, str] = dict.fromkeys(
+    ("gradient_accumulation_steps", "num_microbatches"),
+    "The number of gradient accumulation steps is train.global_batch_size / "
+    "(train.micro_batch_size x parallel.replicas). Set those instead.",
+)
+"""Advice for names whose values everstep derives from other settings."""

@@ -1,4 +1,4 @@
-"""The trainer's part of what the launcher passes to each worker process."""
+"""The trainer's part of the specification that the launcher passes to each worker process."""
 
 from __future__ import annotations
 
@@ -9,19 +9,20 @@ from everstep.trainer.config.run import RunConfig
 
 
 class Payload(Settings):
-    """The trainer's part of a worker's specification.
-
-    `corpus` is the fingerprint of the data that the launcher read: a worker that reads other data,
-    because files changed meanwhile, must not take part. `copies` has a closer digest of each file
-    of tokens, and of the validation text; no run stores it. `model` is the digest of the model, and
-    `metrics` name those of a script. `reads_ahead` is false if its loss function uses the global
-    random generators, which reading a sample seeds. `sources` identify the data of all stages.
-    """
+    """The trainer's part of a worker's specification."""
 
     config: RunConfig
     corpus: str
+    """The fingerprint of the data that the launcher read. A worker that reads other data, because
+    the files changed meanwhile, must not join the job."""
     copies: dict[str, str] = Field(default_factory=dict)
+    """A more thorough digest of each token file and of the validation text. No run stores it."""
     model: str | None = None
+    """The digest of the model."""
     metrics: tuple[str, ...] = ()
+    """The names of the metrics that a script's loss function returns."""
     reads_ahead: bool = True
+    """False if the loss function uses the global random generators, which reading a sample seeds.
+    """
     sources: dict[str, str] = Field(default_factory=dict)
+    """The fingerprints of the data of all training stages, by path."""

@@ -1,6 +1,7 @@
-"""What `everstep update` makes of the training stages of a job on everstep's own loop. Pure.
+"""Turns an `everstep update` request into new training stages, on everstep's loop. Pure.
 
-A worker calls `restaged` to check a request, and the controller again once it knows the step.
+A worker calls `restaged` to check a request, and the controller calls it again once it knows the
+step at which the update applies.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from math import isclose
 from typing import Any, Final
 
 from everstep.elastic.protocol.updates import CheckUpdate, Update, UpdateChecked, UpdateRequested
+from everstep.trainer.config.aliases import name_in
 from everstep.trainer.config.changes import (
     DEFERRED,
     STAGED,
@@ -28,17 +30,19 @@ from everstep.trainer.config.updated import SOURCES, sources_of, with_update
 
 STAGES: Final = "train.stages"
 BY_UPDATE: Final = tuple(name for name in STAGED if name not in ("data.kind", "train.steps"))
-"""The settings that a running job takes."""
+"""The settings that can change in a running job."""
 REMEDY: Final = "stop the job, which saves a checkpoint, and resume it with the change"
 MOST_BYTES: Final = 400_000
-"""A plan may have two updates, and etcd takes 1.5 MB."""
+"""The size limit of an update. A plan may hold two updates, and etcd accepts 1.5 MB."""
 
 
 def restaged(
     started: RunConfig, order: CheckUpdate, checked: Update | None = None
 ) -> UpdateChecked:
-    """The update that `order` amounts to in a job that was `started` so. No data are opened, and
-    their fingerprints are those of the `checked` update."""
+    """Compute the update that `order` requests for a job that began with the settings `started`.
+
+    No data is opened. The data fingerprints are taken from the `checked` update.
+    """
     id, step = order.request.id, order.step
     trained = with_update(started, order.current)
     try:
@@ -46,7 +50,9 @@ def restaged(
     except ValueError as error:
         return UpdateChecked(id, problem=str(error))
     if order.has_deferred and resizes(trained.train, new.train):
-        return UpdateChecked(id, problem=f"{DEFERRED}; leave them as they are")
+        return UpdateChecked(
+            id, problem=f"The update is not possible: {DEFERRED}. Leave them as they are."
+        )
     before, after = staged_settings(started), staged_settings(new)
     settings = {name: value for name, value in after.items() if value != before[name]}
     if STAGES in settings:
@@ -54,9 +60,9 @@ def restaged(
             e.model_dump(mode="json", exclude_defaults=True) for e in new.train.stages
         ]
     if len(written := json.dumps(settings | {SOURCES: sources_of(checked)})) > MOST_BYTES:
-        sizes = f"{len(written) // 1000} kB, and an update takes {MOST_BYTES // 1000} kB"
-        return UpdateChecked(id, problem=f"the stages take {sizes}; {REMEDY}")
-    # The job trains on during the check, so the stage begins at a later step than this one.
+        sizes = f"{len(written) // 1000} kB, but an update is limited to {MOST_BYTES // 1000} kB"
+        return UpdateChecked(id, problem=f"The stages take {sizes}. Instead, {REMEDY}.")
+    # Training continues during the check, so the stage will begin at a later step than this one.
     changes = tuple(
         line.replace(f"from step {step}:", "from now on:").replace(f"in step {step}:", "now:")
         for line in change_lines(trained, new, step, order.left_out)
@@ -65,22 +71,22 @@ def restaged(
 
 
 def _wanted(trained: RunConfig, request: UpdateRequested, step: int) -> RunConfig:
-    """The job whose settings are to hold from `step` on. Raises ValueError."""
+    """Return the job whose settings should apply from `step` on. Raises ValueError."""
     tree = trained.model_dump(mode="json")
     for override in request.overrides:
-        if (name := override.partition("=")[0].strip()) not in BY_UPDATE:
+        if (name := name_in(override)) not in BY_UPDATE:
             if schema_at(name.split(".")) is None:
-                # This names the setting that was probably meant.
+                # This raises an error that suggests the setting that was probably meant.
                 load_settings(tree, "the update", [override])
             raise ValueError(
-                f"{name} cannot change in a running job, which takes only {', '.join(BY_UPDATE)}; "
-                f"{REMEDY}"
+                f"{name} cannot change in a running job. Instead, {REMEDY}. A running job accepts "
+                f"only {', '.join(BY_UPDATE)}."
             )
     if request.replaces_all:
         wanted = load_settings(tree, "the job file", request.overrides)
-        borders = {each.first_step for each in stages_of(trained.train)}
-        for number, each in enumerate(wanted.train.stages, 1):
-            if (first := first_step_in(each, trained.train, step)) < step and first not in borders:
+        borders = {stage.first_step for stage in stages_of(trained.train)}
+        for number, stage in enumerate(wanted.train.stages, 1):
+            if (first := first_step_in(stage, trained.train, step)) < step and first not in borders:
                 raise _in_the_past(number, trained.train, step)
         return wanted
     given = {n: v for section in overridden(request.overrides).values() for n, v in section.items()}
@@ -88,9 +94,9 @@ def _wanted(trained: RunConfig, request: UpdateRequested, step: int) -> RunConfi
         trained = _with_later_stages(trained, given.pop("stages"), step)
         tree = trained.model_dump(mode="json")
     stages, now = tree["train"]["stages"], stage_at(trained.train, step)
-    # A setting of the schedule changes the schedule that the job follows, wherever that is set.
+    # A schedule setting changes the current schedule, in whichever stage that was defined.
     begun = enumerate(trained.train.stages[: now.number])
-    schedules = [tree["train"], *(stages[n] for n, each in begun if each.names_schedule)]
+    schedules = [tree["train"], *(stages[n] for n, stage in begun if stage.names_schedule)]
     if isinstance(peak := given.get("learning_rate"), int | float) and _is_pinned(schedules):
         given.setdefault("min_learning_rate", peak / 10)
     schedules[-1] |= {name: given.pop(name) for name in SCHEDULE_SETTINGS if name in given}
@@ -106,14 +112,14 @@ def _wanted(trained: RunConfig, request: UpdateRequested, step: int) -> RunConfi
 
 
 def _is_pinned(schedules: list[dict[str, Any]]) -> bool:
-    """Whether an earlier change has written out the default minimum, a tenth of the peak."""
+    """Return whether an earlier change wrote out the default minimum, a tenth of the peak."""
     peak, least = (schedules[-1][name] for name in ("learning_rate", "min_learning_rate"))
     is_default = schedules[0]["min_learning_rate"] is None
     return is_default and bool(peak and least) and isclose(least, peak / 10)
 
 
 def _with_later_stages(trained: RunConfig, given: Any, step: int) -> RunConfig:
-    """The job with the `given` stages in the place of those that have not begun."""
+    """Return the job with the `given` stages instead of those that have not begun."""
     tree = trained.model_dump(mode="json")
     train = tree["train"]
     begun = trained.train.stages[: stage_at(trained.train, step - 1).number]
@@ -121,19 +127,19 @@ def _with_later_stages(trained: RunConfig, given: Any, step: int) -> RunConfig:
     try:
         listed = TrainConfig.model_validate(train).stages
     except ValueError:
-        # This says what is wrong with them.
+        # This raises an error that explains what is wrong with the stages.
         return load_settings(tree, "the update")
-    for number, each in enumerate(listed, 1):
-        if first_step_in(each, trained.train, step) < step and each not in begun:
+    for number, stage in enumerate(listed, 1):
+        if first_step_in(stage, trained.train, step) < step and stage not in begun:
             raise _in_the_past(number, trained.train, step)
-    later = (each for each in listed if each not in begun)
-    train["stages"] = [each.model_dump(mode="json") for each in (*begun, *later)]
+    later = (stage for stage in listed if stage not in begun)
+    train["stages"] = [stage.model_dump(mode="json") for stage in (*begun, *later)]
     return load_settings(tree, "the update")
 
 
 def _in_the_past(number: int, trained: TrainConfig, step: int) -> ValueError:
     return ValueError(
-        f"{STAGES}, stage {number}: it begins in the past, as the job has reached step {step}, "
-        f"after {tokens_before(trained, step):,} tokens; let it begin later, or use --set for a "
-        "setting that is to change now"
+        f"{STAGES}, stage {number}: The stage begins in the past, because the job has reached step "
+        f"{step}, after {tokens_before(trained, step):,} tokens. Let it begin later, or use --set "
+        "to change a setting now."
     )

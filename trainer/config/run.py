@@ -1,10 +1,9 @@
-"""The configuration of a run: its sections and their settings.
+"""The configuration of a run, and its `data` and `train` sections.
 
-Theory of operation. `trainer.config.file` reads a YAML file and validates it into a frozen
-`RunConfig`. Model settings have the names of Megatron's `TransformerConfig`, so a Megatron user
-knows them already; the sections cluster, parallel, health and store are those of `elastic.config`.
-`trainer.config.checks` holds them against each other. No part of the runtime checks them again: a
-`RunConfig` is consistent.
+`trainer.config.file` reads a YAML file and validates it into a frozen `RunConfig`. The sections
+that the runtime reads, such as cluster, parallel, health and store, are defined in
+`elastic.config`. `trainer.config.checks` checks the settings against each other. Nothing checks
+them again later, because a `RunConfig` is always consistent.
 """
 
 from __future__ import annotations
@@ -32,18 +31,20 @@ from everstep.trainer.config.script import ScriptConfig
 
 MOST_STEPS: Final = 10**9
 MOST_SAMPLES: Final = 10**6
-"""Largest batch."""
+"""The largest allowed batch size."""
 
 USUALLY_UNDECAYED: Final = ("*norm*", "*bias")
-"""Parameters that have no weight decay unless a configuration says so; a model may have none."""
+"""The patterns of parameters that have no weight decay by default. They need not match any."""
 
 DecayStyle = Literal["constant", "linear", "cosine", "inverse-square-root", "WSD"]
 EndStyle = Literal["linear", "cosine", "exponential", "minus_sqrt"]
 
 
 def _plain(steps: float) -> Any:
-    """A length of the schedule may end within a step, as Megatron counts it in samples. Whole ones
-    are shown and stored as integers."""
+    """Return a schedule length as an integer if it is whole, for display and storage.
+
+    A length may be fractional, because Megatron counts it in samples.
+    """
     return steps if steps % 1 else int(steps)
 
 
@@ -65,25 +66,33 @@ class BlendPart(Settings):
     """One data set of a blend."""
 
     path: Text
-    """PREFIX of PREFIX.bin and PREFIX.idx."""
+    """The PREFIX of the data set's files PREFIX.bin and PREFIX.idx."""
     weight: float = Field(gt=0, le=1e15)
-    """Its part of all samples, relative to the other weights."""
+    """The data set's share of all samples, relative to the other weights."""
 
 
 class DataConfig(Settings):
-    """What the job trains on."""
+    """The training and validation data."""
 
     kind: Literal["builtin_text", "text", "mock", "megatron", "script"] = "builtin_text"
-    """builtin_text: Python's own sources; text: your files; mock: random bytes; megatron: tokenised
-    documents, as `everstep data build` makes them; script: those of script.path. Left out: megatron
-    for a blend, and text for a path."""
+    """Kind of training data. `megatron` reads tokenized .bin/.idx files, such as `everstep data
+    build` writes. `text` reads your text files as bytes, `builtin_text` reads the sources of
+    Python's standard library, and `mock` generates random bytes. `script` uses the data set of
+    script.path. The default is `megatron` if data.blend is set, and `text` if data.path is set.
+
+    With `text`, every worker holds the files in memory. Compressed files are decompressed, and a
+    file with a byte-order mark is converted to UTF-8. JSON, tables, archives and token files are
+    rejected unless data.verbatim is set."""
     path: Text | None = None
-    """For text: a file, directory or glob. For megatron: PREFIX of PREFIX.bin and PREFIX.idx."""
+    """Path of the training data. For `data.kind: text`, it is a file, directory or glob. For
+    `megatron`, it is the PREFIX of PREFIX.bin and PREFIX.idx."""
     verbatim: bool = False
-    """Take the very bytes of text files, whatever they are: JSON, tables, packed files and
-    byte-order marks too."""
+    """With `data.kind: text`, train on the raw bytes of the files, even if they are JSON, tables or
+    compressed, or have a byte-order mark."""
     blend: tuple[BlendPart, ...] = ()
-    """Several data sets of kind megatron, in the place of data.path."""
+    """Several weighted data sets of kind `megatron`, instead of data.path. No data set deviates
+    from its weight by more than one sample. Weights count samples, and are rounded to multiples of
+    1/65,536 unless they are simpler fractions."""
     split: Annotated[
         str,
         Field(
@@ -91,16 +100,20 @@ class DataConfig(Settings):
             json_schema_extra={"patternErrorMessage": "up to three numbers, such as 969,30,1"},
         ),
     ] = "1,0,0"
-    """Of the documents of kind megatron, the parts for training, validation and test."""
+    """Proportions of the documents for training, validation and test, as in Megatron's `--split`.
+    It applies to data of kind `megatron`."""
     valid: Text | None = None
-    """Validation data of the same kind, as data.path names them; null: the second part of
-    data.split."""
+    """Path of the validation data, of the same kind and form as data.path. If null, validation uses
+    the second part of data.split. With `data.kind: text`, validation requires this setting."""
     cache: Text | None = None
-    """Folder for the order of the documents of kind megatron, 16 bytes a document and epoch, which
-    all processes of a node then share; null: in the memory of each."""
+    """Directory for the shuffled document order of data of kind `megatron`, which all processes of
+    a node then share. The order takes 16 bytes per document and epoch. If null, each process keeps
+    it in its own memory. Chat data does not use the cache, and takes 12 bytes per conversation in
+    each worker."""
     leave_out: tuple[Annotated[int, Field(ge=0, le=MOST_STEPS)], ...] = ()
-    """Steps of the data that did harm, counted from 0 in the order of the data: each step takes the
-    next one that is not left out. A rollback adds to them."""
+    """Global batches to skip, such as those that caused a loss spike. They are numbered from 0 in
+    the order of the data, and each step takes the next batch that is not skipped. A rollback skips
+    further batches."""
 
     @model_validator(mode="after")
     def _path_means_text(self) -> Self:
@@ -112,7 +125,7 @@ class DataConfig(Settings):
 
     @property
     def weighted_paths(self) -> dict[str, float]:
-        """Each data set of kind megatron with its weight."""
+        """The weight of each data set of kind `megatron`, by its path."""
         if self.kind != "megatron":
             return {}
         if self.path is not None:
@@ -121,60 +134,69 @@ class DataConfig(Settings):
 
 
 class RampPart(Settings):
-    """Some steps with a smaller batch."""
+    """One part of a batch size ramp: some steps with a smaller batch."""
 
     samples: int = Field(ge=1, le=MOST_SAMPLES)
-    """Those of each step."""
+    """Global batch size during this part of the ramp."""
     steps: int = Field(ge=1, le=MOST_STEPS)
-    """How many steps take so many."""
+    """Number of steps in this part of the ramp."""
 
 
 class ParameterGroup(Settings):
-    """Parameters with learning rates of their own, on the same schedule."""
+    """A group of parameters with its own learning rates, on the job's schedule."""
 
     parameters: tuple[Text, ...]
-    """Their names in a checkpoint, where * stands for any text."""
+    """Names of the group's parameters, as in a checkpoint. `*` matches any text."""
     learning_rate: float = Field(ge=0)
-    """At the peak."""
+    """Peak learning rate of the group."""
     min_learning_rate: float = Field(ge=0)
-    """At the end."""
+    """Learning rate of the group at the end of the schedule."""
 
 
 class StageConfig(Settings):
-    """A later stage of training. What it leaves out stays as in the stage before it."""
+    """A later training stage. Omitted settings keep their values from the previous stage."""
 
     from_step: int | None = Field(default=None, ge=1, le=MOST_STEPS)
-    """The first step of the stage, counted from 0."""
+    """First step of the stage, counted from 0."""
     from_tokens: int | None = Field(default=None, ge=1, le=10**18)
-    """In the place of from_step: the stage begins once the run has trained on so many tokens."""
+    """Begin the stage with the first step after this many tokens, instead of at `from_step`. Tokens
+    are counted as samples times sequence length, including tokens without a loss."""
     path: Text | None = None
-    """The stage's data, as data.path names them."""
+    """Path of the stage's data, in the form of data.path. The data must be of the same data.kind.
+    The same data under a second path is rejected."""
     blend: tuple[BlendPart, ...] = ()
-    """The stage's data sets. One that an earlier stage has used continues where that left it."""
+    """Weighted data sets of the stage. A data set that an earlier stage used continues where that
+    stage stopped. With train.batch_tolerance, a new blend begins after the samples that earlier
+    steps deferred."""
     seq_length: int | None = Field(default=None, ge=1, le=100_000_000)
-    """Tokens of one sample."""
+    """Sequence length of the stage, in tokens."""
     global_batch_size: int | None = Field(default=None, ge=1, le=MOST_SAMPLES)
-    """Samples of one step. It ends train.batch_ramp."""
+    """Global batch size of the stage. Setting it ends train.batch_ramp."""
     rotary_base: int | None = Field(default=None, ge=1, le=10**12)
-    """Base of the rotary position embedding (rope_theta)."""
+    """RoPE base (`rope_theta`) of the stage. It is required if the stage's sequence length exceeds
+    the `max_position_embeddings` of model.hf."""
     learning_rate: float | None = Field(default=None, gt=0)
-    """Peak learning rate. A stage with any setting of the schedule begins a new schedule, whose
-    peak is by default the rate of the step before it."""
+    """Peak learning rate of the stage. A stage with any schedule setting begins a new schedule,
+    whose peak defaults to the learning rate of the previous step."""
     min_learning_rate: float | None = Field(default=None, ge=0)
-    """Learning rate at the end of the stage's schedule; null: a tenth of its peak."""
+    """Learning rate at the end of the stage's schedule. If null, it is a tenth of the peak."""
     warmup_steps: WarmupSteps | None = None
-    """Steps of linear warm-up from 0; null: none."""
+    """Number of steps of linear warm-up from 0 at the start of the stage. If null, there is none.
+    """
     decay_steps: Steps | None = None
-    """Steps of the stage's schedule; null: until the next stage with a schedule, or train.steps."""
+    """Length of the stage's schedule, in steps. If null, the schedule lasts until the next stage
+    that has one, or until train.steps."""
     lr_decay_style: DecayStyle | None = None
-    """How the learning rate falls, as train.lr_decay_style."""
+    """Shape of the stage's learning-rate decay, as in train.lr_decay_style."""
     lr_wsd_decay_steps: Steps | None = None
-    """Last steps of a schedule of style WSD, in which the rate falls; null: a tenth of it."""
+    """Number of steps in the final decay of a WSD schedule. If null, it is a tenth of the schedule.
+    """
     lr_wsd_decay_style: EndStyle | None = None
-    """How it falls in these."""
+    """Shape of the final decay of a WSD schedule."""
     schedule_from_step: int | None = Field(default=None, ge=0, le=MOST_STEPS)
-    """Continue the schedule before, counted from this step, with only the named settings changed.
-    0 with a lower learning_rate lowers the run's own curve. null: a new schedule begins."""
+    """Continue the previous schedule, counted from this step, and change only the settings that the
+    stage names. With 0 and a lower `learning_rate`, the run's original curve is scaled down. If
+    null, a new schedule begins."""
 
     @property
     def schedule_settings(self) -> dict[str, Any]:
@@ -188,140 +210,198 @@ class StageConfig(Settings):
 
 
 class TrainConfig(Settings):
-    """Steps, batch and optimizer."""
+    """The steps, batch sizes, precision, optimizer and learning-rate schedule."""
 
     steps: int = Field(ge=1, le=MOST_STEPS)
-    """Optimizer steps of the whole run, counted from 0."""
+    """Total number of optimizer steps of the run. Steps are counted from 0."""
     global_batch_size: int = Field(ge=1, le=MOST_SAMPLES)
-    """Samples of one step, over all replicas."""
+    """Number of samples in one step, across all replicas."""
     batch_ramp: tuple[RampPart, ...] = ()
-    """Smaller batches that the run begins with, one after the other."""
+    """Batch size ramp-up: the smaller global batch sizes that the run begins with, in order."""
     batch_tolerance: float = Field(default=0.0, ge=0, le=0.5)
-    """Share of its samples that a step may leave to the next one, where the job lacks devices and
-    is faster so. None is skipped, and the learning rate counts samples. 0: batches are exact."""
+    """Fraction of a global batch that a step may defer to the next step, if the job has lost GPUs
+    and runs faster that way. With 0, every batch has its exact size. You can change this setting at
+    any restart.
+
+    Samples keep their order, none is skipped or repeated, and the learning-rate schedule counts
+    samples. The job still ends after train.steps, so it trains on up to this fraction fewer samples
+    and ends that much earlier on its schedule. Batches that are planned during train.batch_ramp
+    stay exact until the job is calibrated after the ramp. A rollback that skips data skips whole
+    steps, and so up to one more batch. Plans and steps.jsonl get the field `first_sample`, and
+    checkpoints get `next_sample`."""
     micro_batch_size: int = Field(ge=1, le=MOST_SAMPLES)
-    """Samples of one forward pass in a replica; its last one may have fewer."""
+    """Number of samples in one forward pass of a replica. A replica's last microbatch may be
+    smaller."""
     fixed_microbatches: bool | None = None
-    """Keep the samples of each microbatch together, whatever fails, and compute aux_loss and the
-    multi-token loss for each microbatch, as Megatron does. false: replicas share a batch sample by
-    sample, and aux_loss uses the expert load of the previous step. null: true with aux_loss, and
-    with a script's multi-token loss."""
+    """Keep the samples of each microbatch together after any failure, and compute `aux_loss` and
+    the multi-token prediction loss per microbatch, as Megatron does. With false, a batch is split
+    across replicas sample by sample, and `aux_loss` uses the expert load of the previous step. If
+    null, it is true with `aux_loss` or with a script's multi-token prediction loss."""
     split_batch_by: Literal["degree", "speed", "equal"] = "degree"
-    """What the samples of a replica follow: degree: its most loaded slot's share of the model;
-    speed: its seconds per sample, as measured, so a slow device gets less; equal: nothing."""
+    """How the global batch is split across replicas. `degree` gives fewer samples to a reduced-TP
+    replica, according to the share of the model on its busiest GPU. `speed` uses each replica's
+    measured time per sample, so a replica with a slow GPU gets fewer samples too. `equal` splits
+    the batch evenly."""
     seq_length: int = Field(ge=1, le=100_000_000)
-    """Tokens of one sample."""
+    """Sequence length: the number of tokens in one sample."""
     document_masking: bool = False
-    """Keep attention within each document of a sample, and count positions from its start. The
-    first token of a document then has no loss."""
+    """Restrict attention to each document of a packed sample, and restart positions at each
+    document. The first token of a document then has no loss.
+
+    A packed sequence then has the same losses and gradients as its documents taken one by one. The
+    loss is the mean over the remaining labels of the global batch, which `tokens` in steps.jsonl
+    counts. A document that is cut by the end of a sample counts as two. Multi-token prediction
+    stops at the end of a document. A router's auxiliary losses and expert bias count only positions
+    that have a loss, and `seq_aux_loss` balances each packed sequence.
+
+    Local layers and context parallelism call attention once per document, so very short documents
+    are slow, and CP ranks can get unequal work. `apply_rope_fusion` is skipped with latent
+    attention and for microbatches of several samples."""
     stages: tuple[StageConfig, ...] = Field(default=(), max_length=1000)
-    """Later stages of the run, in their order, each with its own data, sequence length, batch size,
-    rotary base or learning-rate schedule. The step count and the optimizer's state continue."""
+    """Later training stages, in order, each with its own data, sequence length, batch size, rotary
+    base or learning-rate schedule (docs/stages.md). The step count and the optimizer state carry
+    over. The job's own settings are stage 0, and the entries of this list are stages 1, 2 and so
+    on."""
     valid_every: int | None = Field(default=None, ge=1, le=MOST_STEPS)
-    """Steps between measurements of the loss on validation data, in the first and the last step
-    too: with the weights that the step begins with. null: none."""
+    """Number of steps between evaluations of the validation loss. The first and the last step are
+    evaluated too. An evaluation uses the weights from the start of its step. If null, there is no
+    validation."""
     valid_samples: int = Field(default=64, ge=1, le=MOST_SAMPLES)
-    """Samples of the validation data, the same each time."""
-    # Unbounded, as it depends on the model which rate is too high: training finds out.
+    """Number of validation samples in each evaluation. Every evaluation uses the same samples."""
+    # There is no upper bound, because it depends on the model which learning rate is too high.
     learning_rate: float = Field(default=1e-3, gt=0)
     """Peak learning rate of Adam."""
     min_learning_rate: float | None = Field(default=None, ge=0)
-    """Learning rate at the end of its schedule; null: a tenth of learning_rate."""
+    """Learning rate at the end of the schedule. If null, it is a tenth of train.learning_rate."""
     warmup_steps: WarmupSteps = 10
-    """Steps of linear warm-up to the peak."""
+    """Number of steps of linear warm-up to the peak learning rate."""
     decay_steps: Steps | None = None
-    """Steps of the schedule of the learning rate, warm-up included; later ones have its last rate.
-    null: train.steps."""
+    """Length of the learning-rate schedule in steps, including the warm-up. Later steps keep the
+    final learning rate. If null, it is train.steps."""
     lr_decay_style: DecayStyle = "cosine"
-    """How the learning rate falls behind the warm-up; WSD: it stays at its peak until
-    lr_wsd_decay_steps before the end."""
+    """Shape of the learning-rate decay after the warm-up. `WSD` keeps the peak until the last
+    train.lr_wsd_decay_steps of the schedule."""
     lr_wsd_decay_steps: Steps | None = None
-    """Last steps of a schedule of style WSD, in which the rate falls; null: a tenth of it."""
+    """Number of steps in the final decay of a WSD schedule. If null, it is a tenth of the schedule.
+    """
     lr_wsd_decay_style: EndStyle = "exponential"
-    """How it falls in these."""
+    """Shape of the final decay of a WSD schedule."""
     schedule_by_samples: bool = False
-    """Count the schedule as Megatron-LM does: by the samples before a step, in full batches. A
-    warm-up then begins with a rate of 0."""
+    """Advance the learning-rate schedule as Megatron-LM does: by the samples before a step, divided
+    by train.global_batch_size. A warm-up then begins with a learning rate of 0."""
     schedule_follows_ramp: bool = False
-    """With schedule_by_samples, the lengths of the schedule count the smaller steps of batch_ramp
-    as steps, as Megatron-LM does with --train-iters. false: they count full batches."""
+    """With train.schedule_by_samples, count each smaller batch of train.batch_ramp as one step in
+    the lengths of the schedule, as Megatron-LM does with `--train-iters`. With false, the lengths
+    count full batches."""
     revision: int = Field(default=2, ge=1, le=2)
-    """Revision of everstep's mathematics; a run that has begun keeps its own. docs/loops.md
-    lists how they differ."""
+    """Revision of everstep's training numerics. A resumed run keeps the revision that it began
+    with. docs/loops.md lists the differences."""
     parameter_groups: tuple[ParameterGroup, ...] = ()
-    """Other learning rates for some parameters; the first group that names one counts."""
+    """Groups of parameters with their own learning rates. A parameter belongs to the first group
+    that matches it. In every training stage, the groups keep their ratio to the job's learning
+    rate."""
     weight_decay: float = Field(default=0.0, ge=0, le=1000)
     """Decoupled weight decay of AdamW."""
     no_weight_decay: tuple[Text, ...] = USUALLY_UNDECAYED
-    """Parameters without weight decay, by their names in a checkpoint, where * stands for any text.
-    To leave out others as well: ["*norm*", "*bias", "*embedding*"]."""
+    """Parameters without weight decay, by their names in a checkpoint. `*` matches any text. For
+    example, `["*norm*", "*bias", "*embedding*"]` exempts the embeddings too."""
     freeze: tuple[Text, ...] = ()
-    """Parameters that are not trained, named as in no_weight_decay: ["embedding.*",
-    "decoder.layers.[0-3].*"]. They have no gradients and no Adam moments."""
+    """Parameters to freeze, as patterns such as `["embedding.*", "decoder.layers.[0-3].*"]`.
+    `everstep model check` lists the names. A pattern that matches nothing is rejected, and so is
+    freezing everything. `embedding.*` also freezes a tied output layer, and a frozen router keeps
+    its expert bias.
+
+    A frozen parameter has no gradient and no Adam moments, so in bfloat16 it takes 6 bytes instead
+    of 18, and it is in no gradient all-reduce. Checkpoints have no moments for it (format 5), and
+    an export with `--optimizer` has zeros for them. MFU and the recovery traffic in `everstep plan`
+    count frozen parameters like trained ones."""
     adam_beta1: float = Field(default=0.9, ge=0, lt=1)
-    """Decay of Adam's mean."""
+    """Decay rate of Adam's first moment."""
     adam_beta2: float = Field(default=0.95, ge=0, lt=1)
-    """Decay of Adam's variance."""
+    """Decay rate of Adam's second moment."""
     adam_epsilon: float = Field(default=1e-8, gt=0, le=1)
-    """Added to Adam's denominator."""
+    """Epsilon that Adam adds to its denominator."""
     clip_grad: float = Field(default=1.0, ge=0, le=1e9)
-    """Largest global gradient norm; 0: never clip."""
+    """Clip gradients to this global L2 norm. 0 turns clipping off."""
     max_skipped_updates: int = Field(default=20, ge=1, le=MOST_STEPS)
-    """Steps in a row whose updates may be skipped, because loss or gradients are not finite, before
-    the job halts."""
+    """Number of consecutive updates that may be skipped, because the loss or gradients are not
+    finite, before the job halts."""
     seed: int = Field(default=1234, ge=0, lt=2**63)
-    """Seed of initial weights and sample order."""
+    """Random seed of the initial weights and the sample order."""
     dtype: Literal["float64", "float32", "bfloat16", "float16"] = "float32"
-    """Type of parameters and activations; the optimizer has at least float32."""
+    """Data type of the parameters and activations. Adam's state is kept in at least float32. With
+    `float16`, the loss is scaled as in Megatron, starting from train.initial_loss_scale."""
     initial_loss_scale: float = Field(default=65536.0, ge=1, le=2**32)
-    """With float16, the first factor of the loss, which keeps small gradients from being zero."""
+    """Initial loss scale with float16, which keeps small gradients from underflowing."""
     min_loss_scale: float = Field(default=1.0, ge=1e-9, le=2**32)
-    """The least that it falls to."""
+    """Minimum loss scale with float16."""
     loss_scale_window: int = Field(default=1000, ge=1, le=MOST_STEPS)
-    """Steps in a row without an overflow after which it doubles."""
+    """Number of consecutive steps without an overflow after which the loss scale doubles."""
     hysteresis: int = Field(default=2, ge=1, le=MOST_STEPS)
-    """Overflows after which it is halved."""
+    """Number of overflows after which the loss scale is halved."""
     shard_optimizer: bool = False
-    """Divide the optimizer's state among the replicas (ZeRO-1), which each hold some parts of
-    it."""
+    """Use the distributed optimizer (ZeRO-1), which shards the optimizer state across the replicas.
+    This setting and train.optimizer_mirrors may change when a run resumes.
+
+    Only replicas with one and the same layout own shards, one each. Any other replica, such as a
+    reduced-TP replica or the seventh of seven, sends its gradients to the owners and needs 6 bytes
+    per parameter. If there are too few replicas for two shards, every replica holds all of the
+    state."""
     optimizer_mirrors: int = Field(default=1, ge=0, le=2)
-    """Further replicas that hold each part, and apply the same updates: as many may be lost at once
-    without going back to a checkpoint. So many slots also mirror each expert, where one team owns
-    the only copy."""
+    """Number of backup copies (mirrors) of each optimizer shard, which other replicas keep up to
+    date by applying the same updates. This many holders of a shard can fail at once without a
+    rollback to a checkpoint. In a job with a single expert-parallel group, each expert has this
+    many mirrors too.
+
+    If an owner and its only mirror differ, nothing shows which is wrong, so use 2 where silent data
+    corruption matters. Mirrors are on other nodes than their owners if the layout allows it, and
+    `everstep plan` counts the expert mirrors that are not. Two nodes of full replicas suffice for
+    that, and three keep it so after a failure."""
     gradient_bucket_bytes: Bytes = 4 * 1024 * 1024
-    """Bytes of gradients that a slot reduces at a time while backward goes on."""
+    """Size of a gradient bucket, in bytes. Each bucket's all-reduce overlaps with the backward
+    pass."""
     reshard_chunk_bytes: Bytes = 16 * 1024 * 1024
-    """Bytes of a message of shards; a change of layout needs memory for a few."""
+    """Size of one message when state is resharded after a change of layout, in bytes. Resharding
+    needs memory for a few such messages."""
     tensorboard: bool = False
-    """Write loss, speed and saves for TensorBoard, to the folder tensorboard of the run."""
+    """Write TensorBoard logs to `tensorboard/` in the run directory: losses, learning rate,
+    gradient norm, throughput, MFU, peak memory and save times. After an error, logging is retried
+    in 2 seconds and then at least every 2 minutes. It never blocks training."""
     wandb: bool = False
-    """Send the same to Weights & Biases, as its variables WANDB_* say."""
+    """Log the same metrics as train.tensorboard to Weights & Biases, configured by the `WANDB_*`
+    environment variables.
+
+    `WANDB_PROJECT` names the project and `WANDB_RUN_GROUP` the group. The default group is the name
+    of the run directory, or JOB-PARENT-HASH if that name is `run`. Each new leading controller, and
+    each retry after a logging error, starts a new W&B run in that group. With `WANDB_MODE=offline`,
+    upload with `wandb sync RUN_DIR/wandb/offline-run-*`."""
     weights_digest_every: int = Field(default=100, ge=0, le=MOST_STEPS)
-    """Steps between digests of the logical weights. The last step has one too. 0: never."""
+    """Number of steps between hashes of the full, unsharded weights. The last step is hashed too. 0
+    turns hashing off."""
 
     @property
     def last_learning_rate(self) -> float:
-        """Learning rate at the end of its schedule, default resolved."""
+        """The learning rate at the end of the schedule, with the default resolved."""
         return self.learning_rate / 10 if self.min_learning_rate is None else self.min_learning_rate
 
     @property
     def schedule_steps(self) -> float:
-        """Steps of the schedule of the learning rate, default resolved."""
+        """The length of the learning-rate schedule, with the default resolved."""
         return self.decay_steps or self.steps
 
     @property
     def optimizer_copies(self) -> int:
-        """How many replicas hold each part of the optimizer's state; 0: there are no parts."""
+        """The number of replicas that hold each optimizer shard, or 0 without sharding."""
         return 1 + self.optimizer_mirrors if self.shard_optimizer else 0
 
     @property
     def wsd_steps(self) -> float:
-        """Steps of the end of a WSD schedule, default resolved."""
+        """The length of the final decay of a WSD schedule, with the default resolved."""
         return self.lr_wsd_decay_steps or max(1, int(self.schedule_steps) // 10)
 
 
 class RunConfig(Settings):
-    """Everything that one run needs to know; consistent once it exists."""
+    """The complete configuration of a run. Every instance has passed all consistency checks."""
 
     job: str = Field(
         default="everstep",
@@ -331,41 +411,41 @@ class RunConfig(Settings):
             "patternErrorMessage": "up to 63 lower-case letters, digits and dashes between them"
         },
     )
-    """Name of the job: lower-case letters, digits and dashes; prefixes store keys."""
+    """Name of the job, which is also part of its keys in the store."""
     cluster: ClusterConfig = Field(default_factory=ClusterConfig)
-    """The machines that the job runs on."""
+    """The nodes, GPUs and spares."""
     parallel: ParallelConfig = Field(default_factory=ParallelConfig)
-    """The shape of the job at full strength."""
+    """Tensor, pipeline, data, expert and context parallelism."""
     script: ScriptConfig = Field(default_factory=ScriptConfig)
-    """A program that gives model, data and loss."""
+    """The training script that provides the model, data and loss."""
     megatron: MegatronConfig = Field(default_factory=MegatronConfig)
-    """A job on Megatron's own loop."""
+    """The settings of a job on Megatron's own loop."""
     model: ModelConfig
-    """The model."""
+    """The model's architecture."""
     data: DataConfig = Field(default_factory=DataConfig)
-    """The training data."""
+    """The training and validation data."""
     train: TrainConfig
-    """Steps, batch and optimizer."""
+    """The steps, batch sizes, precision, optimizer and learning-rate schedule."""
     checkpoint: CheckpointConfig = Field(default_factory=CheckpointConfig)
-    """Saved state."""
+    """When and where checkpoints are saved."""
     rerun: RerunConfig = Field(default_factory=RerunConfig)
-    """What is done about a step with a wrong loss or gradient."""
+    """The response to a step with a NaN or a spike in its loss or gradient."""
     spike: SpikeConfig = Field(default_factory=SpikeConfig)
-    """Which finite numbers are wrong."""
+    """The detection of loss spikes."""
     sdc: SdcConfig = Field(default_factory=SdcConfig)
-    """Silent corruption of data."""
+    """The detection of silent data corruption."""
     health: HealthConfig = Field(default_factory=HealthConfig)
-    """When something counts as failed."""
+    """The detection of GPU failures, hangs and stragglers."""
     store: StoreConfig = Field(default_factory=StoreConfig)
-    """Where coordination state is kept."""
+    """The store that holds the coordination state."""
     metrics: MetricsConfig = Field(default_factory=MetricsConfig)
-    """Figures for Prometheus."""
+    """The HTTP endpoints for Prometheus."""
     kubernetes: KubernetesConfig = Field(default_factory=KubernetesConfig)
-    """What the job hears of its Kubernetes nodes."""
+    """The response to the state of the job's Kubernetes nodes."""
     slurm: SlurmConfig = Field(default_factory=SlurmConfig)
-    """What the job hears of Slurm, and tells it."""
+    """The response to nodes that Slurm drains, and the reporting of faulty nodes."""
     faults: FaultsConfig = Field(default_factory=FaultsConfig)
-    """Failures on purpose."""
+    """The permissions for fault injection."""
 
     @property
     def on_megatron_loop(self) -> bool:
@@ -374,19 +454,19 @@ class RunConfig(Settings):
 
     @property
     def vocabulary(self) -> int:
-        """Rows of the embedding: the token ids, and padding."""
+        """The number of rows of the embedding, including padding."""
         multiple = (self.model.make_vocab_size_divisible_by or 0) * self.parallel.tensor or 1
         padded = -(-self.model.vocab_size // multiple) * multiple
         return max(padded, self.model.padded_vocab_size or 0)
 
     @property
     def softmax_rows(self) -> int:
-        """The rows of the `vocabulary` that get probability. Revision 1 included the padding."""
+        """The number of vocabulary rows in the softmax. Revision 1 includes the padding."""
         return self.vocabulary if self.train.revision == 1 else self.model.vocab_size
 
     @model_validator(mode="after")
     def _consistent(self) -> Self:
-        # Imported here, as the checks need the sections of this file.
+        # The checks import this module, so a top-level import would be circular.
         from everstep.trainer.config.checks import problems_of
 
         self._fill_cluster()
@@ -397,14 +477,13 @@ class RunConfig(Settings):
         return self
 
     def _fill_cluster(self) -> None:
-        """Derive the devices of a node from the job's shape, or the replicas from the devices,
-        where the one is left out and the other is given."""
+        """Derive cluster.devices_per_node or parallel.replicas, whichever is omitted."""
         cluster, parallel = self.cluster, self.parallel
         slots = parallel.tensor * parallel.pipeline
         if "devices_per_node" not in cluster.model_fields_set:
-            each, rest = divmod(parallel.devices + cluster.spare_devices, cluster.nodes)
+            per_node, rest = divmod(parallel.devices + cluster.spare_devices, cluster.nodes)
             if not rest:
-                cluster = cluster.model_copy(update={"devices_per_node": each})
+                cluster = cluster.model_copy(update={"devices_per_node": per_node})
         elif "replicas" not in parallel.model_fields_set:
             replicas, rest = divmod(cluster.devices - cluster.spare_devices, slots)
             if replicas > 0 and not rest:
@@ -412,8 +491,7 @@ class RunConfig(Settings):
         self.__dict__.update(cluster=cluster, parallel=parallel)
 
     def _fill_sdc(self) -> None:
-        """Compare no state by default where there is but one replica, and go on after a tie where
-        there are no checkpoints to go back to."""
+        """Adjust the `sdc` defaults for a job with a single replica or without checkpoints."""
         update: dict[str, Any] = {}
         if self.parallel.replicas == 1:
             update["every_steps"] = None

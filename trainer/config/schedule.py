@@ -1,9 +1,9 @@
 """The learning rate, as a function of the step alone.
 
-Theory of operation. A schedule with state would have to be saved, restored and agreed on after each
-failure. This one has none: the learning rate of step s is computed from s and the settings, so a
-redone step uses the same rate as its first attempt, on every rank. Curves and names are those of
-megatron-core's OptimizerParamScheduler, whose count of steps is 1 in the first one.
+A stateful scheduler would have to be saved, restored and agreed on after each failure. Here the
+learning rate is computed from the step and the settings, so a repeated step uses the same rate as
+its first attempt, on every rank. The curves and names follow megatron-core's
+OptimizerParamScheduler, which counts the first step as 1.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from everstep.trainer.config.stages import stage_at, stages_of
 
 @dataclass(frozen=True, slots=True)
 class Schedule:
-    """Linear warm-up to the `peak`, and then a decay to the `minimum` in `style`.
+    """A linear warm-up to the `peak`, followed by a decay to the `minimum` in `style`.
 
-    The first step has peak / warmup_steps (a rate of zero would waste it), step warmup_steps - 1
-    has the peak, and step total_steps - 1, like any step after it, has the minimum, unless the rate
-    is constant. A run that is not longer than its warm-up ends while the rate still rises. WSD
-    (warm-up, stable, decay) keeps the peak until the last `end_steps`, which have `end_style`.
+    The first step has peak / warmup_steps, because a rate of zero would waste it. Step warmup_steps
+    - 1 has the peak. Step total_steps - 1 and all later steps have the minimum, unless the style is
+    constant. A run that is no longer than its warm-up ends while the rate still rises. WSD
+    (warm-up, stable, decay) keeps the peak until the last `end_steps`, which decay in `end_style`.
 
-    A schedule that counts samples, as Megatron-LM's does, has the length of one `sample` in steps.
-    Without a warm-up, the inverse square root falls from the first sample on.
+    If the schedule counts samples, as Megatron-LM's does, `sample` is the fraction of a step that
+    one sample is. Without a warm-up, the inverse square root then falls from the first sample on.
     """
 
     peak: float
@@ -41,13 +41,13 @@ class Schedule:
     sample: float | None = None
 
     def rate(self, step: int) -> float:
-        """The learning rate of `step`, from 0. Raises ValueError if that is negative."""
+        """Return the learning rate of `step`, counted from 0. Raises ValueError if negative."""
         if step < 0:
-            raise ValueError(f"step is {step}; steps are counted from 0")
+            raise ValueError(f"The step is {step}, but steps are counted from 0.")
         return self.at(step + 1)
 
     def at(self, number: float) -> float:
-        """The learning rate when the schedule has counted `number`."""
+        """Return the learning rate when the scheduler's step count is `number`."""
         if self.warmup_steps and number <= self.warmup_steps:
             return self.peak * number / self.warmup_steps
         if self.style == "constant":
@@ -61,7 +61,7 @@ class Schedule:
         return self.minimum + (self.peak - self.minimum) * self._height(number)
 
     def _height(self, number: float) -> float:
-        """Where between minimum, 0, and peak, 1, the rate is."""
+        """Return the rate's position between the minimum (0) and the peak (1)."""
         style = self.style if self.style in ("linear", "cosine") else self.end_style
         begin = self.warmup_steps if style == self.style else self.total_steps - self.end_steps
         if number <= begin:
@@ -79,7 +79,7 @@ class Schedule:
 
 
 def schedule_of(train: TrainConfig) -> Schedule:
-    """The schedule that a configuration asks for."""
+    """Build the schedule that the `train` settings describe."""
     full, by_samples = train.global_batch_size, train.schedule_by_samples
 
     def batches(steps: float) -> float:
@@ -105,20 +105,23 @@ def schedule_of(train: TrainConfig) -> Schedule:
 
 
 class StageSchedule(NamedTuple):
-    """The schedule of a stage has the settings in `rates`, and is counted from step `origin`."""
+    """The schedule of a training stage: the settings in `rates`, counted from step `origin`."""
 
     origin: int
     rates: TrainConfig
 
 
 def rates_of(train: TrainConfig, step: int, lag: int = 0) -> list[float]:
-    """The learning rate of a step, and then that of each group of parameters. `lag`: the samples
-    that the schedule has not counted, as earlier steps have left them or overflowed on them."""
+    """Return the learning rate of a step, followed by that of each parameter group.
+
+    `lag` is the number of samples that the schedule has not counted, because earlier steps deferred
+    them or overflowed on them.
+    """
     return _rates(schedule_at(train, step), train, step, lag)
 
 
 def schedule_at(train: TrainConfig, step: int) -> StageSchedule:
-    """The schedule that a step follows."""
+    """Return the schedule that applies to a step."""
     if not train.stages:
         return StageSchedule(0, train)
     return stage_schedules(train)[stage_at(train, step).number]
@@ -126,7 +129,7 @@ def schedule_at(train: TrainConfig, step: int) -> StageSchedule:
 
 @lru_cache(16)
 def stage_schedules(train: TrainConfig) -> tuple[StageSchedule, ...]:
-    """The schedule of each stage, beginning with the job's own."""
+    """Return the schedule of each training stage, beginning with the job's own."""
     own, *later = stages_of(train)
     borders = [e.first_step for e in later if train.stages[e.number - 1].names_schedule]
     found = [StageSchedule(0, own.train)]
@@ -163,9 +166,9 @@ def _rates(own: StageSchedule, train: TrainConfig, step: int, lag: int) -> list[
     groups = (
         replace(
             schedule,
-            peak=each.learning_rate * peaks,
-            minimum=each.min_learning_rate * (schedule.minimum / last if last else peaks),
+            peak=group.learning_rate * peaks,
+            minimum=group.min_learning_rate * (schedule.minimum / last if last else peaks),
         )
-        for each in train.parameter_groups
+        for group in train.parameter_groups
     )
-    return [each.at(number) for each in (schedule, *groups)]
+    return [curve.at(number) for curve in (schedule, *groups)]

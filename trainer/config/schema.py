@@ -1,7 +1,7 @@
-"""The configuration's settings as data: for editors, for `everstep config`, and for refusals.
+"""Describes the settings, for editors, `everstep config`, the manual and error messages.
 
-All three are made from one JSON Schema, which pydantic derives from the declarations: bounds,
-defaults, and the docstring below each setting.
+All descriptions come from one JSON Schema, which pydantic derives from each setting's bounds,
+default and docstring.
 """
 
 from __future__ import annotations
@@ -9,57 +9,83 @@ from __future__ import annotations
 import json
 import textwrap
 from collections.abc import Iterator, Mapping, Sequence
+from copy import deepcopy
 from dataclasses import dataclass
 from functools import cache
 from typing import Any, Final
 
+from everstep.trainer.config.aliases import ALIASES
 from everstep.trainer.config.run import RunConfig
 
 Schema = Mapping[str, Any]
 SEPARATED: Final = 10**15
-"""Bounds below are written with commas, higher ones as powers."""
+"""The smallest bound that is written as a power instead of with commas."""
 INDENT: Final = "    "
 
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """One setting in words: its dotted name, its value if it is left out, and what it may be."""
+    """The description of one setting, for people to read."""
 
     name: str
+    """The released, dotted name."""
     default: str
     allowed: str
     meaning: str
+    """The setting's docstring, which may have several paragraphs."""
+    alias: str | None = None
+    entries: tuple[Setting, ...] = ()
+    """The settings of each entry, if this setting is a list of sections."""
 
 
 @cache
+def _declared() -> dict[str, Any]:
+    """Return the JSON Schema of the settings under their released names."""
+    return RunConfig.model_json_schema()
+
+
 def json_schema() -> dict[str, Any]:
-    """A JSON Schema of the whole configuration."""
-    schema = RunConfig.model_json_schema()
-    return {"$schema": "https://json-schema.org/draft/2020-12/schema", **schema}
+    """Return the JSON Schema of a job file, which accepts aliases too."""
+    root = deepcopy(_declared())
+    for name, alias in ALIASES.items():
+        section, key = name.split(".")
+        properties = _resolved(root, root["properties"][section])["properties"]
+        description = f"Alias of {name}. {properties[key]['description']}"
+        properties[alias.partition(".")[2]] = properties[key] | {"description": description}
+    return {"$schema": "https://json-schema.org/draft/2020-12/schema", **root}
 
 
 def all_settings() -> Iterator[Setting]:
-    """Every setting, in the order of its declaration."""
-    yield from _settings(json_schema(), "")
+    """Yield every setting, in the order of declaration."""
+    yield from _settings(_declared(), "")
+
+
+def with_entries() -> Iterator[Setting]:
+    """Yield every setting, each followed by those of its entries, such as train.stages[].path."""
+    for setting in all_settings():
+        yield from (setting, *setting.entries)
 
 
 def describe(width: int | None) -> str:
-    """All settings with default, meaning and bounds: one line each, or wrapped to `width`."""
+    """List all settings with default, meaning and bounds, one per line or wrapped to `width`."""
     lines: list[str] = []
-    for each in all_settings():
-        head, body = f"{each.name}: {each.default}", f"{each.meaning} Allowed: {each.allowed}."
+    for setting in with_entries():
+        alias = f" Alias: {setting.alias}." if setting.alias else ""
+        head = f"{setting.name}: {setting.default}"
+        body = f"{' '.join(setting.meaning.split())}{alias} Allowed: {setting.allowed}."
         if width is None:
             lines.append(f"{head}  {body}")
         else:
-            # Lists may be long, and what they name must not be broken.
+            # A default may be a long list, whose entries must not break at hyphens.
             lines += textwrap.wrap(head, width, subsequent_indent=INDENT, break_on_hyphens=False)
             lines += textwrap.wrap(body, width, initial_indent=INDENT, subsequent_indent=INDENT)
     return "\n".join(lines)
 
 
 def schema_at(place: Sequence[str | int]) -> Schema | None:
-    """The schema of the setting at this path of keys; None if there is none."""
-    root = json_schema()
+    """Return the schema of the setting at this path of keys, or None if there is no such
+    setting."""
+    root = _declared()
     found: Schema = root
     for part in place:
         inner = (
@@ -72,18 +98,18 @@ def schema_at(place: Sequence[str | int]) -> Schema | None:
 
 
 def types_at(place: Sequence[str | int]) -> set[str]:
-    """The JSON types that the setting at this path of keys may have; none if there is none."""
+    """Return the JSON types that the setting at this path of keys may have, if it exists."""
     schema = schema_at(place) or {}
-    return {each["type"] for each in schema.get("anyOf", [schema]) if "type" in each}
+    return {choice["type"] for choice in schema.get("anyOf", [schema]) if "type" in choice}
 
 
 def is_secret(schema: Schema) -> bool:
-    """Whether a value of this setting must not be shown."""
-    return any(each.get("format") == "password" for each in schema.get("anyOf", [schema]))
+    """Return whether the value of a setting must not be shown."""
+    return any(choice.get("format") == "password" for choice in schema.get("anyOf", [schema]))
 
 
 def allowed(schema: Schema) -> str:
-    """What a value may be, in words that follow "must be"."""
+    """Describe the allowed values, in words that can follow "must be"."""
     match schema:
         case {"anyOf": choices}:
             return " or ".join(allowed(choice) for choice in choices)
@@ -100,9 +126,9 @@ def allowed(schema: Schema) -> str:
         case {"type": "null"}:
             return "null"
         case {"$ref": str()}:
-            return f"a section with {' and '.join(_resolved(json_schema(), schema)['properties'])}"
+            return f"a section with {', '.join(_resolved(_declared(), schema)['properties'])}"
         case {"type": "array", "items": items}:
-            return f"a list; each entry {allowed(items)}"
+            return f"a list in which each entry is {allowed(items)}"
         case {"type": "object"}:
             return "a section with settings"
         case _:
@@ -110,7 +136,7 @@ def allowed(schema: Schema) -> str:
 
 
 def number(value: float) -> str:
-    """A bound as people write it."""
+    """Format a bound for people to read."""
     if isinstance(value, float) and (not value.is_integer() or abs(value) >= SEPARATED):
         return f"{value:g}"
     whole = int(value)
@@ -120,7 +146,7 @@ def number(value: float) -> str:
 
 
 def _range(schema: Schema) -> str:
-    """The bounds of a number, and its unit; every one has a lower bound."""
+    """Describe the bounds and the unit of a number. Every number has a lower bound."""
     match schema:
         case {"minimum": low, "maximum": high}:
             words = f"from {number(low)} to {number(high)}"
@@ -140,7 +166,7 @@ def _unit(schema: Schema) -> str:
 
 
 def _resolved(root: Schema, schema: Schema) -> Schema:
-    """The section that a property refers to, or the property itself."""
+    """Return the section that a property refers to, or else the property itself."""
     if "$ref" not in schema:
         return schema
     section: Schema = root["$defs"][schema["$ref"].rpartition("/")[2]]
@@ -148,13 +174,13 @@ def _resolved(root: Schema, schema: Schema) -> Schema:
 
 
 def _settings(section: Schema, prefix: str) -> Iterator[Setting]:
-    """The settings of a section, whose names begin with `prefix`, and of the sections in it."""
-    for name, each in section["properties"].items():
-        inner = _resolved(json_schema(), each)
+    """Yield the settings of a section and its subsections, with `prefix` before their names."""
+    for name, schema in section["properties"].items():
+        inner = _resolved(_declared(), schema)
         if "properties" in inner:
             yield from _settings(inner, f"{prefix}{name}.")
         else:
-            yield _setting(section, f"{prefix}{name}", each)
+            yield _setting(section, f"{prefix}{name}", schema)
 
 
 def _setting(section: Schema, name: str, schema: Schema) -> Setting:
@@ -166,4 +192,7 @@ def _setting(section: Schema, name: str, schema: Schema) -> Setting:
         value = schema["default"]
         written = f"{value:.12g}" if isinstance(value, float) else json.dumps(value).strip('"')
         default = (written or '""') + _unit(schema)
-    return Setting(name, default, allowed(schema), " ".join(schema["description"].split()))
+    entry = _resolved(_declared(), schema.get("items", {}))
+    entries = tuple(_settings(entry, f"{name}[].")) if "properties" in entry else ()
+    meaning = schema["description"]
+    return Setting(name, default, allowed(schema), meaning, ALIASES.get(name), entries)

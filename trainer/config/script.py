@@ -1,4 +1,4 @@
-"""The section ``script``: a user's program that gives model, data and loss."""
+"""The `script` section: the user's training script, which provides the model, data and loss."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from everstep.elastic.config.base import Settings, Text
 from everstep.elastic.config.cluster import MOST_DEVICES
 
 SCRIPT_MODEL: Final = "__main__:model"
-"""The provider of a job whose script gives the model."""
+"""The model.provider of a job whose script builds the model."""
 
 
 @dataclass(frozen=True, slots=True)
 class Script:
-    """A script as it is called; see ScriptConfig."""
+    """A training script with its command line. `ScriptConfig` describes the fields."""
 
     path: str
     arguments: tuple[str, ...]
@@ -24,22 +24,25 @@ class Script:
 
 
 class ScriptConfig(Settings):
-    """`everstep megatron --dry-run` writes it, with all that follows from it (docs/loops.md)."""
+    """The training script. `everstep megatron --dry-run` writes this section (docs/loops.md)."""
 
     path: Text | None = None
-    """Python file that calls Megatron's pretrain, or everstep.train; the same on every node."""
+    """Python file that calls Megatron's `pretrain` or `everstep.train`. The path must be the same
+    on every node."""
     arguments: tuple[str, ...] = ()
-    """Its command line."""
+    """Command-line arguments of the script."""
     world_size: int = Field(default=0, ge=0, le=MOST_DEVICES)
-    """Workers that it checks its arguments against; 0: one replica."""
+    """World size for which the script's arguments are validated. 0 means the size of one replica.
+    """
     loop: Literal["everstep", "megatron"] = "everstep"
-    """Whose training loop runs. megatron: the script's own call of pretrain, with a snapshot of
-    every step in host memory. everstep: everstep's loop with the script's model, data and loss."""
+    """Training loop that runs the script. `megatron` runs the script's own call of `pretrain`, with
+    a snapshot of every step in host memory. `everstep` runs everstep's loop with the script's
+    model, data and loss."""
     fallback: bool = False
-    """Whether a job on Megatron's loop gets everstep's where only that can run it, as on CPUs. A
-    dry run without --loop sets it (docs/loops.md)."""
+    """Let a job for Megatron's loop fall back to everstep's loop where only that loop can run it,
+    such as on CPUs. A dry run without `--loop` turns this on (docs/loops.md)."""
 
     @property
     def called(self) -> Script | None:
-        """The script, if there is one."""
+        """The script with its command line, or None if the job has no script."""
         return Script(self.path, self.arguments, self.world_size) if self.path else None

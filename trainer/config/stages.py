@@ -1,7 +1,7 @@
-"""The stages of a training run (`train.stages`), each with all of its settings resolved. Pure.
+"""The training stages of a run (`train.stages`), each with all of its settings resolved. Pure.
 
-A stage is a function of the step, so passing into one needs no restart and no message, and a
-rollback to an earlier one needs nothing undone. These are not pipeline stages.
+The stage is a function of the step, so entering a stage needs no restart and no message, and a
+rollback to an earlier stage has nothing to undo. These are not pipeline stages.
 `trainer.config.schedule` resolves their learning rates, and `trainer.data.samples` their data.
 """
 
@@ -21,23 +21,23 @@ from everstep.trainer.config.run import MOST_STEPS, BlendPart, StageConfig, Trai
 
 @dataclass(frozen=True, slots=True)
 class TrainingStage:
-    """What the job trains with from `first_step` until the next stage begins."""
+    """The settings that a job trains with from `first_step` until the next stage begins."""
 
     number: int
-    """0 for the job's own settings, and n for the n-th entry of `train.stages`."""
+    """The stage's number: 0 for the job's own settings, and n for the n-th of `train.stages`."""
     first_step: int
     train: TrainConfig
     """The job's settings with this stage's sequence length and batch size, and without stages."""
     blend: tuple[BlendPart, ...] = ()
-    """The data sets; () while they are those of the section `data`."""
+    """The stage's data sets, or () if it uses those of the `data` section."""
     rotary_base: int | None = None
-    """None while it is the model's own."""
+    """The stage's RoPE base, or None if it uses the model's."""
     samples_before: int = 0
     tokens_before: int = 0
-    """Every position of the earlier samples counts here, whether or not it has a loss."""
+    """The number of tokens in all earlier stages, including tokens without a loss."""
 
     def computes_like(self, other: TrainingStage) -> bool:
-        """Whether the two differ in nothing but their learning rates."""
+        """Return whether two stages differ only in their learning rates."""
         ours, theirs = (
             (e.train.seq_length, e.train.global_batch_size, e.blend, e.rotary_base)
             for e in (self, other)
@@ -45,39 +45,39 @@ class TrainingStage:
         return ours == theirs
 
     def samples_until(self, step: int) -> int:
-        """How many samples the steps before `step` take, if this stage lasts until then."""
+        """Return the number of samples before `step`, assuming that this stage lasts until then."""
         own = _ramped(self.train, step) - _ramped(self.train, self.first_step)
         return self.samples_before + own
 
     def tokens_until(self, step: int) -> int:
-        """How many tokens these samples have."""
+        """Return the number of tokens before `step`, assuming that this stage lasts until then."""
         own = self.samples_until(step) - self.samples_before
         return self.tokens_before + own * self.train.seq_length
 
 
 def stages_of(train: TrainConfig) -> tuple[TrainingStage, ...]:
-    """All stages of a job, beginning with its own settings."""
+    """Return all training stages of a job, beginning with its own settings."""
     return _stages(train) if train.stages else (TrainingStage(0, 0, train),)
 
 
 def stage_at(train: TrainConfig, step: int) -> TrainingStage:
-    """The stage that a step belongs to."""
-    return next(each for each in reversed(stages_of(train)) if each.first_step <= max(0, step))
+    """Return the training stage that a step belongs to."""
+    return next(stage for stage in reversed(stages_of(train)) if stage.first_step <= max(0, step))
 
 
 def with_ends(train: TrainConfig) -> Iterator[tuple[TrainingStage, int]]:
-    """Each stage that begins within `train.steps`, and the first step after it."""
-    stages = [each for each in stages_of(train) if each.first_step < train.steps]
-    return zip(stages, [*(each.first_step for each in stages[1:]), train.steps], strict=True)
+    """Yield each stage that begins within `train.steps`, with the first step after it."""
+    stages = [stage for stage in stages_of(train) if stage.first_step < train.steps]
+    return zip(stages, [*(stage.first_step for stage in stages[1:]), train.steps], strict=True)
 
 
 def largest_batch(train: TrainConfig) -> int:
-    """The most samples that a step of any stage has."""
-    return max(each.train.global_batch_size for each in stages_of(train))
+    """Return the largest global batch size of any stage."""
+    return max(stage.train.global_batch_size for stage in stages_of(train))
 
 
 def data_order(train: TrainConfig) -> list[object]:
-    """What the samples of all steps follow from, of the settings that an update can change."""
+    """Return the updatable settings that determine which samples each step gets."""
     stages = ((e.first_step, e.blend, e.train) for e in stages_of(train))
     found = [
         (n, (blend, e.seq_length, e.global_batch_size, e.batch_ramp)) for n, blend, e in stages
@@ -86,14 +86,14 @@ def data_order(train: TrainConfig) -> list[object]:
 
 
 def in_data_steps(train: TrainConfig, left_out: tuple[Range, ...]) -> TrainConfig:
-    """The same job with its stages beginning at data steps (`elastic.protocol.data_order`).
+    """Return `train` with its stages' starts converted to data steps (`protocol.data_order`).
 
-    A stage begins at the step that the user named, however many batches were left out before it.
-    Batches that are left out right at a border are those of the later stage.
+    A stage begins at the step that the user named, however many batches were skipped before it.
+    Batches that are skipped right at a stage's start belong to that stage.
     """
     if not (train.stages and left_out):
         return train
-    firsts = (data_step(each.first_step - 1, left_out) + 1 for each in stages_of(train)[1:])
+    firsts = (data_step(stage.first_step - 1, left_out) + 1 for stage in stages_of(train)[1:])
     moved = (
         given.model_copy(update={"from_step": first, "from_tokens": None})
         for given, first in zip(train.stages, firsts, strict=True)
@@ -130,7 +130,7 @@ def _following(before: TrainingStage, given: StageConfig) -> TrainingStage:
 
 
 def _ramped(train: TrainConfig, step: int) -> int:
-    """The samples of the steps before `step`, with `train.batch_ramp` and without stages."""
+    """Return the number of samples before `step`, with `train.batch_ramp` but without stages."""
     samples = 0
     for part in train.batch_ramp:
         steps = min(step, part.steps)

@@ -1,6 +1,6 @@
-"""The settings of a job after `everstep update`, and those that may change on Megatron's loop.
+"""Applies an `everstep update` to a job's settings, and lists what may change on Megatron's loop.
 
-`trainer.config.restaging` has those of everstep's loop.
+`trainer.config.restaging` lists what may change on everstep's loop.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ BY_USER: Final = (
     "megatron.damaged_replicas",
     "megatron.network_gbps",
 )
-"""Those that --set takes. All others are read when controllers and agents start."""
+"""The settings that `update --set` accepts. Controllers and agents read all others only at start.
+"""
 BY_FLAGS: Final = (
     "train.steps",
     "train.global_batch_size",
@@ -31,19 +32,20 @@ BY_FLAGS: Final = (
     "megatron.why_not_fewer",
     "megatron.guests",
 )
-"""Those that follow from the script's flags, and on which no snapshot depends."""
+"""The settings that follow from the script's flags and may change, as no snapshot depends on them.
+"""
 SOURCES: Final = "sources"
-"""Among the settings of an update on everstep's loop: the fingerprints of its data, by path."""
+"""The key under which an update on everstep's loop stores its data fingerprints, by path."""
 
 
 def value_of(config: RunConfig, name: str) -> Any:
-    """A setting by its dotted name, as JSON has it."""
+    """Return the JSON value of the setting with this dotted name."""
     section, setting = name.split(".")
     return getattr(config, section).model_dump(mode="json")[setting]
 
 
 def with_settings(config: RunConfig, settings: dict[str, Any]) -> RunConfig:
-    """The configuration with other values, by their dotted names. Raises ValueError."""
+    """Return the configuration with new values, given by dotted names. Raises ValueError."""
     tree = config.model_dump(mode="json")
     for name, value in settings.items():
         section, setting = name.split(".")
@@ -53,37 +55,37 @@ def with_settings(config: RunConfig, settings: dict[str, Any]) -> RunConfig:
 
 
 def updated(config: RunConfig, update: Update | None) -> RunConfig:
-    """The configuration of a job that was started with `config`, after an update."""
+    """Return `config` with an update applied, for a job on Megatron's loop."""
     return with_settings(config, json.loads(update.settings)) if update else config
 
 
 @lru_cache(4)
 def train_after(train: TrainConfig, update: Update | None) -> TrainConfig:
-    """The same for a job on everstep's loop, where an update changes only the section `train`."""
+    """Return `train` with an update applied. On everstep's loop, no other section changes."""
     if update is None:
         return train
     settings = json.loads(update.settings).items()
-    new = {name.removeprefix("train."): each for name, each in settings if name != SOURCES}
+    new = {name.removeprefix("train."): value for name, value in settings if name != SOURCES}
     return TrainConfig.model_validate(train.model_dump(mode="json") | new)
 
 
 def with_update(started: RunConfig, update: Update | None) -> RunConfig:
-    """The configuration of a job after an update."""
+    """Return `started` with an update applied, for a job on everstep's loop."""
     return started.model_copy(update={"train": train_after(started.train, update)})
 
 
 def sources_of(update: Update | None) -> dict[str, str]:
-    """The fingerprints of the data that the job has after an update, by path."""
+    """Return the fingerprints of the job's data after an update, by path."""
     return dict(json.loads(update.settings).get(SOURCES, {})) if update else {}
 
 
 def train_under(train: TrainConfig, plan: Plan) -> TrainConfig:
-    """What a job that was started with `train` trains with under a plan."""
+    """Return the `train` settings that apply under a plan, given those at the job's start."""
     return train_after(train, plan.trial or plan.update)
 
 
 def changed_settings(before: RunConfig, after: RunConfig) -> dict[str, Any]:
-    """The values that `with_settings` needs to make the one of the other."""
+    """Return the values with which `with_settings` turns `before` into `after`."""
     names = ("script.arguments", *BY_USER, *BY_FLAGS)
     values = {name: value_of(after, name) for name in names}
     return {name: value for name, value in values.items() if value != value_of(before, name)}

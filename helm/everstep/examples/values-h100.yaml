@@ -1,4 +1,4 @@
-# 128 nodes with 8 H100 each: 16 replicas of 64 GPUs (TP8 x PP8), two of the nodes spare.
+# 16 replicas of 64 GPUs (TP8 x PP8) on 128 nodes with 8 H100s each, plus two spare nodes.
 job:
   cluster: {nodes: 130, devices_per_node: 8, spare_devices: 16, start_timeout_seconds: 1800}
   parallel: {tensor: 8, pipeline: 8, replicas: 16, sequence_parallel: true}

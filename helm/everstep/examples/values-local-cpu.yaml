@@ -1,5 +1,4 @@
-# A small job without devices, for a cluster on one machine whose volumes many pods may mount, such as
-# minikube.
+# A small job on CPUs, for a single-machine cluster with ReadWriteMany volumes, such as minikube.
 job:
   cluster: {nodes: 2, devices_per_node: 2}
   parallel: {tensor: 2, replicas: 2}
@@ -10,7 +9,7 @@ controller:
   resources: {requests: {cpu: 100m, memory: 256Mi}}
 agent:
   deviceResource: ""
-  apart: false
+  antiAffinity: false
   resources: {requests: {cpu: "1", memory: 4Gi}}
   sharedMemory: 1Gi
 etcd: {size: 1Gi, resources: {requests: {cpu: 100m, memory: 256Mi}}}

@@ -39,9 +39,11 @@ spec:
     {{- with .Values.agent.tolerations }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
-  {{- if or .Values.agent.apart .Values.agent.topologyKey }}
+  {{- /* With --reuse-values, a release from before the alias has no antiAffinity. */}}
+  {{- $antiAffinity := and .Values.agent.apart (dig "antiAffinity" true .Values.agent) }}
+  {{- if or $antiAffinity .Values.agent.topologyKey }}
   affinity:
-    {{- if .Values.agent.apart }}
+    {{- if $antiAffinity }}
     podAntiAffinity:
       requiredDuringSchedulingIgnoredDuringExecution:
         - topologyKey: kubernetes.io/hostname

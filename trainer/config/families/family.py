@@ -1,4 +1,4 @@
-"""What describes a family of Hugging Face models, and the settings that several families share."""
+"""The description of a family of Hugging Face models, and the settings that families share."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _IDLE: Final = re.compile(
     r"|output_.*|return_dict|id2label|label2id|problem_type|chunk_size_feed_forward|ep_size"
     r"|pretraining_tp|is_llama_config|cache_implementation|max_position_embeddings"
     r"|initial_context_length|for_llm_compressor"
-    # Quantized weights are refused where they are read.
+    # Quantized weights are rejected when they are read.
     r"|quantization_config"
     # transformers 4 saves the defaults of generation in a text_config.
     r"|(length|repetition)_penalty|max_length|num_beam(s|_groups)|num_return_sequences|temperature"
@@ -24,41 +24,45 @@ _IDLE: Final = re.compile(
 ACTIVATIONS: Final = {"silu": "silu", "gelu": "gelu", "gelu_pytorch_tanh": "gelu_tanh"}
 
 Ours = dict[str, Any]
-"""Settings of the section ``model`` and fields of megatron-core, side by side."""
+"""The settings of the `model` section and the fields of megatron-core, in one dict."""
 Theirs = dict[str, Any]
-"""Keys of a config.json."""
+"""The keys and values of a Hugging Face config.json."""
 
 
 class Keys(dict[str, Any]):
-    """The keys that have not been used yet."""
+    """The keys of a config.json that have not been used yet."""
 
     def take(self, *names: str, default: Any = ...) -> Any:
-        """The value of the first of several spellings that has one."""
+        """Remove all of these spellings of a key, and return the first value that is not null."""
         given = [value for name in names if (value := self.pop(name, None)) is not None]
         if not given and default is ...:
-            raise ModelRefused(f"config.json lacks {names[0]}; add it")
+            raise ModelRefused(f"config.json lacks {names[0]}. Add it.")
         return given[0] if given else default
 
     def choice(self, name: str, *known: Any) -> Any:
-        """One of the `known` values; by default the first."""
+        """Remove a key and return its value, which must be in `known`. The first is the default."""
         if (value := self.take(name, default=known[0])) not in known:
             raise ModelRefused(
-                f"config.json has {name} {value!r}; everstep computes {', '.join(map(repr, known))}"
+                f"config.json has {name} {value!r}, but everstep supports only "
+                f"{', '.join(map(repr, known))}."
             )
         return value
 
     def refuse_rest(self) -> None:
-        """Raises ModelRefused if a key is left that may change the model."""
+        """Raise ModelRefused if a key remains that may change the model."""
         if left := [name for name, value in self.items() if value and not _IDLE.fullmatch(name)]:
             raise ModelRefused(
-                f"config.json has {', '.join(left)}, which everstep would ignore. To train "
-                "without, give a folder with a config.json that lacks them"
+                f"config.json has {', '.join(left)}, which everstep does not support. To train "
+                "anyway, use a copy of the config.json without these keys."
             )
 
 
 class Packed(NamedTuple):
-    """The blocks of a parameter have so many `rows`, and are stored in the modules of these
-    `names`. Blocks of one name follow each other there, within each of so many `heads`."""
+    """The layout of a fused parameter that consists of several blocks of rows.
+
+    Block n has `rows[n]` rows, and Hugging Face stores it in the module `names[n]`. Blocks with the
+    same name are stored consecutively, within each of the `heads`.
+    """
 
     names: Sequence[str]
     rows: Sequence[int]
@@ -70,39 +74,43 @@ class Family:
     """One architecture of transformers, as megatron-core builds it."""
 
     architecture: str
-    """The name of its class in transformers and vLLM."""
+    """The name of the model's class in transformers and vLLM."""
     settings: Callable[[Keys, Ours], Ours]
-    """Takes the family's own keys out of a config.json, given the sizes that all families have."""
+    """The function that translates the family's own keys of a config.json, given the common sizes.
+    """
     tensor_names: Mapping[str, str] = field(default_factory=dict)
-    """Patterns in our names of tensors, and what replaces them before the usual renaming."""
+    """Patterns in everstep's tensor names, and their replacements before the common renaming."""
     forced_tokenizer: str | None = None
-    """The class that AutoTokenizer of transformers 5 takes, whatever tokenizer_config.json says."""
+    """The class that AutoTokenizer of transformers 5 uses, whatever tokenizer_config.json says."""
     stacks_experts: bool = False
     """Whether all experts of a layer are stored in one tensor, inputs before outputs."""
     keys: Callable[[Ours, Theirs], Theirs] = lambda _ours, _theirs: {}
-    """The inverse of `settings`: the family's own keys for a trained model, given the usual keys,
-    which it may replace or take out. The model has megatron-core's names, with all defaults and
-    patterns resolved (`trainer.weights.hf_config`). Write only what the family's readers compute,
-    and check nothing: the result is read again, and a model that differs is refused."""
+    """The inverse of `settings`, which returns the family's own keys for a trained model.
+
+    It receives the common keys, which it may replace or remove, and the model under megatron-core's
+    names, with all defaults and patterns resolved (`trainer.weights.hf_config`). It should write
+    only what the family's readers compute, and check nothing: the result is read back, and a model
+    that differs is rejected."""
     defaults: Mapping[str, Any] = field(default_factory=dict)
-    """What transformers assumes for keys that a config.json leaves out."""
+    """The values that transformers assumes for keys that a config.json omits."""
     prepare: Callable[[Keys], None] = lambda _keys: None
-    """Rewrites keys before the usual ones are read, in a family that spells or derives them in
-    another way."""
+    """The function that rewrites keys which the family spells or derives differently, before the
+    common keys are read."""
     kept: tuple[str, ...] = ()
-    """Keys that training does not depend on. An export takes them from the source."""
+    """The keys that do not affect training. An export copies them from the source model."""
     same_as: str | None = None
-    """The family that this one is under another name, and that it is exported as."""
+    """The family that this one equals under another name, and is exported as."""
     interleaves_gates: bool = False
     """Whether gate and up columns alternate in the tensor of stacked experts."""
     expert_names: tuple[str, str, str] = ("gate_proj", "up_proj", "down_proj")
-    """The matrices of an expert that is stored by itself."""
+    """The names of an expert's matrices, if experts are stored separately."""
     packed: Callable[[Ours], Mapping[str, Packed]] = lambda _: {}
-    """Given `model.megatron`, the parameters of a mixer that have several blocks of rows."""
+    """The function that returns the layouts of a mixer's fused parameters, given `model.megatron`.
+    """
 
 
 def windows(keys: Keys, ours: Ours, slides: Callable[[int], bool]) -> Ours:
-    """Sliding-window attention where `layer_types` says so, or else where `slides` does."""
+    """Translate sliding-window attention, for the layers that `layer_types` or `slides` selects."""
     size = keys.take("sliding_window", "sliding_window_size", default=None)
     kinds = keys.take("layer_types", default=())
     layers = [
@@ -114,7 +122,7 @@ def windows(keys: Keys, ours: Ours, slides: Callable[[int], bool]) -> Ours:
 
 
 def experts(keys: Keys, ours: Ours, is_sparse: Callable[[int], bool] = lambda _: True) -> Ours:
-    """The experts of the layers that are sparse, and their router."""
+    """Translate the keys of the experts and the router, for the layers that `is_sparse` selects."""
     return {
         "num_moe_experts": keys.take("n_routed_experts", "num_experts", "num_local_experts"),
         "moe_router_topk": keys.take("num_experts_per_tok", "experts_per_token"),
@@ -125,17 +133,17 @@ def experts(keys: Keys, ours: Ours, is_sparse: Callable[[int], bool] = lambda _:
 
 
 def partial_rotary(keys: Keys, default: float = 1.0) -> Ours:
-    """The fraction of each head that is rotated, in a family that can rotate less than all."""
+    """Translate the fraction of each head that RoPE rotates, for a family with partial RoPE."""
     name = "partial_rotary_factor"
     found = keys.take(name, default=default)
-    for each in filter(keys.get, ("rope_parameters", "rope_scaling")):
-        keys[each] = rope = Keys(keys[each])
+    for section in filter(keys.get, ("rope_parameters", "rope_scaling")):
+        keys[section] = rope = Keys(keys[section])
         found = rope.take(name, default=found)
     return {"rotary_percent": found}
 
 
 def window_keys(ours: Ours) -> Theirs:
-    """The inverse of `windows`."""
+    """Return the config.json keys for sliding windows. This is the inverse of `windows`."""
     kinds, size = ("full_attention", "sliding_attention"), ours["window_size"]
     return {
         "sliding_window": size[0] + 1 if size else None,
@@ -144,7 +152,8 @@ def window_keys(ours: Ours) -> Theirs:
 
 
 def expert_keys(ours: Ours, count: str, width: str = "moe_intermediate_size") -> Theirs:
-    """The inverse of `experts`, with the family's names for the `count` and `width` of experts."""
+    """Return the config.json keys for experts, given the family's names of their count and
+    width."""
     balance = ours.get("moe_aux_loss_coeff") or 0.0
     return {
         count: ours["num_moe_experts"],
@@ -155,6 +164,6 @@ def expert_keys(ours: Ours, count: str, width: str = "moe_intermediate_size") ->
 
 
 def partial_rotary_keys(ours: Ours, theirs: Theirs) -> Theirs:
-    """The inverse of `partial_rotary`."""
+    """Return the config.json keys for partial RoPE. This is the inverse of `partial_rotary`."""
     part = {"partial_rotary_factor": float(ours["rotary_percent"])}
     return part | {"rope_parameters": theirs["rope_parameters"] | part}

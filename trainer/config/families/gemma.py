@@ -84,7 +84,7 @@ def _gemma3_keys(ours: Ours, theirs: Theirs) -> Theirs:
         **two_rope_keys(ours, theirs, base),
         "attn_logit_softcapping": None,
         "rope_local_base_freq": float(base),
-        # Early readers know this one instead of layer_types.
+        # Older readers use this key instead of layer_types.
         "sliding_window_pattern": [*ours["window_attn_skip_freq"], 0].index(0) + 1,
     }
 

@@ -22,7 +22,7 @@ def _glm4_moe(keys: Keys, ours: Ours) -> Ours:
     # megatron-core does not normalize the score of a single expert.
     keys.setdefault("norm_topk_prob", True)
     keys.choice("norm_topk_prob", found["moe_router_topk"] != 1)
-    # The weights of multi-token prediction are not read, and a random head would harm the others.
+    # The multi-token prediction weights are not read, and a random head would harm the rest.
     keys.take("num_nextn_predict_layers", "num_mtp_layers", default=None)
     groups, allowed = keys.take("n_group", default=1), keys.take("topk_group", default=1)
     if groups != allowed:

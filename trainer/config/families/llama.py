@@ -17,7 +17,7 @@ from everstep.trainer.config.families.family import (
 )
 
 BEYOND_CHUNK: Final = (
-    "Llama 4 attends in chunks or with a temperature, which everstep does not compute"
+    "Llama 4 uses chunked attention or an attention temperature, which everstep does not support"
 )
 
 
@@ -32,7 +32,7 @@ def _mistral(keys: Keys, ours: Ours) -> Ours:
 
 
 def one_chunk(keys: Keys) -> float:
-    """The longest sequence in which Llama 4's chunks and temperatures change nothing."""
+    """Return the longest sequence on which Llama 4's chunks and temperature have no effect."""
     most: float = keys.pop("attention_chunk_size", 8192) or math.inf
     floor = keys.pop("floor_scale", 8192)
     if keys.pop("attn_temperature_tuning", True):
@@ -77,13 +77,13 @@ def _mixtral_keys(ours: Ours, _theirs: Theirs) -> Theirs:
 
 def _llama4_keys(ours: Ours, theirs: Theirs) -> Theirs:
     sparse = [n for n, is_sparse in enumerate(ours["moe_layer_freq"]) if is_sparse]
-    # A model without a source has no chunks and no temperature.
+    # A model that was not imported has no chunked attention and no temperature.
     theirs.setdefault("attention_chunk_size", theirs["max_position_embeddings"])
     theirs.setdefault("attn_temperature_tuning", False)
     return expert_keys(ours, "num_local_experts", "intermediate_size") | {
         "intermediate_size_mlp": ours["ffn_hidden_size"],
         "moe_layers": sparse,
-        # vLLM reads this one instead.
+        # vLLM reads this key instead of moe_layers.
         "interleave_moe_layer_step": [*sparse, ours["num_layers"]][0] + 1,
         "no_rope_layers": [1 - skips for skips in ours["no_rope_freq"]],
         "use_qk_norm": bool(ours["qk_l2_norm"]),

@@ -24,7 +24,7 @@ _FIXED: Final = {
     "scoring_func": "sigmoid",
     "shared_intermediate_size": 0,
 }
-"""transformers computes these values whatever the keys say, and vLLM reads some of them."""
+"""The values that transformers uses whatever config.json says. vLLM reads some of the keys."""
 
 
 def _minimax_m2(keys: Keys, ours: Ours) -> Ours:
@@ -32,10 +32,10 @@ def _minimax_m2(keys: Keys, ours: Ours) -> Ours:
         keys.choice(name, value)
     for kind in ("full_attention", "linear_attention", "mlp"):
         keys.choice(f"layernorm_{kind}_beta", 1.0)
-    if any(each != 1 for each in keys.take("attn_type_list", default=())):
+    if any(attention != 1 for attention in keys.take("attn_type_list", default=())):
         raise ModelRefused(
-            "config.json has values other than 1 in attn_type_list; everstep computes MiniMax-M2 "
-            "with full attention in every layer"
+            "config.json has values other than 1 in attn_type_list, but everstep supports "
+            "MiniMax-M2 only with full attention in every layer."
         )
     # These describe modules that transformers does not build.
     keys.take("use_mtp", "num_mtp_modules", "mtp_transformer_layers", default=None)
@@ -43,8 +43,8 @@ def _minimax_m2(keys: Keys, ours: Ours) -> Ours:
     found, channels = experts(keys, ours), ours["kv_channels"]
     if found["moe_router_topk"] == 1:
         raise ModelRefused(
-            "config.json has num_experts_per_tok 1, and megatron-core does not normalize the score "
-            "of a single expert as MiniMax-M2 does; set it to 2 or more"
+            "config.json has num_experts_per_tok 1, but megatron-core does not normalize the score "
+            "of a single expert as MiniMax-M2 does. Set it to 2 or more."
         )
     return {
         **found,

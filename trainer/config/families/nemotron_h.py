@@ -40,12 +40,12 @@ _UNUSED: Final = (
 
 def _prepare(keys: Keys) -> None:
     kinds = keys.take("layers_block_type", "hybrid_override_pattern")
-    if unknown := [each for each in kinds if each not in _SYMBOLS]:
+    if unknown := [kind for kind in kinds if kind not in _SYMBOLS]:
         raise ModelRefused(
-            f"config.json has a layer of type {unknown[0]!r}; everstep computes mamba, attention, "
-            "mlp and moe"
+            f"config.json has a layer of type {unknown[0]!r}, but everstep supports only mamba, "
+            "attention, mlp and moe."
         )
-    keys["hybrid_override_pattern"] = "".join(_SYMBOLS[each] for each in kinds)
+    keys["hybrid_override_pattern"] = "".join(_SYMBOLS[kind] for kind in kinds)
     keys["num_hidden_layers"] = len(kinds)
     keys["head_dim"] = keys.take("head_dim", "attention_head_dim", default=128)
     # megatron-core's MambaMixer has this value built in.
@@ -75,7 +75,7 @@ def _mamba(keys: Keys) -> Ours:
     if least or (isinstance(most, int | float) and most < 1e30):
         raise ModelRefused(
             f"config.json has time_step_limit [{least}, {most}], but megatron-core does not limit "
-            "Mamba's time steps; remove the key to train without a limit"
+            "Mamba's time steps. Remove the key to train without a limit."
         )
     return {name: keys.take(theirs) for name, theirs in _OF_MAMBA.items()}
 
@@ -89,7 +89,7 @@ def _experts(keys: Keys, are_used: bool) -> Ours:
     if latent:
         raise ModelRefused(
             f"config.json has moe_latent_size {latent}, but everstep's experts work on the hidden "
-            "states and have no latent projections; train this model on Megatron's loop"
+            "states and have no latent projections. Train this model on Megatron's loop."
         )
     keys.choice("n_shared_experts", 1)
     # megatron-core does not normalize the score of a single expert.
@@ -128,7 +128,7 @@ def _keys(ours: Ours, theirs: Theirs) -> Theirs:
 
 
 def _packed(ours: Ours) -> Mapping[str, Packed]:
-    """The blocks of in_proj are z, x, B, C and dt."""
+    """Return the layouts of Mamba's fused parameters. in_proj has the blocks z, x, B, C and dt."""
     heads = ours["mamba_num_heads"]
     inner, state = (
         heads * ours["mamba_head_dim"],

@@ -25,7 +25,7 @@ def _olmo3(keys: Keys, ours: Ours) -> Ours:
     if sliding not in (None, full):
         raise ModelRefused(
             f"config.json has rope_theta {sliding} for sliding_attention and {full} for "
-            "full_attention, but everstep computes OLMo 3 with one base; make them equal"
+            "full_attention, but everstep supports OLMo 3 only with one base. Make them equal."
         )
     if found := windows(keys, ours, lambda n: (n + 1) % 4 != 0):
         found["window_rotary_base"] = "same"

@@ -32,7 +32,7 @@ def _qwen3(keys: Keys, ours: Ours) -> Ours:
 
 
 def qwen_experts(keys: Keys, ours: Ours) -> Ours:
-    """The experts of Qwen's families, and their shared expert if they have one."""
+    """Translate the keys of Qwen's experts, including the shared expert if there is one."""
     keys.choice("use_sliding_window", False)
     step, dense = keys.pop("decoder_sparse_step", 1), set(keys.take("mlp_only_layers", default=()))
     found = experts(keys, ours, lambda n: n not in dense and (n + 1) % step == 0)
@@ -43,7 +43,7 @@ def qwen_experts(keys: Keys, ours: Ours) -> Ours:
 
 def _mimo(keys: Keys, ours: Ours) -> Ours:
     keys.choice("attention_bias", True)
-    # Its layers of multi-token prediction are left out.
+    # MiMo's multi-token prediction layers are not built.
     keys.pop("num_nextn_predict_layers", None)
     return _qwen2(keys, ours)
 
@@ -56,7 +56,7 @@ def _dense_keys(ours: Ours, _theirs: Theirs) -> Theirs:
 
 
 def qwen_expert_keys(ours: Ours, _theirs: Theirs) -> Theirs:
-    """The inverse of `qwen_experts`, without the shared expert."""
+    """Return the config.json keys for Qwen's routed experts, without the shared expert."""
     return expert_keys(ours, "num_experts") | {
         "decoder_sparse_step": 1,
         "mlp_only_layers": [n for n, sparse in enumerate(ours["moe_layer_freq"]) if not sparse],

@@ -26,7 +26,7 @@ _SIZES: Final = {
     "linear_num_key_heads": 16,
     "linear_num_value_heads": 32,
 }
-"""Those of a delta net, which have the same names and defaults in megatron-core."""
+"""The sizes of a gated delta net, which have the same names and defaults in megatron-core."""
 _KINDS: Final = ("full_attention", "linear_attention")
 
 
@@ -36,18 +36,19 @@ def _dense(keys: Keys, ours: Ours) -> Ours:
         kinds[n] if n < len(kinds or ()) else _KINDS[(n + 1) % interval != 0]
         for n in range(ours["num_layers"])
     ]
-    if unknown := [each for each in layers if each not in _KINDS]:
+    if unknown := [kind for kind in layers if kind not in _KINDS]:
         raise ModelRefused(
-            f"config.json has {unknown[0]!r} in layer_types; everstep computes {', '.join(_KINDS)}"
+            f"config.json has {unknown[0]!r} in layer_types, but everstep supports only "
+            f"{', '.join(_KINDS)}."
         )
     keys.choice("attn_output_gate", True)
-    # The layers of multi-token prediction are left out, and the last is the type of a cache.
+    # Multi-token prediction layers are not built, and mamba_ssm_dtype only affects inference.
     keys.take("mtp_num_hidden_layers", "mamba_ssm_dtype", default=None)
     return {
         **{name: keys.take(name, default=usual) for name, usual in _SIZES.items()},
         **partial_rotary(keys, 0.25),
         "experimental_attention_variant": "gated_delta_net",
-        "linear_attention_freq": [_KINDS.index(each) for each in layers],
+        "linear_attention_freq": [_KINDS.index(kind) for kind in layers],
         "attention_output_gate": True,
         "layernorm_zero_centered_gamma": True,
         "qk_layernorm": True,
@@ -71,7 +72,7 @@ def _dense_keys(ours: Ours, theirs: Theirs) -> Theirs:
     return {
         **{name: ours[name] for name in _SIZES},
         **partial_rotary_keys(ours, theirs),
-        "layer_types": [_KINDS[each] for each in ours["linear_attention_freq"]],
+        "layer_types": [_KINDS[is_linear] for is_linear in ours["linear_attention_freq"]],
     }
 
 
@@ -83,14 +84,17 @@ def _all_sparse_keys(ours: Ours, theirs: Theirs) -> Theirs:
 
 
 def _packed(ours: Ours, names: tuple[str, ...], heads: int = 1) -> Mapping[str, Packed]:
-    """The blocks of in_proj are queries, keys, values, gate, beta and alpha."""
+    """Return the layouts of a delta net's fused parameters.
+
+    The blocks of in_proj are queries, keys, values, gate, beta and alpha.
+    """
     sizes = _SIZES | ours
     value_heads = sizes["linear_num_value_heads"]
     keys = sizes["linear_num_key_heads"] * sizes["linear_key_head_dim"]
     values = value_heads * sizes["linear_value_head_dim"]
     rows = (keys, keys, values, values, value_heads, value_heads)
     return {
-        "in_proj": Packed([f"in_proj_{each}" for each in names], rows, heads),
+        "in_proj": Packed([f"in_proj_{name}" for name in names], rows, heads),
         "conv1d": Packed(["conv1d"] * 3, rows[:3]),
     }
 

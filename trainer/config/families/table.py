@@ -1,4 +1,9 @@
-"""The families that everstep imports and exports, by the `model_type` of their config.json."""
+"""The families that everstep imports and exports, by the `model_type` of their config.json.
+
+To add a family, add a `Family` with a function from the keys of config.json to settings, its
+inverse, and the names of unusual tensors. Then add a small configuration to
+tests/e2e/weights/small_models.py.
+"""
 
 from __future__ import annotations
 

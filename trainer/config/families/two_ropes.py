@@ -14,8 +14,10 @@ USUAL_WINDOW: Final = 4096
 
 
 def window_base(keys: Keys, default: Any) -> Any:
-    """Take the base of the sliding-window layers out of `rope_parameters`. What is left there
-    describes the other layers, in the form that all families have."""
+    """Remove the RoPE base of the sliding-window layers from `rope_parameters`, and return it.
+
+    The remaining `rope_parameters` describe the other layers, in the form common to all families.
+    """
     nested = Keys(keys.take("rope_parameters", default={}))
     sliding = Keys(nested.take("sliding_attention", default={}))
     full = nested.take("full_attention", default={})
@@ -27,13 +29,13 @@ def window_base(keys: Keys, default: Any) -> Any:
 
 
 def two_rope_keys(ours: Ours, theirs: Theirs, base: float) -> Theirs:
-    """The windows and `rope_parameters` of a model whose sliding-window layers have this `base`."""
+    """Return the window keys and `rope_parameters`, given the sliding-window layers' `base`."""
     sliding = {"rope_type": "default", "rope_theta": float(base)}
     nested = {"full_attention": theirs["rope_parameters"], "sliding_attention": sliding}
     return sized_window_keys(ours) | {"rope_parameters": nested}
 
 
 def sized_window_keys(ours: Ours) -> Theirs:
-    """`window_keys` for a family that needs a size even if no layer has a window."""
+    """Return `window_keys` for a family that needs a window size even if no layer has a window."""
     found = window_keys(ours)
     return found | {"sliding_window": found["sliding_window"] or USUAL_WINDOW}

@@ -1,0 +1,46 @@
+"""The aliases of settings: standard names that users may write instead of the released ones.
+
+`trainer.config.file` replaces aliases as it reads its input, so a `RunConfig`, and everything that
+a run stores or compares, has only the released names. An alias is in the same section as its
+setting. The Helm chart's templates do not resolve aliases, so no setting that they read has one.
+"""
+
+from typing import Final
+
+ALIASES: Final = {
+    "cluster.least_gain": "cluster.min_throughput_gain",
+    "parallel.expert_atoms": "parallel.shards_per_expert",
+    "megatron.damaged_replicas": "megatron.degraded_replica_policy",
+    "data.verbatim": "data.raw_bytes",
+    "data.leave_out": "data.skip_batches",
+    "train.batch_ramp": "train.batch_size_schedule",
+    "train.batch_tolerance": "train.max_deferred_fraction",
+    "train.valid_every": "train.eval_interval",
+    "train.valid_samples": "train.eval_samples",
+    "train.revision": "train.numerics_version",
+    "train.shard_optimizer": "train.use_distributed_optimizer",
+    "train.optimizer_mirrors": "train.optimizer_backups",
+    "train.weights_digest_every": "train.weight_hash_interval",
+    "checkpoint.initial": "checkpoint.pretrained_checkpoint",
+    "checkpoint.initial_may_differ": "checkpoint.pretrained_allow_mismatch",
+    "checkpoint.alarm_after": "checkpoint.alert_after_failures",
+    "rerun.transients_before_report": "rerun.transient_error_threshold",
+    "rerun.on_undecided": "rerun.on_inconclusive",
+    "sdc.check_reduced": "sdc.check_reduced_gradients",
+    "health.corroboration_seconds": "health.failure_attribution_seconds",
+    "health.max_fruitless_recoveries": "health.max_recoveries_without_progress",
+    "slurm.report_broken": "slurm.drain_faulty_nodes",
+}
+"""The alias of each setting that has one, by the setting's released name."""
+
+_RELEASED: Final = {alias: name for name, alias in ALIASES.items()}
+
+
+def released_name(name: str) -> str:
+    """Return the released name of a setting, given either of its dotted names."""
+    return _RELEASED.get(name, name)
+
+
+def name_in(override: str) -> str:
+    """Return the released name of the setting that a `section.name=value` override sets."""
+    return released_name(override.partition("=")[0].strip())
