@@ -77,13 +77,13 @@ def _wanted(trained: RunConfig, request: UpdateRequested, step: int) -> RunConfi
         if (name := name_in(override)) not in BY_UPDATE:
             if schema_at(name.split(".")) is None:
                 # This raises an error that suggests the setting that was probably meant.
-                load_settings(tree, "the update", [override])
+                load_settings(tree, "The update", [override])
             raise ValueError(
                 f"{name} cannot change in a running job. Instead, {REMEDY}. A running job accepts "
                 f"only {', '.join(BY_UPDATE)}."
             )
     if request.replaces_all:
-        wanted = load_settings(tree, "the job file", request.overrides)
+        wanted = load_settings(tree, "The job file", request.overrides)
         borders = {stage.first_step for stage in stages_of(trained.train)}
         for number, stage in enumerate(wanted.train.stages, 1):
             if (first := first_step_in(stage, trained.train, step)) < step and first not in borders:
@@ -108,7 +108,7 @@ def _wanted(trained: RunConfig, request: UpdateRequested, step: int) -> RunConfi
         if given.keys() & {"path", "blend"}:
             stages[now.number - 1] |= {"path": None, "blend": []}
         stages[now.number - 1] |= given
-    return load_settings(tree, "the update")
+    return load_settings(tree, "The update")
 
 
 def _is_pinned(schedules: list[dict[str, Any]]) -> bool:
@@ -128,13 +128,13 @@ def _with_later_stages(trained: RunConfig, given: Any, step: int) -> RunConfig:
         listed = TrainConfig.model_validate(train).stages
     except ValueError:
         # This raises an error that explains what is wrong with the stages.
-        return load_settings(tree, "the update")
+        return load_settings(tree, "The update")
     for number, stage in enumerate(listed, 1):
         if first_step_in(stage, trained.train, step) < step and stage not in begun:
             raise _in_the_past(number, trained.train, step)
     later = (stage for stage in listed if stage not in begun)
     train["stages"] = [stage.model_dump(mode="json") for stage in (*begun, *later)]
-    return load_settings(tree, "the update")
+    return load_settings(tree, "The update")
 
 
 def _in_the_past(number: int, trained: TrainConfig, step: int) -> ValueError:

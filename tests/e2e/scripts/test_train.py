@@ -60,7 +60,7 @@ def test_a_loss_of_logits_sees_the_whole_sequence_of_a_ep_group_with_unlike_degr
         ("labels=labels", "None, torch.zeros(15, 15), labels=labels", "a mask that is not causal"),
         ("labels % 2", "model(labels)", "calls the model twice"),
         ("labels % 2", "labels.oddness", 'mine.py", line 22, in loss'),
-        ('"steps"', '"step"', "train.step: no such setting; did you mean train.steps?"),
+        ('"steps"', '"step"', "train.step: There is no such setting. Did you mean train.steps?"),
     ],
 )
 def test_a_mistake_is_refused_before_anything_is_trained(tmp_path, right, wrong, words):

@@ -114,9 +114,9 @@ def test_an_imported_model_trains_on_after_a_worker_is_lost(family, tmp_path):
     [
         ("nemotron_h", {"moe_latent_size": 16}, "moe_latent_size 16, but .* no latent projections"),
         ("nemotron_h", {"time_step_limit": [0.0, 0.5]}, "does not limit Mamba's time steps"),
-        ("nemotron_h", {"layer_norm_epsilon": 1e-6}, "layer_norm_epsilon 1e-06; .* 1e-05"),
+        ("nemotron_h", {"layer_norm_epsilon": 1e-6}, "layer_norm_epsilon 1e-06, .* 1e-05"),
         ("nemotron_h", {"layers_block_type": ["mamba", "gdn"]}, "a layer of type 'gdn'"),
-        ("qwen3_5_text", {"hidden_act": "gelu"}, "hidden_act 'gelu'; everstep computes 'silu'"),
+        ("qwen3_5_text", {"hidden_act": "gelu"}, "hidden_act 'gelu', .* supports only 'silu'"),
         ("qwen3_5_text", {"layer_types": ["sliding_attention"]}, "'sliding_attention' in layer_"),
         ("qwen3_5_moe_text", {"mlp_only_layers": [0]}, r"mlp_only_layers \[0\]"),
     ],

@@ -148,7 +148,7 @@ def test_what_is_left_over_is_refused_unless_allowed(run):
 @pytest.mark.parametrize(
     ("change", "said"),
     [
-        ({"model_type": "Lama"}, "did you mean llama"),
+        ({"model_type": "Lama"}, "Did you mean llama"),
         ({"router_jitter_noise": 0.1}, "router_jitter_noise"),
         ({"rope_scaling": {"type": "dynamic"}}, "has type 'dynamic'"),
     ],

@@ -161,7 +161,7 @@ def test_a_mistake_is_named(tmp_path, provider, code, words):
     [
         ("own_module", "model.provider=absent.module:f", "No module named 'absent'\nInstall the"),
         ("own_module", "parallel.tensor=6", "is 6, but the model has 5 gates (mixer_gates"),
-        ("own_module", "model.num_layers=3", "would be ignored, as model.provider"),
+        ("own_module", "model.num_layers=3", "would be ignored, because model.provider"),
         ("hybrid", "model.megatron.add_qkv_bais=true", "Did you mean add_qkv_bias?"),
         ("hybrid", "model.megatron.bf16=true", "use train.dtype"),
         ("hybrid", "model.megatron.moe_input_jitter_eps=0.1", "Set it to None"),

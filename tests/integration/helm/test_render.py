@@ -152,6 +152,20 @@ def test_what_users_add_is_in_all_pods_of_everstep() -> None:
         assert volume in spec["volumes"]
 
 
+@pytest.mark.parametrize("name", ["antiAffinity", "apart"])
+def test_anti_affinity_is_turned_off_under_either_name(name: str) -> None:
+    values = example("values-spot")
+    assert "podAntiAffinity" in render(values)["agents.yaml"]
+    assert "podAntiAffinity" not in render(merged(values, {"agent": {name: False}}))["agents.yaml"]
+
+
+def test_the_job_may_use_aliases(tmp_path: Path) -> None:
+    values = merged(example("values-spot"), {"job": {"train": {"use_distributed_optimizer": True}}})
+    path = tmp_path / "job.yaml"
+    path.write_text(find(objects(values), "ConfigMap", "-job")["data"]["job.yaml"])
+    assert load(path).train.shard_optimizer
+
+
 def test_each_port_says_its_protocol() -> None:
     """Helm applies on the server's side, and old API servers refuse list items without it."""
     for name in EXAMPLES:

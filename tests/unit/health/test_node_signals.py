@@ -75,5 +75,5 @@ def test_a_node_that_kubernetes_cannot_ask_is_unreachable() -> None:
 
 
 def test_pods_are_only_replaced_if_it_is_known_which() -> None:
-    with pytest.raises(ValueError, match=r"set kubernetes\.pods"):
+    with pytest.raises(ValueError, match=r"Set kubernetes\.pods"):
         KubernetesConfig(replace_lost_pods_after_seconds=60.0)

@@ -135,7 +135,7 @@ def test_a_size_that_does_not_fit_is_refused_with_the_remedy(shape, limits, repl
 @pytest.mark.parametrize(
     ("setting", "words"),
     [
-        ("max_replicas=1", "fewer than the 2 replicas"),
+        ("max_replicas=1", "less than the 2 replicas"),
         ("min_replicas=3", "more than the 2 replicas"),
         ("max_replicas=999", "samples of a step are too few for 999"),
     ],

@@ -221,16 +221,17 @@ GROUPS |= {"megatron": {"moe_router_num_groups": 4, "moe_router_group_topk": 1}}
         (
             EXPERTS,
             {"replicas": 6, "expert": 4},
-            "4 replicas do not divide parallel.replicas (6); set it to 3",
+            "4 replicas do not divide parallel.replicas (6). Set it to 3",
         ),
         (
             EXPERTS,
             {"tensor": 2, "replicas": 3, "expert": 3},
-            "parallel.tensor (2) each; set it to 4",
+            "parallel.tensor (2), but an expert-parallel group consists of whole replicas. Set it "
+            "to 4",
         ),
-        (SIZES, {"replicas": 3, "context": 2}, "set it to 1, or parallel.replicas to 4"),
+        (SIZES, {"replicas": 3, "context": 2}, "Set it to 1, or parallel.replicas to 4"),
         (EXPERTS, {"replicas": 6, "expert": 3, "context": 2}, "parallel.expert to a multiple of 2"),
-        (SIZES, {"replicas": 4, "context": 4}, "train.seq_length (3); set it to 3 or less"),
+        (SIZES, {"replicas": 4, "context": 4}, "train.seq_length (3). Set it to 3 or less"),
         (SIZES, {"replicas": 2, "expert": 2}, "the model has no experts"),
         (
             EXPERTS,

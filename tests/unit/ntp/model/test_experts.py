@@ -273,20 +273,20 @@ def test_a_configuration_of_experts() -> None:
     [
         (
             ("model.num_moe_experts=3",),
-            "model.num_moe_experts: 3 is less than parallel.tensor (4), and experts are whole"
-            " without parallel.expert_atoms;"
-            ""
-            " set parallel.tensor to 3 or less, or model.num_moe_experts to at least 4",
+            "model.num_moe_experts: 3 is less than parallel.tensor (4), and an expert cannot be"
+            " split without parallel.expert_atoms."
+            " Set parallel.tensor to 3 or less, or model.num_moe_experts to at least 4",
         ),
         (
             ("model.moe_router_topk=9",),
-            "model.moe_router_topk: a token cannot take 9 of 8 experts; set model.num_moe_experts"
-            " to 9 or more, or model.moe_router_topk to 8 or less",
+            "model.moe_router_topk: A token cannot be routed to 9 of 8 experts. Set"
+            " model.num_moe_experts to 9 or more, or model.moe_router_topk to 8 or less",
         ),
-        (("model.moe_router_topk=1",), "model.moe_router_topk: the gate of 1 expert is 1"),
+        (("model.moe_router_topk=1",), "model.moe_router_topk: The softmax over a single expert"),
         (
             ("model.num_moe_experts=null", "model.moe_ffn_hidden_size=8"),
-            "model.moe_ffn_hidden_size: 8 would be ignored, as the model is dense; set",
+            "model.moe_ffn_hidden_size: The value 8 would be ignored, because the model is dense. "
+            "Set",
         ),
     ],
 )

@@ -149,7 +149,7 @@ def test_what_is_quoted_is_short_and_printable(value: object) -> None:
         ),
         ("{steps: 1, 'steps': 1}", "line 1, column 12: 'steps' is given twice"),
         ("- at_step: 1\n  at_step: 2", "line 2, column 3: 'at_step' is given twice"),
-        ("a: 2026-13-45", "line 1, column 4: '2026-13-45' cannot be read as timestamp; quote it"),
+        ("a: 2026-13-45", "line 1, column 4: '2026-13-45' cannot be read as timestamp. Quote it"),
     ],
 )
 def test_what_yaml_would_pass_over_is_refused_with_its_line(text: str, message: str) -> None:

@@ -34,7 +34,7 @@ def test_whole_numbers(tmp_path: Path, text: str) -> None:
 
 @pytest.mark.parametrize("text", ["1:30", "1.5", "1e-1", "10.000", "true"])
 def test_what_is_no_whole_number(tmp_path: Path, text: str) -> None:
-    with pytest.raises(ConfigError, match=r"train\.seed: .* given"):
+    with pytest.raises(ConfigError, match=r"train\.seed: The value (must be a whole|.* ambig)"):
         load(DEMO, [f"train.seed={text}"])
     (tmp_path / "faults.yaml").write_text(FAULT % text)
     with pytest.raises(FaultsError, match=r"at_step: .* given"):

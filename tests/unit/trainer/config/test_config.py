@@ -126,8 +126,8 @@ def test_the_batch_need_not_divide_into_replicas_and_microbatches() -> None:
 @pytest.mark.parametrize(
     ("override", "message"),
     [
-        ("train.steps", "write it as section.name=value"),
-        (".steps=1", "write it as section.name=value"),
+        ("train.steps", "Write it as section.name=value"),
+        (".steps=1", "Write it as section.name=value"),
         ("train.steps=[", "not YAML: line 1"),
         ("job.name=x", "job is 'demo', not a section"),
     ],
@@ -150,14 +150,19 @@ def test_malformed_overrides_are_refused(override: str, message: str) -> None:
 )
 def test_unknown_settings_name_the_nearest_valid_one(override: str, expected: str) -> None:
     line = problems(override)[0]
-    name, _, nearest = line.partition("no such setting; did you mean ")
+    name, _, nearest = line.partition("There is no such setting. Did you mean ")
     assert name + "{} " + nearest == expected
 
 
 @pytest.mark.parametrize("override", ["foo=1", "train.foo=1", "train.x.y=1"])
 def test_nothing_far_fetched_is_suggested(override: str) -> None:
     (line,) = problems(override)
-    assert line.endswith(": no such setting; everstep config lists them all")
+    assert line.endswith(": There is no such setting. `everstep config` lists all settings.")
+
+
+BAD_NAME = (
+    "job: The value must be up to 63 lower-case letters, digits and dashes between them, but it is"
+)
 
 
 @pytest.mark.parametrize(
@@ -165,13 +170,13 @@ def test_nothing_far_fetched_is_suggested(override: str) -> None:
     [
         (
             ("train.global_batch_size=1",),
-            "train.global_batch_size: 1 samples cannot give each of parallel.replicas (2) at least"
-            " one; set it to 2 or more, or parallel.replicas to 1 or less",
+            "train.global_batch_size: 1 samples are too few for parallel.replicas (2)."
+            " Set it to 2 or more, or parallel.replicas to 1 or less",
         ),
         (
             ("model.num_attention_heads=2", "model.num_query_groups=2"),
-            "model.num_attention_heads: 2 is less than parallel.tensor (4), and heads cannot be"
-            " cut; set parallel.tensor to 2 or less",
+            "model.num_attention_heads: 2 is less than parallel.tensor (4), and a head cannot be"
+            " split. Set parallel.tensor to 2 or less",
         ),
         (
             ("model.ffn_hidden_size=3",),
@@ -183,21 +188,22 @@ def test_nothing_far_fetched_is_suggested(override: str) -> None:
         ),
         (
             ("model.hidden_size=100",),
-            "model.kv_channels: model.hidden_size (100) does not divide by"
+            "model.kv_channels: model.hidden_size (100) is not divisible by"
             " model.num_attention_heads (16)",
         ),
         (("model.kv_channels=7",), "model.kv_channels: RoPE rotates pairs, but 7 channels"),
         (("model.rotary_percent=0.1",), "model.kv_channels: RoPE rotates pairs, but 8 channels"),
-        (("model.vocab_size=255",), "model.vocab_size: 255 token ids cannot name the 256 values"),
+        (("model.vocab_size=255",), "model.vocab_size: 255 token ids are too few for the 256"),
         (
             ("train.min_learning_rate=1",),
-            "train.min_learning_rate: 1 is above train.learning_rate (0.001); set it",
+            "train.min_learning_rate: 1 is above train.learning_rate (0.001). Lower it",
         ),
-        (("data.kind=text",), "data.path: required when data.kind is text"),
-        (("data.path=x",), "data.path: 'x' would be ignored, as data.kind is builtin_text"),
+        (("data.kind=text",), "data.path: This setting is required when data.kind is text"),
+        (("data.path=x",), "data.path: 'x' would be ignored, because data.kind is builtin_text"),
         (
             ("parallel.virtual_pipeline=2",),
-            "parallel.virtual_pipeline: 2 chunks need more than one stage; set it to 1, or",
+            "parallel.virtual_pipeline: 2 virtual stages need more than one pipeline stage. Set "
+            "it to 1, or",
         ),
         (
             ("parallel.pipeline=2", "parallel.replicas=1", "model.num_layers=1"),
@@ -205,55 +211,100 @@ def test_nothing_far_fetched_is_suggested(override: str) -> None:
         ),
         (
             ("train.seq_length=0",),
-            "train.seq_length: 0 given; must be a whole number from 1 to 100,",
+            "train.seq_length: The value must be a whole number from 1 to 100,000,000, but it is "
+            "0.",
         ),
-        (("train.steps=null",), "train.steps: null given; must be a whole number from 1 to"),
-        (("train.steps=true",), "train.steps: true given; must be a whole number from 1 to"),
-        (("train.steps=100000000000000000000",), "train.steps: a number of 21 digits given; must"),
-        (("train.global_batch_size=100000000000",), "train.global_batch_size: 100000000000 given"),
-        (("model.num_layers=1000000000",), "model.num_layers: 1000000000 given; must be a whole"),
-        (("model.activation=relu",), "model.activation: 'relu' given; must be one of silu, gelu"),
-        (("store.controllers=1000000",), "store.controllers: 1000000 given; must be a whole"),
+        (
+            ("train.steps=null",),
+            "train.steps: The value must be a whole number from 1 to 1,000,000,000, but it is "
+            "null.",
+        ),
+        (
+            ("train.steps=true",),
+            "train.steps: The value must be a whole number from 1 to 1,000,000,000, but it is "
+            "true.",
+        ),
+        (
+            ("train.steps=100000000000000000000",),
+            "train.steps: The value must be a whole number from 1 to 1,000,000,000, but it is a "
+            "number of 21 digits.",
+        ),
+        (
+            ("train.global_batch_size=100000000000",),
+            "train.global_batch_size: The value must be a whole number from 1 to 1,000,000, but "
+            "it is 100000000000.",
+        ),
+        (
+            ("model.num_layers=1000000000",),
+            "model.num_layers: The value must be a whole number from 1 to 10,000 or null, but it "
+            "is 1000000000.",
+        ),
+        (
+            ("model.activation=relu",),
+            "model.activation: The value must be one of silu, gelu, gelu_tanh, quick_gelu, "
+            "squared_relu, but it is 'relu'.",
+        ),
+        (
+            ("store.controllers=1000000",),
+            "store.controllers: The value must be a whole number from 1 to 16, but it is 1000000.",
+        ),
         (
             ("health.lease_seconds=1e-9",),
-            "health.lease_seconds: 1e-09 given; must be a number from 0.1 to 10,000,000 s",
+            "health.lease_seconds: The value must be a number from 0.1 to 10,000,000 s, but it is "
+            "1e-09.",
         ),
-        (("train.clip_grad=.nan",), "train.clip_grad: nan given; must be a number from 0 to"),
-        (("train.adam_beta1=1",), "train.adam_beta1: 1 given; must be a number from 0, below 1"),
-        (("job=My Job",), "job: 'My Job' given; must be up to 63 lower-case letters, digits and"),
-        (("job=" + "a" * 300,), "job: 'aaaaaaaa"),
-        (("job=a/b",), "job: 'a/b' given"),
-        (("job=a-",), "job: 'a-' given"),
-        (('data.path="a\\0b"',), r"data.path: 'a\x00b' given; must be text without control"),
+        (
+            ("train.clip_grad=.nan",),
+            "train.clip_grad: The value must be a number from 0 to 1,000,000,000, but it is nan.",
+        ),
+        (
+            ("train.adam_beta1=1",),
+            "train.adam_beta1: The value must be a number from 0, below 1, but it is 1.",
+        ),
+        (("job=My Job",), f"{BAD_NAME} 'My Job'."),
+        (("job=" + "a" * 300,), f"{BAD_NAME} 'aaaaaaaa"),
+        (("job=a/b",), f"{BAD_NAME} 'a/b'."),
+        (("job=a-",), f"{BAD_NAME} 'a-'."),
+        (
+            ('data.path="a\\0b"',),
+            r"data.path: The value must be text without control characters or null, but it is "
+            r"'a\x00b'.",
+        ),
         (
             ("checkpoint.location=ftp://me:abc@host/x",),
-            "checkpoint.location: a URL with a password would be shown in files and logs; leave it",
+            "checkpoint.location: A password in the URL would appear in files and logs. Remove it",
         ),
-        (("train=null",), "train: null given; must be a section with settings"),
-        (("health.spawn_timeout_seconds=.inf",), "health.spawn_timeout_seconds: inf given; must"),
+        (("train=null",), "train: The value must be a section with settings, but it is null."),
+        (
+            ("health.spawn_timeout_seconds=.inf",),
+            "health.spawn_timeout_seconds: The value must be a number from 0.001 to 10,000,000 s, "
+            "but it is inf.",
+        ),
         (
             ("cluster.nodes=1000000", "cluster.devices_per_node=1000"),
             "cluster.devices_per_node: 1,000 on each of cluster.nodes (1,000,000) are 1,000,000",
         ),
         (
             ("health.quiesce_timeout_seconds=10", "health.rebuild_timeout_seconds=10"),
-            "health.quiesce_timeout_seconds: 10 must be above health.rebuild_timeout_seconds (10)",
+            "health.quiesce_timeout_seconds: The value 10 must be above "
+            "health.rebuild_timeout_seconds (10)",
         ),
         (
             ("checkpoint.local.directory=/disk", "checkpoint.every_seconds=null"),
-            "checkpoint.local.directory: what is on the nodes' disks is lost with any of them",
+            "checkpoint.local.directory: A node-local checkpoint is lost with any one node",
         ),
         (
             ("checkpoint.local.directory=/disk", "checkpoint.local.every_seconds=null"),
-            "checkpoint.local.directory: nothing would be saved there; set checkpoint.local.every",
+            "checkpoint.local.directory: Nothing would be saved there. Set checkpoint.local.every",
         ),
         (
             ("checkpoint.local.directory=s3://disk",),
-            "checkpoint.local.directory: s3://disk is no path on the nodes' disks; set checkpoint",
+            "checkpoint.local.directory: s3://disk is not a path on the nodes' disks. Give a path",
         ),
         (
             ("checkpoint.local.every_steps=3",),
-            "checkpoint.local.every_steps: 3 would be ignored; set checkpoint.local.directory",
+            "checkpoint.local.every_steps: The value 3 would be ignored. Set "
+            "checkpoint.local.directory",
         ),
         (
             (
@@ -261,7 +312,7 @@ def test_nothing_far_fetched_is_suggested(override: str) -> None:
                 "checkpoint.every_seconds=null",
                 "checkpoint.every_steps=null",
             ),
-            "rerun.on_correct_result: rollback needs a checkpoint to go back to; set checkpoint",
+            "rerun.on_correct_result: The value rollback needs checkpoints. Set checkpoint",
         ),
         (
             (
@@ -270,24 +321,35 @@ def test_nothing_far_fetched_is_suggested(override: str) -> None:
                 "checkpoint.every_steps=10",
                 "checkpoint.keep=3",
             ),
-            "rerun.rollback_steps: 50 steps back there may be no checkpoint any more, as"
-            " checkpoint.keep (3) of one every checkpoint.every_steps (10) reach 20 back; set it",
+            "rerun.rollback_steps: There may be no checkpoint from 50 steps ago, because"
+            " checkpoint.keep (3) and checkpoint.every_steps (10) cover only 20 steps. Set it",
         ),
         (
             ("cluster.nodes=1", "parallel.replicas=1", "sdc.every_steps=5"),
-            "sdc.every_steps: 5 steps, but with parallel.replicas 1 there is nothing to compare",
+            "sdc.every_steps: The value is 5, but with parallel.replicas 1 there is nothing to "
+            "compare",
         ),
         (
             ("cluster.nodes=1", "parallel.replicas=1", "sdc.check_reduced=true"),
-            "sdc.check_reduced: true, but with parallel.replicas 1 there are no other sums to",
+            "sdc.check_reduced: With parallel.replicas 1 there are no other gradients to",
         ),
         (
             ("sdc.on_tie=restore", "checkpoint.every_seconds=null"),
-            "sdc.on_tie: restore needs a checkpoint to go back to; set checkpoint.every_steps, or",
+            "sdc.on_tie: The value restore needs checkpoints. Set checkpoint.every_steps, or",
         ),
-        (("spike.window=7",), "spike.window: 7 given; must be a whole number from 8 to"),
-        (("spike.threshold=0",), "spike.threshold: 0 given; must be a number above 0"),
-        (("rerun.tolerance=-1",), "rerun.tolerance: -1 given; must be a number from 0"),
+        (
+            ("spike.window=7",),
+            "spike.window: The value must be a whole number from 8 to 1,000,000, but it is 7.",
+        ),
+        (
+            ("spike.threshold=0",),
+            "spike.threshold: The value must be a number above 0, at most 1,000,000,000, but it "
+            "is 0.",
+        ),
+        (
+            ("rerun.tolerance=-1",),
+            "rerun.tolerance: The value must be a number from 0 to 1 or null, but it is -1.",
+        ),
     ],
 )
 def test_a_problem_names_the_setting_the_numbers_and_the_remedy(
@@ -370,11 +432,11 @@ def test_every_number_has_a_largest_value_that_can_be_meant() -> None:
 def test_a_password_is_not_shown(tmp_path: Path) -> None:
     path = tmp_path / "run.yaml"
     path.write_text(yaml.safe_dump(LEAST | {"store": {"password": [12345]}}))
-    with pytest.raises(ConfigError, match="password: a value that is not shown given") as caught:
+    with pytest.raises(ConfigError, match="password: The value must be") as caught:
         load(path)
     assert "12345" not in str(caught.value)
     for override in ("store.password=12345", "store.password.x=1", "store={password: 12345}"):
-        with pytest.raises(ConfigError, match=r"arguments .* set store\.password_env") as caught:
+        with pytest.raises(ConfigError, match=r"arguments .* Set store\.password_env") as caught:
             load(DEMO, (override,))
         assert "12345" not in str(caught.value)
 
@@ -397,14 +459,14 @@ def test_unreadable_files_are_named(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"run\.yaml is not YAML: line 3, column 2"):
         load(path)
     path.write_text("- 1\n")
-    with pytest.raises(ConfigError, match="holds a list"):
+    with pytest.raises(ConfigError, match="contains a list"):
         load(path)
     path.write_text("")
     with pytest.raises(ConfigError) as caught:
         load(path)
     assert str(caught.value).splitlines()[1:] == [
-        "model: required; set it in the file, or with --set model=VALUE",
-        "train: required; set it in the file, or with --set train=VALUE",
+        "model: This setting is required. Set it in the file, or with --set model=VALUE.",
+        "train: This setting is required. Set it in the file, or with --set train=VALUE.",
     ]
 
 
@@ -428,7 +490,7 @@ def test_the_cluster_fits_or_the_remedies_make_it_fit(
     message = str(caught.value)
     for number in (nodes * per_node, tensor * replicas + spares):
         assert f"= {number} devices" in message
-    _, _, remedies = message.partition("; set ")
+    _, _, remedies = message.removesuffix(".").partition(". Set ")
     for remedy in remedies.split(", or ") if remedies else ():
         name, value = remedy.split(" to ")
         section, _, field = name.partition(".")

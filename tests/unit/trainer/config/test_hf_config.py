@@ -119,6 +119,6 @@ def test_only_the_tensors_of_the_text_model_are_read():
     ],
 )
 def test_a_suggestion_is_another_spelling_and_never_another_model(keys, meant):
-    said = rf"supported; did you mean {meant}\?" if meant else r"supported\. The"
+    said = rf"supported. Did you mean {meant}\?" if meant else r"supported\. The"
     with pytest.raises(ModelRefused, match=said):
         settings_of(LLAMA | keys, None, 0)

@@ -13,12 +13,14 @@ from everstep.trainer.weights.hf_files import INDEX, HfFiles
 from tests import chat
 
 huggingface_hub = pytest.importorskip("huggingface_hub")
+# The package does not import this module by itself.
+pytest.importorskip("huggingface_hub.constants")
 COMMIT = "0123456789" * 4
 
 
 @pytest.fixture(autouse=True)
 def folder(tmp_path, monkeypatch):
-    """That of the models someone/tiny and tiny, which have a tokenizer."""
+    """The directory in a hub cache with the tokenizer of the models someone/tiny and tiny."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_CACHE", str(tmp_path))
     monkeypatch.setattr(huggingface_hub, "hf_hub_download", no_such_file)
@@ -79,4 +81,4 @@ def test_a_download_reports_to_a_log(folder, monkeypatch):
     monkeypatch.setattr(hub, "print", lambda line, **_: (lines.append(line), said.set()), False)
     monkeypatch.setattr(huggingface_hub, "hf_hub_download", lambda *_: said.wait(60) and "done")
     assert hub.model_file("someone/tiny", "model.safetensors") == Path("done")
-    assert lines == ["downloading model.safetensors of someone/tiny: 3 MB"]
+    assert lines == ["Downloading model.safetensors of someone/tiny: 3 MB"]

@@ -195,7 +195,7 @@ def test_only_the_first_problems_are_explained(
     (path := tmp_path / "file.yaml").write_text("\n".join(entry % n for n in range(200)))
     with pytest.raises((ConfigError, FaultsError, RulesRefused)) as caught:
         read(path)
-    assert str(caught.value).splitlines()[51:] == ["there are more problems than these 50"]
+    assert str(caught.value).splitlines()[51:] == ["There are more problems than these 50."]
 
 
 def documents_of(path: Path, content: str, cut: int = 1 << 20) -> list[Any]:

@@ -1,4 +1,4 @@
-"""Who types a name of Megatron-LM or torchtitan is told ours."""
+"""The error for a name of Megatron-LM or torchtitan suggests everstep's name."""
 
 from pathlib import Path
 
@@ -21,8 +21,16 @@ ROOT = Path(__file__).parents[4]
     ],
 )
 def test_the_refusal_names_our_setting(typed: str, ours: str) -> None:
-    with pytest.raises(ConfigError, match=rf"{typed}: no such setting; did you mean {ours}\?"):
+    with pytest.raises(
+        ConfigError, match=rf"{typed}: There is no such setting. Did you mean {ours}\?"
+    ):
         load(ROOT / "configs/job.yaml", [f"{typed}=1"])
+
+
+@pytest.mark.parametrize("section", ["", "train."])
+def test_gradient_accumulation_is_explained(section: str) -> None:
+    with pytest.raises(ConfigError, match=r"accumulation steps is train\.global_batch_size / "):
+        load(ROOT / "configs/job.yaml", [f"{section}gradient_accumulation_steps=4"])
 
 
 def test_every_setting_in_the_table_exists() -> None:

@@ -37,15 +37,15 @@ def test_every_setting_is_positive_and_finite(name: str, value: float) -> None:
     [
         (
             {"heartbeat_timeout_seconds": 2.0, "heartbeat_seconds": 1.0},
-            r"heartbeat_timeout_seconds: 2 must be above 2 x heartbeat_seconds \(2\)",
+            r"heartbeat_timeout_seconds: The value 2 must be above 2 x heartbeat_seconds \(2\)",
         ),
         (
             {"progress_initial_seconds": 9.0, "progress_floor_seconds": 10.0},
-            r"progress_initial_seconds: 9 must be at least progress_floor_seconds \(10\)",
+            r"progress_initial_seconds: The value 9 must be at least progress_floor_seconds \(10\)",
         ),
         (
             {"quarantine_max_seconds": 59.0, "quarantine_seconds": 60.0},
-            r"quarantine_max_seconds: 59 must be at least quarantine_seconds \(60\)",
+            r"quarantine_max_seconds: The value 59 must be at least quarantine_seconds \(60\)",
         ),
     ],
 )

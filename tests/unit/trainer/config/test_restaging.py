@@ -92,19 +92,34 @@ def test_the_values_that_the_job_has_are_no_change():
     [
         ("train.weight_decay=0.3", "cannot change in a running job.*stop the job"),
         ("train.steps=200", "cannot change in a running job"),
-        ("train.lr=1e-4", "did you mean train.learning_rate"),
+        ("train.lr=1e-4", "Did you mean train.learning_rate"),
         ("train.learning_rate=fast", "train.learning_rate: .*fast"),
         ("train.learning_rate", "section.name=value"),
-        ("train.seq_length=0", "seq_length: 0 given"),
-        ("train.stages=[{from_step: 29, seq_length: 8}]", "stage 1: it begins in the past"),
-        ("train.stages=[{from_tokens: 128, seq_length: 8}]", "stage 1: it begins in the past"),
+        ("train.seq_length=0", "seq_length: .* but it is 0"),
+        ("train.stages=[{from_step: 29, seq_length: 8}]", "stage 1: The stage begins in the past"),
+        (
+            "train.stages=[{from_tokens: 128, seq_length: 8}]",
+            "stage 1: The stage begins in the past",
+        ),
         ("train.stages=[{from_step: 50}, {from_step: 40}]", "in the order of training"),
-        ("train.stages=3", "train.stages: 3 given"),
+        ("train.stages=3", "train.stages: .* but it is 3"),
     ],
 )
 def test_a_bad_request_is_refused(override, said):
     checked = ask(job(), 30, override)
     assert checked.update is None and re.search(said, checked.problem)
+
+
+def test_an_update_takes_aliases(tmp_path):
+    ramp = [{"samples": 4, "steps": 50}]
+    expected = ask(job(), 30, f"train.batch_ramp={ramp}")
+    assert expected.changes and ask(job(), 30, f"train.batch_size_schedule={ramp}") == expected
+    file = tmp_path / "job.yaml"
+    file.write_text(yaml.safe_dump(JOB | {"train": JOB["train"] | {"batch_size_schedule": ramp}}))
+    assert ask(job(), 30, *overrides_of(file, (), job()), is_file=True) == expected
+    file.write_text(yaml.safe_dump(JOB | {"checkpoint": {"alert_after_failures": 9}}))
+    with pytest.raises(ValueError, match=r"checkpoint\.alarm_after: 3 .* 9"):
+        overrides_of(file, (), job())
 
 
 def test_an_edited_job_file_holds_from_now_on(tmp_path):
@@ -128,7 +143,7 @@ def test_a_job_file_may_list_stages_that_have_begun_but_add_none_in_the_past():
         return ask(started, 30, stages, is_file=True)
 
     assert with_stage_at(31).changes == ("from step 31: seq_length 16 -> 8",)
-    assert "stage 2: it begins in the past" in with_stage_at(29).problem
+    assert "stage 2: The stage begins in the past" in with_stage_at(29).problem
 
 
 def test_a_setting_joins_a_stage_that_begins_in_the_same_step():

@@ -10,7 +10,7 @@ from builders import DEMO
 from typer.testing import CliRunner
 
 from everstep.trainer.cli.main import app
-from everstep.trainer.config.schema import all_settings, allowed, describe, json_schema
+from everstep.trainer.config.schema import allowed, describe, json_schema, with_entries
 
 
 def output(*arguments: str) -> str:
@@ -21,10 +21,11 @@ def output(*arguments: str) -> str:
 
 def test_in_a_pipe_each_setting_is_one_line() -> None:
     lines = output().splitlines()
-    assert [line.partition(":")[0] for line in lines] == [each.name for each in all_settings()]
+    assert [line.partition(":")[0] for line in lines] == [each.name for each in with_entries()]
+    assert any(line.startswith("train.stages[].from_step: null  First step") for line in lines)
     (lease,) = [line for line in lines if line.startswith("health.lease_seconds")]
     assert lease.startswith(
-        "health.lease_seconds: 5 s  Seconds that an agent's record in the store"
+        "health.lease_seconds: 5 s  Seconds after an agent's last lease renewal"
     )
     assert lease.endswith("Allowed: a number from 0.1 to 10,000,000 s.")
 
@@ -33,7 +34,7 @@ def test_a_narrow_terminal_cuts_no_line() -> None:
     lines = describe(60).splitlines()
     assert max(map(len, lines)) <= 60
     assert "train.steps: required" in lines
-    assert "    Learning rate at the end of its schedule; null: a tenth" in lines
+    assert "    Learning rate at the end of the schedule. If null, it is" in lines
 
 
 @pytest.mark.parametrize(

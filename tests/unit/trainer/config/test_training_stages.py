@@ -70,13 +70,13 @@ def test_a_stage_may_lower_the_curve_of_the_run_with_its_parameter_groups(by_sam
 @pytest.mark.parametrize(
     ("stages", "more", "words"),
     [
-        ([{"seq_length": 9}], [], "stage 1: it must say when it begins"),
-        ([{"from_step": 9}, {"from_step": 9}], [], "stage 2: it begins at step 9, but stage 1"),
-        ([{"from_step": 9}, {"from_tokens": 99}], [], "at 99 tokens, .* after 4,608 tokens; list"),
+        ([{"seq_length": 9}], [], "stage 1: The stage must say when it begins"),
+        ([{"from_step": 9}, {"from_step": 9}], [], "stage 2: .* begins at step 9, but stage 1"),
+        ([{"from_step": 9}, {"from_tokens": 99}], [], "at 99 tokens, .* after 4,608 tokens. List"),
         ([{"from_step": 9, "global_batch_size": 1}], [], "each of 2 replicas a sample"),
         ([{"from_step": 9, "path": "x"}], [], "data.kind is builtin_text"),
         ([{"from_step": 9, "min_learning_rate": 1}], [], "above the stage's peak of 0.0009"),
-        ([{"from_step": 9, "schedule_from_step": 10}], [], "set it to that or less"),
+        ([{"from_step": 9, "schedule_from_step": 10}], [], "Set it to 9 or less"),
         ([{"from_step": 9, "seq_length": 9}], ["train.batch_tolerance=0.1"], "tolerance to 0"),
         ([{"from_step": 9, "sequence_length": 9}], [], "seq_length"),
     ],

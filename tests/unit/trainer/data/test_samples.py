@@ -132,13 +132,16 @@ def test_a_split_without_validation_documents_is_refused(tmp_path: Path) -> None
 @pytest.mark.parametrize(
     ("data", "message"),
     [
-        ({"kind": "megatron"}, "data.path: kind megatron needs either this"),
+        ({"kind": "megatron"}, "data.path: With data.kind megatron, set either"),
         ({"blend": [{"path": "a", "weight": 0}]}, "greater than 0"),
         (
             {"blend": [{"path": "a", "weight": 1}, {"path": "a", "weight": 2}]},
-            "data.blend: a path is there twice",
+            "data.blend: A path is listed twice",
         ),
-        ({"kind": "text", "path": "x", "blend": [{"path": "a", "weight": 1}]}, "data.blend: would"),
+        (
+            {"kind": "text", "path": "x", "blend": [{"path": "a", "weight": 1}]},
+            "data.blend: The blend would be ignored",
+        ),
         ({"kind": "megatron", "path": "x", "split": "0,0,0"}, "data.split"),
     ],
 )

@@ -377,13 +377,13 @@ def test_a_damaged_tracker_is_named(job):
 @pytest.mark.parametrize(
     ("setting", "words"),
     [
-        ("train.learning_rate=0.1", "train.learning_rate: has no meaning on Megatron's loop"),
-        ("model.num_layers=2", "the script builds the model"),
+        ("train.learning_rate=0.1", "train.learning_rate: .* no effect on Megatron's loop"),
+        ("model.num_layers=2", "The script builds the model"),
         ("checkpoint.keep=5", "--save-retain-interval"),
-        ("checkpoint.local.directory=/fast", "snapshots in host memory"),
+        ("checkpoint.local.directory=/fast", "Snapshots in host memory"),
         ("sdc.every_steps=3", "--check-weight-hash-across-dp-replicas-interval"),
-        ("parallel.replicas=2", "checked for 8 ranks, and the job has 4"),
-        ("parallel.min_replicas=5", "set it to 4 or less"),
+        ("parallel.replicas=2", "checked for 8 ranks, but the job has 4"),
+        ("parallel.min_replicas=5", "Set it to 4 or less"),
         ("checkpoint.location=here", "without --save"),
     ],
 )
@@ -393,14 +393,14 @@ def test_a_setting_that_cannot_work_here_is_refused_with_the_remedy(job, setting
 
 
 def test_a_job_file_that_contradicts_its_script_is_refused(job):
-    with pytest.raises(RunRefused, match=r"train.steps: is 7, .* --train-iters .* is 100"):
+    with pytest.raises(RunRefused, match=r"train.steps: .* is 7, .* --train-iters .* be 100"):
         job.prepare("train.steps=7")
 
 
 def test_everstep_s_loop_refuses_the_section():
     from builders import DEMO
 
-    with pytest.raises(ConfigError, match=r"megatron.network_gbps: only Megatron's loop has it"):
+    with pytest.raises(ConfigError, match=r"megatron.network_gbps: Only Megatron's loop has"):
         load(DEMO, ["megatron.network_gbps=2"])
 
 

@@ -59,7 +59,7 @@ def test_a_stage_longer_than_a_hugging_face_model_needs_a_rotary_base():
     assert "has 64 positions" in too_long(llama, 65, accepted=32)
     assert too_long(llama, 64, accepted=32) is too_long(llama, 65, accepted=float("inf")) is None
     chunked = {"model_type": "llama4_text", "attention_chunk_size": 16}
-    assert "beyond 16 Llama 4 attends in chunks" in too_long(chunked, 17, accepted=float("inf"))
+    assert "beyond 16 tokens Llama 4 uses chunked" in too_long(chunked, 17, accepted=float("inf"))
 
 
 @pytest.mark.parametrize("context", [1, 2])

@@ -191,7 +191,7 @@ def test_a_drawing_that_cannot_be_written_is_refused_before_anything_is_printed(
         (("--fail", "7.0"), 2, "refused: --fail 7.0: There is no such slot. The replicas are 0..1"),
         (("--fail", "x"), 2, "refused: --fail x: Write the failure as REPLICA.SLOT"),
         (("--fail", "node4/0"), 2, "refused: --fail node4/0: This device does not exist"),
-        (("--set", "train.steps=x"), 2, "train.steps: 'x' given; must be a whole number"),
+        (("--set", "train.steps=x"), 2, "train.steps: The value must be a whole number"),
         (
             ("--fail", "0.3", "--fail", "1.3"),
             3,

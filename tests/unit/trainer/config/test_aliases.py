@@ -1,0 +1,85 @@
+"""An alias works wherever its setting does, and only the released name is stored."""
+
+from pathlib import Path
+
+import pytest
+import yaml
+from builders import DEMO
+
+from deploy.chart import CHART
+from everstep.trainer.config.aliases import ALIASES
+from everstep.trainer.config.file import ConfigError, load, load_settings, overridden
+from everstep.trainer.config.schema import all_settings, describe, json_schema, schema_at
+
+
+def demo(**train):
+    settings = yaml.safe_load(DEMO.read_text())
+    return settings | {"train": settings["train"] | train}
+
+
+def written(folder: Path, settings) -> Path:
+    (path := folder / "job.yaml").write_text(yaml.safe_dump(settings))
+    return path
+
+
+@pytest.mark.parametrize(("name", "alias"), ALIASES.items())
+def test_an_alias_is_a_new_name_in_the_section_of_its_setting(name, alias):
+    section, key = name.split(".")
+    assert schema_at([section, key]) and not schema_at(alias.split("."))
+    assert alias.startswith(f"{section}.") and [*ALIASES.values()].count(alias) == 1
+    assert overridden([f"{alias}=1"]) == overridden([f"{name}=1"])
+    # The chart's templates would not see the alias.
+    assert not any(key in path.read_text() for path in CHART.glob("templates/*.*"))
+
+
+def test_the_configuration_is_the_same_under_either_name(tmp_path):
+    released = load(DEMO, ["train.shard_optimizer=true"])
+    settings = demo(use_distributed_optimizer=True)
+    assert load(written(tmp_path, settings)) == released
+    # The `config` of everstep.train is loaded like this.
+    assert load_settings(settings, "the script") == released
+    assert "use_distributed_optimizer" in settings["train"]
+    assert load(DEMO, ["train.use_distributed_optimizer=true"]) == released
+    assert "use_distributed_optimizer" not in released.model_dump_json()
+
+
+def test_the_value_of_an_alias_is_read_like_that_of_its_setting():
+    config = load(DEMO, ["checkpoint.pretrained_checkpoint=*a: [b", "data={skip_batches: [1e1]}"])
+    assert (config.checkpoint.initial, config.data.leave_out) == ("*a: [b", (10,))
+
+
+@pytest.mark.parametrize("in_file", ["valid_samples", "eval_samples"])
+@pytest.mark.parametrize("in_set", ["valid_samples", "eval_samples"])
+def test_set_overrides_the_file_under_either_name(tmp_path, in_file, in_set):
+    path = written(tmp_path, demo(**{in_file: 3}))
+    assert load(path, [f"train.{in_set}=5"]).train.valid_samples == 5
+
+
+def test_both_names_must_have_the_same_value(tmp_path):
+    path = written(tmp_path, demo(valid_samples=10, eval_samples="1e1"))
+    assert load(path).train.valid_samples == 10
+    with pytest.raises(ConfigError, match=r"valid_samples \(3\) .* train.eval_samples \(5\) have"):
+        load(written(tmp_path, demo(valid_samples=3, eval_samples=5)))
+
+
+def test_an_error_has_both_names():
+    with pytest.raises(ConfigError, match=r"train.valid_samples: .* \(Alias: train.eval_samples\)"):
+        load(DEMO, ["train.eval_samples=0"])
+
+
+@pytest.mark.parametrize("typed", ["use_distributed_optimizer", "train.use_distributed_optimiser"])
+def test_an_alias_is_suggested(typed):
+    with pytest.raises(ConfigError, match=r"Did you mean train.use_distributed_optimizer\?"):
+        load(DEMO, [f"{typed}=true"])
+
+
+def test_an_editor_checks_aliases():
+    validator = pytest.importorskip("jsonschema").Draft202012Validator(json_schema())
+    assert validator.is_valid(demo(batch_size_schedule=[{"samples": 4, "steps": 2}]))
+    assert not validator.is_valid(demo(use_distributed_optimizer=3))
+
+
+def test_the_list_of_settings_shows_each_alias_with_its_released_name():
+    lines = dict(line.split(": ", 1) for line in describe(None).splitlines())
+    assert all(f"Alias: {alias}." in lines[name] for name, alias in ALIASES.items())
+    assert not {setting.name for setting in all_settings()} & {*ALIASES.values()}
