@@ -1,5 +1,6 @@
 """An alias works wherever its setting does, and only the released name is stored."""
 
+import re
 from pathlib import Path
 
 import pytest
@@ -29,7 +30,8 @@ def test_an_alias_is_a_new_name_in_the_section_of_its_setting(name, alias):
     assert alias.startswith(f"{section}.") and [*ALIASES.values()].count(alias) == 1
     assert overridden([f"{alias}=1"]) == overridden([f"{name}=1"])
     # The chart's templates would not see the alias.
-    assert not any(key in path.read_text() for path in CHART.glob("templates/*.*"))
+    templates = "".join(path.read_text() for path in CHART.glob("templates/*.*"))
+    assert not re.search(rf'[."]{key}\b', templates)
 
 
 def test_the_configuration_is_the_same_under_either_name(tmp_path):
