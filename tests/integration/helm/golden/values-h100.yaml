@@ -25,7 +25,7 @@ metadata:
     app.kubernetes.io/component: agent
     kueue.x-k8s.io/queue-name: pretraining
   annotations:
-    everstep/pods: 7bed5817fcdb800f9b66d619e05784b57881e19133b12d4650b5bf7eea48809e
+    everstep/pods: 4f2dd3a81c4cb60edbf9334bd2f917034f16a8e1a0acc87daaa79137c18858e1
 spec:
   replicatedJobs:
     - name: nodes

@@ -24,7 +24,7 @@ metadata:
     app.kubernetes.io/instance: run1
     app.kubernetes.io/component: agent
   annotations:
-    everstep/pods: c4958da464e02df71d25116ea6037c6a2c6d4de07023868705339486db06c2aa
+    everstep/pods: 804454ce1dc3b0e17339b0009ba9f656d9c525c6c8e8b526da000448afef2286
 spec:
   completionMode: Indexed
   completions: 17
