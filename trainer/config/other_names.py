@@ -49,7 +49,7 @@ OTHER_NAMES: dict[str, tuple[str, ...]] = {
 
 DERIVED: dict[str, str] = dict.fromkeys(
     ("gradient_accumulation_steps", "num_microbatches"),
-    "The number of gradient accumulation steps is train.global_batch_size / "
-    "(train.micro_batch_size x parallel.replicas). Set those instead.",
+    "The number of gradient accumulation steps follows from train.global_batch_size, "
+    "train.micro_batch_size and parallel.replicas. Set those instead.",
 )
 """Advice for names whose values everstep derives from other settings."""

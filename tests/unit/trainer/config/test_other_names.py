@@ -29,7 +29,7 @@ def test_the_refusal_names_our_setting(typed: str, ours: str) -> None:
 
 @pytest.mark.parametrize("section", ["", "train."])
 def test_gradient_accumulation_is_explained(section: str) -> None:
-    with pytest.raises(ConfigError, match=r"accumulation steps is train\.global_batch_size / "):
+    with pytest.raises(ConfigError, match=r"steps follows from train\.global_batch_size, "):
         load(ROOT / "configs/job.yaml", [f"{section}gradient_accumulation_steps=4"])
 
 
