@@ -1,7 +1,7 @@
-"""System calls about processes and memory that Python lacks, everywhere or in some of its builds.
+"""Linux system calls for processes and memory that some or all builds of Python lack.
 
-conda-forge builds Python for old versions of glibc, and so without `os.pidfd_open` and
-`os.memfd_create`, on whatever system it runs.
+conda-forge builds Python against an old glibc, so its Python has neither `os.pidfd_open` nor
+`os.memfd_create`, even on a recent system.
 """
 
 from __future__ import annotations
@@ -12,39 +12,45 @@ import signal
 import sys
 
 PIDFD_OPEN = 434
-"""Number of the system call, on all architectures."""
+"""The number of the pidfd_open system call, which is the same on all architectures."""
 PR_SET_PDEATHSIG = 1
 PR_SET_CHILD_SUBREAPER = 36
 MFD_CLOEXEC = 1
 
 
 def pidfd_open(pid: int) -> int:
-    """A descriptor that becomes readable when the process ends. Raises OSError."""
+    """Return a file descriptor that becomes readable when the process exits. Raises OSError."""
     if hasattr(os, "pidfd_open"):
         return os.pidfd_open(pid)
     return call("syscall", PIDFD_OPEN, pid, 0)
 
 
 def memfd_create(name: str) -> int:
-    """A descriptor of a new file that lies in memory; `name` is for people. Raises OSError."""
+    """Create an anonymous file in memory, and return its descriptor.
+
+    `name` is only a label for debugging. Raises OSError.
+    """
     if hasattr(os, "memfd_create"):
         return os.memfd_create(name)
     return call("memfd_create", name.encode(), MFD_CLOEXEC)
 
 
 def end_with(parent: int) -> bool:
-    """Let the kernel kill this process with its parent; False if that is gone already."""
+    """Have the kernel kill this process when its parent exits.
+
+    Returns False if the parent has already exited.
+    """
     call("prctl", PR_SET_PDEATHSIG, signal.SIGKILL)
     return os.getppid() == parent
 
 
 def adopt_orphans() -> None:
-    """Become the parent of descendants whose parent ends from now on."""
+    """Make this process a subreaper, which becomes the parent of its orphaned descendants."""
     call("prctl", PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
 def call(function: str, *arguments: int | bytes) -> int:
-    """Call a function of the C library that returns -1 where it fails. Raises OSError then."""
+    """Call a function of the C library, and raise OSError if it returns a negative result."""
     result: int = getattr(ctypes.CDLL(None, use_errno=True), function)(*arguments)
     if result < 0:
         number = ctypes.get_errno()
@@ -53,11 +59,12 @@ def call(function: str, *arguments: int | bytes) -> int:
 
 
 def as_child(*command: str, is_deaf: bool = False) -> tuple[str, ...]:
-    """A command that the kernel kills with the thread that starts it. `is_deaf`: it ignores the
-    signals by which a job is asked to end.
+    """Wrap a command so that the kernel kills it when the thread that started it exits.
 
-    A small program asks for that and then becomes the command: asking between fork and exec would
-    run Python in the child of a process that has threads.
+    With `is_deaf`, the command ignores the signals that ask a job to stop.
+
+    A small wrapper program calls prctl and then executes the command. Calling prctl between fork
+    and exec would run Python in the child of a multithreaded process, which is unsafe.
     """
     program = f"""
 import ctypes, os, signal, sys

@@ -1,4 +1,4 @@
-"""torch's interface to the rendezvous store: one connection of a worker to an agent's server."""
+"""A `torch.distributed.Store` that connects a worker to an agent's rendezvous server."""
 
 from __future__ import annotations
 
@@ -15,35 +15,37 @@ from everstep.elastic.wire.client import MessageConnection
 class RendezvousStore(dist.Store):
     """A torch store for building process groups.
 
-    A wait for a key ends with DistNetworkError when the timeout passes, the server goes away, or
-    another thread calls `abort`. `token` is that of the job, and empty without an agent.
+    Waiting for a key raises DistNetworkError if the timeout passes, the server goes away, or
+    another thread calls `abort`. `token` is the job's token, or empty if there is no agent.
     """
 
     def __init__(self, address: str, timeout_seconds: float, token: str = "") -> None:
         super().__init__()
         self._address = address
-        # Threads of torch's own may ask, too, and an answer has no name.
+        # torch's own threads may send requests too, and responses carry no request ID.
         self._asking = threading.Lock()
         self._decoder = msgspec.msgpack.Decoder(Value)
         try:
             self._connection = MessageConnection(address, token, timeout_seconds)
         except OSError as error:
-            raise dist.DistNetworkError(f"no rendezvous store at {address}: {error}") from error
+            raise dist.DistNetworkError(
+                f"Cannot connect to the rendezvous store at {address}: {error}"
+            ) from error
 
     def set(self, key: str, value: str | bytes) -> None:
         """Write a value."""
         self._ask(Put(key, value.encode() if isinstance(value, str) else bytes(value)))
 
     def get(self, key: str) -> bytes:
-        """Value of `key`, waiting until it exists."""
+        """Wait until `key` exists, and return its value."""
         return self._ask(Await(key))
 
     def add(self, key: str, amount: int) -> int:
-        """Add to a number; returns the sum."""
+        """Add `amount` to the counter at `key`, and return the new value."""
         return int(self._ask(Add(key, amount)))
 
     def check(self, keys: list[str]) -> bool:
-        """Whether all keys exist."""
+        """Return whether all keys exist."""
         return all(self._ask(Has(key)) for key in keys)
 
     def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
@@ -52,11 +54,11 @@ class RendezvousStore(dist.Store):
             self._ask(Await(key))
 
     def set_timeout(self, timeout: timedelta) -> None:
-        """How long a request may take from now on."""
+        """Set the timeout of future requests."""
         self._connection.set_timeout(timeout.total_seconds())
 
     def abort(self) -> None:
-        """End a pending request with an error. May be called from any thread."""
+        """Make a pending request fail. Any thread may call this method."""
         self._connection.abort()
 
     def close(self) -> None:
@@ -69,5 +71,6 @@ class RendezvousStore(dist.Store):
                 return self._decoder.decode(self._connection.ask(request)).value
         except OSError as error:
             raise dist.DistNetworkError(
-                f"rendezvous store {self._address}: {type(request).__name__} {request.key}: {error}"
+                f"The request {type(request).__name__} {request.key} to the rendezvous store at "
+                f"{self._address} failed: {error}"
             ) from error

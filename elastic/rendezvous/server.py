@@ -1,15 +1,18 @@
-"""The store through which the workers of a generation exchange addresses of their communicators.
+"""The rendezvous store, through which workers exchange the addresses of their communicators.
 
-Each agent serves one such store for the job; a plan names the one to use. It holds the keys that
-torch's process groups write while they are built: small values under prefixes with the generation.
-torch's own TCPStore does the same, but in a worker it would end with the worker, elsewhere it loads
-torch into the process that serves it, and it looks up the names of its peers' addresses, which
-takes seconds where no name server answers. This one is a dictionary behind a few message kinds.
+Each agent serves one store for the job, and a plan names the store to use. The store holds the
+small values that torch writes while it builds process groups. Each key is prefixed with its
+generation.
 
-A generation's keys are needed only while its workers build their groups, and they stay connected
-for that long. So when a new generation begins, those without a connected client are deleted.
+The store is a dictionary with a few request types. It replaces torch's TCPStore, which would die
+with a worker that hosted it, and would load torch into any other host process. TCPStore also does a
+reverse DNS lookup for each peer, which takes seconds if no name server answers.
 
-`elastic.wire.server` has the protocol, and whom it refuses.
+A generation's keys are needed only while its workers build their groups, and the workers stay
+connected for that long. So when a new generation begins, the server deletes the keys of all
+generations that have no connected client.
+
+`elastic.wire.server` describes the protocol, and which clients are rejected.
 """
 
 from __future__ import annotations
@@ -23,37 +26,40 @@ import msgspec
 from everstep.elastic.wire.server import MessageServer
 
 MOST_BYTES = 16 << 20
-"""Length of a request: gloo writes some bytes for each pair of ranks."""
+"""The maximum size of a request. Gloo writes a few bytes for each pair of ranks."""
 
 
 class Put(msgspec.Struct, frozen=True, tag="Put"):
-    """Write a value; answered by Value."""
+    """A request to write a value."""
 
     key: str
     value: bytes
 
 
 class Add(msgspec.Struct, frozen=True, tag="Add"):
-    """Add to a number (0 if absent), kept as decimal text; answered by Value with the sum."""
+    """A request to add to a counter and return the sum.
+
+    Counters start at 0 and are stored as decimal text.
+    """
 
     key: str
     amount: int
 
 
 class Await(msgspec.Struct, frozen=True, tag="Await"):
-    """Answered by Value once the key exists."""
+    """A request for a key's value, which is answered once the key exists."""
 
     key: str
 
 
 class Has(msgspec.Struct, frozen=True, tag="Has"):
-    """Answered by Value: ``1`` if the key exists, else empty."""
+    """A request to check for a key. The response is ``1`` if the key exists, and empty if not."""
 
     key: str
 
 
 class Value(msgspec.Struct, frozen=True, tag="Value"):
-    """The answer to every request."""
+    """The response to every request."""
 
     value: bytes
 
@@ -70,11 +76,11 @@ class _Generation:
 
     @property
     def is_in_use(self) -> bool:
-        return not all(each.at_eof() or each.exception() for each in self.clients)
+        return not all(client.at_eof() or client.exception() for client in self.clients)
 
 
 class RendezvousServer(MessageServer[Request]):
-    """The store of one agent, served by its event loop to processes that have the `token`."""
+    """An agent's rendezvous store, which its event loop serves to clients with the job's token."""
 
     def __init__(self, token: str) -> None:
         self._values: dict[str, bytes] = {}
@@ -99,22 +105,22 @@ class RendezvousServer(MessageServer[Request]):
         self._generations[prefix].clients.add(reader)
 
     def _delete_unused_generations(self) -> None:
-        for prefix in [prefix for prefix, each in self._generations.items() if not each.is_in_use]:
+        for prefix in [prefix for prefix, used in self._generations.items() if not used.is_in_use]:
             for key in self._generations.pop(prefix).keys:
                 self._values.pop(key, None)
                 self._written.pop(key, None)
 
     async def _until_written(self, key: str, reader: asyncio.StreamReader) -> None:
-        """Return once `key` exists. Raises ConnectionError when the client is gone before that."""
+        """Wait until `key` exists. Raises ConnectionError if the client disconnects first."""
         if key in self._values:
             return
         written = asyncio.create_task(self._written[key].wait())
-        # A client that waits for an answer sends nothing, so a read returns only if it hangs up.
+        # A waiting client sends nothing, so this read returns only if the client disconnects.
         hung_up = asyncio.create_task(reader.read(1))
         try:
             await asyncio.wait([written, hung_up], return_when=asyncio.FIRST_COMPLETED)
             if not written.done():
-                raise ConnectionError("the client hung up")
+                raise ConnectionError("the client disconnected")
         finally:
             written.cancel()
             hung_up.cancel()

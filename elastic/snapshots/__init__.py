@@ -1,1 +1,1 @@
-"""Snapshots of the training state in host memory: on the node of each rank, and on its buddy."""
+"""In-memory snapshots of the training state, kept on each rank's node and on its buddy node."""

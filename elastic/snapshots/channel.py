@@ -1,8 +1,8 @@
-"""The connections to an agent's snapshot memory, and the messages on them.
+"""Connections to an agent's snapshot server, and the messages that they carry.
 
-As in `elastic.wire`, a client sends the job's token first, and every message is msgpack after its
-length. Unlike there, both ends block in threads, and raw bytes may follow a message: a share has
-gigabytes, which go from memory to the socket and back without a copy in Python.
+As in `elastic.wire`, a client first sends the job's token, and every message is length-prefixed
+msgpack. Here, however, both ends block in threads, and raw bytes may follow a message. A rank's
+snapshot shard has gigabytes, which move between memory and the socket without a copy in Python.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from everstep.elastic.snapshots.held_shards import SlotId
 from everstep.elastic.wire.server import HEADER, frame
 
 MOST_MESSAGE_BYTES = 16 << 20
-"""Enough for the checksums of the largest buffer."""
+"""The maximum size of a message, which is enough for the checksums of the largest buffer."""
 CONNECT_SECONDS = 10.0
 
 Count = Annotated[int, msgspec.Meta(ge=0)]
@@ -38,18 +38,24 @@ Answer = TypeVar("Answer")
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True):
-    """A request or an answer. Any request may be answered with a Failure."""
+    """A request or a response. Any request may get a Failure as its response."""
 
 
 class OpenSlot(Message, frozen=True, tag="OpenSlot"):
-    """Rank: forget what the slot holds. Done is followed by the descriptor of its memory."""
+    """A rank's request to clear a snapshot slot for writing.
+
+    The response is Done, followed by the file descriptor of the slot's memory.
+    """
 
     slot: SlotId
     size: BufferSize
 
 
 class FinalizeSlot(Message, frozen=True, tag="SealSlot"):
-    """Rank: the slot is filled; copy it to the address `buddy`, if any. The index follows."""
+    """A rank's request to keep a filled slot, and to copy it to the address `buddy` if given.
+
+    The shard's index follows as raw bytes.
+    """
 
     slot: SlotId
     step: int
@@ -59,8 +65,11 @@ class FinalizeSlot(Message, frozen=True, tag="SealSlot"):
 
 
 class CopySlot(Message, frozen=True, tag="CopySlot"):
-    """Agent to its buddy: take this share. After a first Done follow the index, the buffer and
-    their Described; a second Done says that the copy is verified and held."""
+    """An agent's request to its buddy node to store a copy of a snapshot shard.
+
+    After the buddy's first Done, the agent sends the index, the buffer and a Described. A second
+    Done confirms that the copy is verified and stored.
+    """
 
     slot: SlotId
     step: int
@@ -70,14 +79,20 @@ class CopySlot(Message, frozen=True, tag="CopySlot"):
 
 
 class Release(Message, frozen=True, tag="Release"):
-    """Rank, or agent to its buddy: drop what is older than `committed`, and tell `buddy` too."""
+    """A request to drop all snapshots older than `committed`.
+
+    A rank sends the request to its agent, which forwards it to the address `buddy`.
+    """
 
     committed: SnapshotId
     buddy: str
 
 
 class Describe(Message, frozen=True, tag="Describe"):
-    """Reader: answer with Described, and then with the index if it is wanted."""
+    """A reader's request for a snapshot shard's checksums, and optionally for its index.
+
+    The response is Described, followed by the index if `with_index` is set.
+    """
 
     snapshot: SnapshotId
     rank: int
@@ -85,7 +100,10 @@ class Describe(Message, frozen=True, tag="Describe"):
 
 
 class ReadBlocks(Message, frozen=True, tag="ReadBlocks"):
-    """Reader: answer with Done, and then with these runs of blocks, each as first and count."""
+    """A reader's request for blocks of a snapshot shard, as runs of (first block, count).
+
+    The response is Done, followed by the blocks.
+    """
 
     snapshot: SnapshotId
     rank: int
@@ -93,25 +111,30 @@ class ReadBlocks(Message, frozen=True, tag="ReadBlocks"):
 
 
 class Verify(Message, frozen=True, tag="Verify"):
-    """Reader: what arrived was damaged. Answer with Done if the copy is sound, or else drop it."""
+    """A reader's request to verify a snapshot shard, after data from it arrived corrupted.
+
+    The agent responds with Done if its copy is intact, and drops the copy otherwise.
+    """
 
     snapshot: SnapshotId
     rank: int
 
 
 class Done(Message, frozen=True, tag="Done"):
-    """The request was carried out."""
+    """The response to a successful request."""
 
 
 class Described(Message, frozen=True, tag="Described"):
-    """The sizes and checksums of a share."""
+    """The sizes and checksums of a snapshot shard."""
 
     checksums: Checksums
 
 
 class Failure(Message, frozen=True, tag="Failure"):
-    """The request failed with this `errno`. ENOENT: the share is not held. ENOMEM: the node has too
-    little memory."""
+    """The response to a failed request, with an errno as `number`.
+
+    ENOENT means that the node does not have the shard, and ENOMEM that it is out of memory.
+    """
 
     number: int
     reason: str
@@ -121,21 +144,21 @@ Request = OpenSlot | FinalizeSlot | CopySlot | Release | Describe | ReadBlocks |
 
 
 def local_name(address: str) -> bytes:
-    """The abstract Unix socket of the agent that listens at `address`, which needs no file."""
+    """Return the name of the abstract Unix socket of the agent that listens at `address`."""
     return b"\0everstep-snapshots-" + digest(address.encode()).hex().encode()
 
 
 class Channel:
-    """One end of a connection to `peer`, for one thread at a time.
+    """One end of a connection to `peer`, for use by one thread at a time.
 
-    Methods raise ConnectionError if the peer is gone or silent for too long, and ValueError if what
-    it sends is no message of the expected kind.
+    Methods raise ConnectionError if the peer is gone or silent for too long, and ValueError if the
+    peer sends anything but the expected type of message.
     """
 
     def __init__(self, connection: socket.socket, peer: str) -> None:
         self.peer = peer
         self._socket = connection
-        # The kernel does the waiting, so that a whole block takes one call without the GIL.
+        # The socket blocks in the kernel, so a whole block takes one call without the GIL.
         connection.settimeout(None)
         if not self.is_local:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -145,7 +168,7 @@ class Channel:
     def connect(cls, address: str, token: str, silence_seconds: int) -> Channel:
         """Connect to the agent at host:port."""
         host, _, port = address.rpartition(":")
-        peer = f"the snapshot memory at {address}"
+        peer = f"the snapshot server at {address}"
         with _as_connection_error(peer):
             channel = cls(socket.create_connection((host, int(port)), CONNECT_SECONDS), peer)
         channel.limit_silence(silence_seconds)
@@ -153,19 +176,19 @@ class Channel:
 
     @classmethod
     def connect_locally(cls, address: str, token: str) -> Channel:
-        """Connect to the agent at host:port, which is on this host and can pass descriptors."""
-        channel = cls(socket.socket(socket.AF_UNIX), f"the snapshot memory at {address}")
+        """Connect to this host's agent over its Unix socket, which can pass file descriptors."""
+        channel = cls(socket.socket(socket.AF_UNIX), f"the snapshot server at {address}")
         with channel._closed_on_error(), _as_connection_error(channel.peer):
             channel._socket.connect(local_name(address))
         return channel._introduced(token)
 
     @property
     def is_local(self) -> bool:
-        """Whether it is a Unix socket."""
+        """Whether the connection uses a Unix socket."""
         return self._socket.family == socket.AF_UNIX
 
     def limit_silence(self, seconds: int) -> None:
-        """Give up on a peer that neither sends nor receives for so long; 0: never."""
+        """Set the timeout for a peer that neither sends nor receives. 0 disables the timeout."""
         for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
             self._socket.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", seconds, 0))
 
@@ -175,7 +198,7 @@ class Channel:
 
     def send_bytes(self, data: bytes) -> None:
         """Send raw bytes."""
-        # Even an empty send fails if the peer has answered and hung up already.
+        # Even an empty send fails if the peer has already responded and disconnected.
         if data:
             with _as_connection_error(self.peer):
                 self._socket.sendall(data, socket.MSG_NOSIGNAL)
@@ -186,7 +209,7 @@ class Channel:
             while start < stop:
                 count = os.sendfile(self._socket.fileno(), descriptor, start, stop - start)
                 if not count:
-                    raise OSError(f"the memory to be sent ends at byte {start:,} of {stop:,}")
+                    raise OSError(f"the buffer to send ends at byte {start:,} instead of {stop:,}")
                 start += count
 
     def send_descriptor(self, descriptor: int) -> None:
@@ -195,28 +218,28 @@ class Channel:
             socket.send_fds(self._socket, [b"\0"], [descriptor])
 
     def receive(self, kind: Any) -> Any:
-        """The next message, which must be of this type or union."""
+        """Receive the next message, which must match the type or union `kind`."""
         return msgspec.msgpack.decode(self.receive_frame(MOST_MESSAGE_BYTES), type=kind)
 
     def answer(self, kind: type[Answer]) -> Answer:
-        """The answer to a request. A Failure is raised as the OSError of its number."""
+        """Receive the response to a request. A Failure is raised as an OSError with its errno."""
         try:
             answer: Answer | Failure = self.receive(kind | Failure)
         except (msgspec.DecodeError, ValueError) as error:
-            raise ConnectionError(f"{self.peer} does not answer as an agent: {error}") from error
+            raise ConnectionError(f"{self.peer} sent an invalid response: {error}") from error
         if isinstance(answer, Failure):
             raise OSError(answer.number, answer.reason)
         return answer
 
     def receive_frame(self, most_bytes: int) -> bytes:
-        """The next bytes that have their length before them."""
+        """Receive the next length-prefixed frame, and return its content."""
         (size,) = HEADER.unpack(self.receive_bytes(HEADER.size))
         if size > most_bytes:
-            raise ValueError(f"it has {size:,} bytes, and may have {most_bytes:,}")
+            raise ValueError(f"it has {size:,} bytes, but the limit is {most_bytes:,}")
         return self.receive_bytes(size)
 
     def receive_bytes(self, size: int) -> bytes:
-        """The next `size` raw bytes."""
+        """Receive exactly `size` raw bytes."""
         parts = []
         with _as_connection_error(self.peer):
             while size:
@@ -236,17 +259,19 @@ class Channel:
                 target = target[count:]
 
     def receive_descriptor(self) -> int:
-        """The descriptor that the peer passes next. The caller closes it."""
+        """Receive a file descriptor from the peer. The caller must close it."""
         with _as_connection_error(self.peer):
             data, descriptors, _, _ = socket.recv_fds(self._socket, 1, 1)
             if not data:
                 raise EOFError
         if not descriptors:
-            raise OSError(errno.EMFILE, "too many open files for a snapshot; raise `ulimit -n`")
+            raise OSError(
+                errno.EMFILE, "Too many files are open to map a snapshot. Raise `ulimit -n`."
+            )
         return descriptors[0]
 
     def abort(self) -> None:
-        """End whatever waits on the connection with an error. Any thread may call it."""
+        """Make all pending calls on the connection fail. Any thread may call this method."""
         with suppress(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)
 
@@ -270,12 +295,12 @@ class Channel:
 
 @contextmanager
 def _as_connection_error(peer: str) -> Iterator[None]:
-    """Callers tell a lost peer from all other errors by the type, whatever the network said."""
+    """Convert every network error to ConnectionError, by which callers recognize a lost peer."""
     try:
         yield
     except EOFError:
         raise ConnectionError(f"{peer} closed the connection") from None
     except (BlockingIOError, TimeoutError):
-        raise ConnectionError(f"{peer} does not answer in time") from None
+        raise ConnectionError(f"{peer} did not respond in time") from None
     except OSError as error:
-        raise ConnectionError(f"no connection to {peer}: {error}") from error
+        raise ConnectionError(f"the connection to {peer} failed: {error}") from error

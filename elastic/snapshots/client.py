@@ -1,7 +1,7 @@
-"""How a rank writes its snapshots into its agent's memory, and reads an earlier generation's.
+"""The clients with which a rank writes snapshots to its agent and reads earlier snapshots.
 
-All calls block. They raise ConnectionError if an agent is gone or refuses, as it does once a new
-generation is announced, and another OSError with ENOMEM if a node has too little memory.
+All calls block. They raise ConnectionError if an agent is gone or rejects the request, as it does
+once a new generation is announced. They raise OSError with ENOMEM if a node is out of memory.
 """
 
 from __future__ import annotations
@@ -38,24 +38,25 @@ from everstep.elastic.snapshots.commits import SLOTS
 from everstep.elastic.snapshots.held_shards import SlotId
 
 SILENCE_SECONDS = 60
-"""A reader turns to the other copy if a node is silent for so long."""
+"""The time after which a reader gives up on a silent node and tries the other copy."""
 MOST_CONNECTIONS = 8
-"""A reader keeps no more open, as each costs an agent a thread, and all ranks may read there."""
+"""The maximum number of connections that a reader keeps open. Each connection costs an agent a
+thread, and all ranks may read from the same agent."""
 
 Ranges: TypeAlias = Sequence[tuple[int, memoryview]]
-"""Offsets in a share's buffer, each with the contiguous memory that the bytes from there fill."""
+"""Pairs of an offset in a shard's buffer and the contiguous memory to fill from that offset."""
 Result = TypeVar("Result")
 
 
 class SnapshotLost(OSError):
-    """Every copy of a share is damaged or was dropped."""
+    """Every copy of a snapshot shard is corrupted or was dropped."""
 
 
 class SnapshotWriter:
-    """The snapshots of `rank`, which runs on `node`, in one generation.
+    """The writer of one rank's snapshots in one generation. The rank runs on `node`.
 
-    Different methods may be called at the same time from different threads. They do not wait for
-    each other, unless they are about the same slot.
+    Different threads may call different methods at the same time. The calls block each other only
+    if they use the same slot.
     """
 
     def __init__(
@@ -71,15 +72,18 @@ class SnapshotWriter:
         self._mapped: dict[int, tuple[int, mmap.mmap]] = {}
 
     def memory(self, slot: int, size: int) -> mmap.mmap:
-        """Make the agent forget what a slot holds, and return the slot's shared memory.
+        """Make the agent discard a slot's snapshot, and return the slot's shared memory.
 
-        It is the same object as long as the size stays the same. For size 0 it has one unused byte.
+        The same object is returned as long as the size does not change. For size 0, the memory has
+        one unused byte.
         """
         if not 0 <= size <= MOST_BUFFER_BYTES:
-            raise ValueError(f"a share may have {MOST_BUFFER_BYTES:,} bytes, but has {size:,}")
+            raise ValueError(
+                f"This rank's snapshot has {size:,} bytes, but the limit is {MOST_BUFFER_BYTES:,}."
+            )
         request = OpenSlot(self._slot(slot), size)
         with self._opening.use() as agent:
-            # After a failure the agent may have other memory for the slot.
+            # If this request fails, the agent may have replaced the slot's memory.
             known = self._mapped.pop(slot, None)
             agent.send(request)
             agent.answer(Done)
@@ -93,11 +97,14 @@ class SnapshotWriter:
             return known[1]
 
     def finalize(self, slot: int, step: int, index: bytes) -> None:
-        """Declare a slot filled with the state after `step`. Returns when the agent and its buddy,
-        if it has one, both hold the buffer and the `index`."""
+        """Declare that a slot contains the state after `step`.
+
+        Returns once the agent and its buddy node, if any, both have the buffer and the `index`.
+        """
         if len(index) > MOST_INDEX_BYTES:
             raise ValueError(
-                f"an index may have {MOST_INDEX_BYTES:,} bytes, but has {len(index):,}"
+                f"The snapshot's index has {len(index):,} bytes, but the limit is "
+                f"{MOST_INDEX_BYTES:,}."
             )
         request = FinalizeSlot(self._slot(slot), step, self._world_size, len(index), self._buddy)
         with self._finalizing.use() as agent:
@@ -106,25 +113,25 @@ class SnapshotWriter:
             agent.answer(Done)
 
     def release(self, committed: int) -> None:
-        """Let the agent and its buddy drop what is older than the snapshot of step `committed`."""
+        """Let the agent and its buddy node drop the snapshots from before step `committed`."""
         with self._releasing.use() as agent:
             agent.send(Release(SnapshotId(self._generation, committed), self._buddy))
             agent.answer(Done)
 
     def close(self) -> None:
-        """Close the connections, once no call is under way. The agents keep the snapshots."""
+        """Close the connections. No call may be in progress. The agents keep the snapshots."""
         for connection in (self._opening, self._finalizing, self._releasing):
             connection.close()
         self._mapped.clear()
 
     def _slot(self, number: int) -> SlotId:
         if not 0 <= number < SLOTS:
-            raise ValueError(f"a rank has the slots 0 to {SLOTS - 1}, and no slot {number}")
+            raise ValueError(f"The snapshot slot must be 0 to {SLOTS - 1}, but it is {number}.")
         return SlotId(self._generation, self._rank, number)
 
 
 class _AgentConnection:
-    """A connection to the agent of this node, which is made when it is needed."""
+    """A connection to this node's agent that is opened on demand."""
 
     def __init__(self, address: str, token: str) -> None:
         self._address = address
@@ -150,17 +157,19 @@ class _AgentConnection:
 
 
 class SnapshotReader:
-    """The snapshot that `plan` restores, for a rank on `node`. Calls from several threads take
-    turns. `world_size` is the number of ranks that wrote it.
+    """The reader of the snapshot that `plan` restores, for a rank on `node`.
 
-    All that is returned was verified. If one copy of a share is damaged or out of reach, the other
-    is used. If none is left, that is SnapshotLost, or ConnectionError if a node that did not answer
-    may still have one.
+    `world_size` is the number of ranks that wrote the snapshot. Calls from several threads are
+    serialized.
+
+    All returned data is verified. If one copy of a shard is corrupted or unreachable, the reader
+    uses the other copy. If no copy is left, it raises SnapshotLost, or ConnectionError if an
+    unreachable node may still have one.
     """
 
     def __init__(self, plan: SnapshotPlan, node: int, token: str) -> None:
         if plan.restore is None:
-            raise ValueError("the plan restores no snapshot")
+            raise ValueError("The plan has no snapshot to restore.")
         self._snapshot = plan.restore
         self._plan = plan
         self._node = node
@@ -170,21 +179,21 @@ class SnapshotReader:
         self._unreachable: set[int] = set()
         self._files = files.share_files(plan.folder) if plan.folder else []
         if plan.folder and not self._files:
-            raise SnapshotLost(f"{plan.folder} does not have a file for every rank of the snapshot")
+            raise SnapshotLost(f"The snapshot {plan.folder} does not have a file for every rank.")
         self.world_size = len(self._files or plan.holders)
 
     def index(self, rank: int) -> bytes:
-        """The index that `rank` sealed its share with."""
-        return self._from_sound_copy(rank, lambda copy: copy.index())
+        """Return the index with which `rank` finalized its shard."""
+        return self._from_intact_copy(rank, lambda copy: copy.index())
 
     def read(self, rank: int, ranges: Ranges) -> None:
-        """Fill the `ranges` from the buffer of `rank`. They may overlap, and come in any order.
+        """Fill the `ranges` from the buffer of `rank`. Ranges may overlap and be in any order.
 
-        Whole blocks are fetched and verified, each once per call, so pass many ranges at once.
+        Each call fetches and verifies whole blocks, once per block, so pass many ranges at once.
         """
         pieces = _by_block(ranges)
         if pieces:
-            self._from_sound_copy(rank, lambda copy: _fill(copy, pieces))
+            self._from_intact_copy(rank, lambda copy: _fill(copy, pieces))
 
     def close(self) -> None:
         """Close the connections."""
@@ -192,9 +201,9 @@ class SnapshotReader:
             while self._channels:
                 self._channels.popitem()[1].close()
 
-    def _from_sound_copy(self, rank: int, use: Callable[[_Copy], Result]) -> Result:
+    def _from_intact_copy(self, rank: int, use: Callable[[_Copy], Result]) -> Result:
         if not 0 <= rank < self.world_size:
-            raise ValueError(f"the snapshot has {self.world_size} ranks, and no rank {rank}")
+            raise ValueError(f"The snapshot has {self.world_size} ranks, so it has no rank {rank}.")
         what = f"the snapshot of rank {rank} for step {self._snapshot.step}"
         if not self._files:
             with self._lock:
@@ -207,14 +216,14 @@ class SnapshotReader:
 
     def _from_memory(self, rank: int, use: Callable[[_Copy], Result], what: str) -> Result:
         holders = self._plan.holders[rank]
-        # Remote readers spread over the holders. A node that was silent once is tried last.
+        # Remote readers are spread over the copies. A node that was unreachable is tried last.
         turn = self._node % max(len(holders), 1)
         order = sorted(
             holders[turn:] + holders[:turn],
             key=lambda node: (node in self._unreachable, node != self._node),
         )
         problems: dict[int, OSError] = {}
-        # A copy that was damaged only on its way here gets a second try.
+        # A copy that was corrupted only in transit gets a second try.
         for node in order * 2:
             if node in problems and not isinstance(problems[node], Damaged):
                 continue
@@ -225,10 +234,10 @@ class SnapshotReader:
             except ConnectionError as error:
                 problems[node] = error
                 self._unreachable.add(node)
-        reasons = "; ".join(f"node {n}: {each.strerror or each}" for n, each in problems.items())
-        if any(isinstance(each, ConnectionError) for each in problems.values()):
-            raise ConnectionError(f"cannot read {what} ({reasons})")
-        raise SnapshotLost(f"no sound copy is left of {what} ({reasons or 'no node holds it'})")
+        reasons = "; ".join(f"node {n}: {error.strerror or error}" for n, error in problems.items())
+        if any(isinstance(error, ConnectionError) for error in problems.values()):
+            raise ConnectionError(f"Cannot read {what} ({reasons}).")
+        raise SnapshotLost(f"No intact copy of {what} is left ({reasons or 'no node has it'}).")
 
     def _from_node(self, node: int, rank: int, use: Callable[[_Copy], Result]) -> Result:
         try:
@@ -248,7 +257,7 @@ class SnapshotReader:
         try:
             yield channel
         except BaseException:
-            # Blocks that nobody waits for may still be arriving.
+            # Blocks of the abandoned request may still arrive, so the connection cannot be reused.
             channel.close()
             raise
         self._channels[node] = channel
@@ -257,32 +266,32 @@ class SnapshotReader:
 
 
 class _CopyInMemory:
-    """A share that an agent holds."""
+    """A snapshot shard in an agent's memory."""
 
     def __init__(self, channel: Channel, snapshot: SnapshotId, rank: int) -> None:
         self._channel = channel
-        self._share = snapshot, rank
+        self._shard = snapshot, rank
 
     def index(self) -> bytes:
-        self._channel.send(Describe(*self._share, with_index=True))
+        self._channel.send(Describe(*self._shard, with_index=True))
         checksums = self._channel.answer(Described).checksums
         index = self._channel.receive_bytes(checksums.index_size)
         checksums.verify_index(index)
         return index
 
     def checksums(self) -> Checksums:
-        self._channel.send(Describe(*self._share, with_index=False))
+        self._channel.send(Describe(*self._shard, with_index=False))
         return self._channel.answer(Described).checksums
 
     def request(self, numbers: Sequence[int]) -> None:
-        """Ask for all these blocks at once. They must then be read in this order."""
+        """Request several blocks at once. The caller must then read them in the same order."""
         runs: list[tuple[int, int]] = []
         for number in numbers:
             if runs and sum(runs[-1]) == number:
                 runs[-1] = runs[-1][0], runs[-1][1] + 1
             else:
                 runs.append((number, 1))
-        self._channel.send(ReadBlocks(*self._share, runs))
+        self._channel.send(ReadBlocks(*self._shard, runs))
         self._channel.answer(Done)
 
     def read_block(self, number: int, target: memoryview) -> None:
@@ -290,7 +299,7 @@ class _CopyInMemory:
 
 
 class _CopyOnDisk:
-    """A share in a file."""
+    """A snapshot shard in a file."""
 
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
@@ -311,14 +320,14 @@ class _CopyOnDisk:
 
 _Copy: TypeAlias = _CopyInMemory | _CopyOnDisk
 _Pieces: TypeAlias = dict[int, list[tuple[int, memoryview]]]
-"""For each block by its number: offsets in the block, and the memory to fill from there."""
+"""The ranges to fill by block number, as pairs of an offset in the block and the target memory."""
 
 
 def _by_block(ranges: Ranges) -> _Pieces:
     pieces: _Pieces = {}
     for offset, target in ranges:
         if offset < 0:
-            raise ValueError(f"a range begins at byte {offset:,}")
+            raise ValueError(f"A range to read begins at the negative offset {offset:,}.")
         if not target.nbytes:
             continue
         rest = target.cast("B")
@@ -333,13 +342,15 @@ def _fill(copy: _Copy, pieces: _Pieces) -> None:
     checksums, numbers = copy.checksums(), sorted(pieces)
     end = numbers[-1] * BLOCK_BYTES + max(start + len(part) for start, part in pieces[numbers[-1]])
     if end > checksums.size:
-        raise ValueError(f"a range ends at byte {end:,} of a share of {checksums.size:,} bytes")
+        raise ValueError(
+            f"A range to read ends at byte {end:,}, but the shard has {checksums.size:,} bytes."
+        )
     if isinstance(copy, _CopyInMemory):
         copy.request(numbers)
     scratch = memoryview(bytearray(checksums.block_size(numbers[0])))
     for number in numbers:
         size, first = checksums.block_size(number), pieces[number][0][1]
-        # A block that is wanted whole is read straight to where it belongs.
+        # A block that is needed in full is read directly into its target.
         block = first if len(first) == size else scratch[:size]
         copy.read_block(number, block)
         checksums.verify_block(number, block)
@@ -350,6 +361,6 @@ def _fill(copy: _Copy, pieces: _Pieces) -> None:
 
 def _advice(what: str, file: Path, error: OSError) -> str:
     return (
-        f"{what} in {file} cannot be used: {error}. Remove {file.parent} to resume from the newest "
+        f"Cannot load {what} from {file}: {error}. Remove {file.parent} to resume from the latest "
         "checkpoint instead."
     )

@@ -1,15 +1,16 @@
-"""When a rank takes a snapshot, and when that snapshot counts as committed.
+"""The rules for when a rank takes a snapshot, and when that snapshot is committed.
 
-Pure. Every rank has a `Commits` and feeds it the same results, so all decide alike.
+This module does no I/O. Every rank has a `Commits` and gives it the same vote results, so all ranks
+make the same decisions.
 
-After each step a rank casts a ballot, which is counted in the background, and reads the result of
-the ballot before. That result is there already, as no rank can finish a step that another one has
-not begun. So ranks agree without waiting for each other, one step late.
+After each step, a rank casts a vote that is counted in the background, and reads the result of the
+previous vote. That result is already available, because no rank can finish a step that another rank
+has not started. So the ranks agree one step late, without waiting for each other.
 
-A ballot says which of the snapshots under way are not on two nodes yet. One that no rank names is
-committed, and frees the memory of all older ones. A rank has memory for three: the committed one,
-the one that the vote is about, and the new one. If the network is too slow none is free, and the
-step gets no snapshot.
+A rank's vote lists its pending snapshots that are not yet on two nodes. A snapshot that no rank
+lists is committed, which frees the memory of all older snapshots. A rank has three slots: for the
+committed snapshot, the snapshot being voted on, and the new snapshot. If the network is too slow,
+no slot is free, and the step gets no snapshot.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ SLOTS = 3
 
 
 class Commits:
-    """The snapshots of one rank in one generation, each named by its step."""
+    """The commit state of one rank's snapshots in one generation. A step identifies a snapshot."""
 
     def __init__(self) -> None:
         self.committed: int | None = None
@@ -29,16 +30,16 @@ class Commits:
 
     @property
     def under_way(self) -> tuple[int, ...]:
-        """The snapshots that were taken and are not committed, oldest first."""
+        """The steps whose snapshots were taken but are not committed, oldest first."""
         return tuple(step for step in self._slots if step != self.committed)
 
     def begin_vote(self) -> tuple[int, ...]:
-        """The snapshots that the next ballot is about."""
+        """Begin a commit vote, and return the steps of the snapshots that it covers."""
         self._voted_on = self.under_way
         return self._voted_on
 
     def count(self, incomplete: Collection[int]) -> int | None:
-        """Take the result of that vote; returns the snapshot that it commits, if any."""
+        """Apply the result of the current vote, and return the step that it commits, if any."""
         complete = [step for step in self._voted_on if step not in incomplete]
         self._voted_on = ()
         if not complete:
@@ -48,7 +49,7 @@ class Commits:
         return newest
 
     def take_slot(self, step: int) -> int | None:
-        """The slot for a snapshot of `step`; None if all are in use."""
+        """Reserve and return a slot for the snapshot of `step`, or None if all slots are in use."""
         free = sorted(set(range(SLOTS)).difference(self._slots.values()))
         if not free:
             return None

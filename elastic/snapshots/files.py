@@ -1,8 +1,9 @@
-"""Snapshots on disk, for a job that must end while too few GPUs are left to save a checkpoint.
+"""Snapshots on disk, for a job that must end with too few GPUs left to save a checkpoint.
 
-A snapshot is a folder in SAVE/everstep with one file for each rank: a header with the checksums,
-the index, and the buffer. A file gets its name once it is whole and synced, so a snapshot is
-complete when the names of all ranks are there. Nobody has to seal it.
+A snapshot is a directory in SAVE/everstep with one file per rank. Each file contains a header with
+the checksums, the index, and the buffer. A file gets its final name only after it is fully written
+and synced. A snapshot is therefore complete once every rank's file exists, and needs no separate
+step to finalize it.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from everstep.elastic.snapshots.checksums import Checksums, Damaged, blocks_of
 from everstep.elastic.wire.server import HEADER, frame
 
 MAGIC = b"everstep snapshot 1\n"
-"""A file begins with this. The number is that of the format."""
+"""The first bytes of a snapshot file, which include the format version."""
 
 _FOLDER = re.compile(r"snapshot-(\d+)-g(\d+)")
 _FILE = re.compile(r"rank-(\d+)-of-(\d+)-([0-9a-f]+)\.share")
@@ -34,23 +35,27 @@ _FILE = re.compile(r"rank-(\d+)-of-(\d+)-([0-9a-f]+)\.share")
 def newest_on_disk(
     save: str, counts: Callable[[SnapshotId], bool] = lambda _: True
 ) -> SnapshotId | None:
-    """The complete snapshot with the highest step, of those that count; None if there is none."""
-    # Generations are counted anew in each start of a job, so only steps can be compared.
+    """Return the complete snapshot with the highest step that `counts` accepts, or None."""
+    # Generation numbers restart with each launch of a job, so only steps are comparable.
     found = filter(counts, _on_disk(save))
-    newest_first = sorted(found, key=lambda each: (each.step, each), reverse=True)
-    return next((each for each in newest_first if share_files(each.folder_in(save))), None)
+    newest_first = sorted(found, key=lambda snapshot: (snapshot.step, snapshot), reverse=True)
+    return next(
+        (snapshot for snapshot in newest_first if share_files(snapshot.folder_in(save))), None
+    )
 
 
 def remove_up_to(save: str, step: int) -> None:
-    """Remove the snapshots, complete or not, that a checkpoint of `step` has made needless. What
-    cannot be removed stays, and does no harm."""
+    """Remove the complete and incomplete snapshots that a checkpoint of `step` supersedes.
+
+    Errors are ignored, because leftover snapshots do no harm.
+    """
     for snapshot in _on_disk(save):
         if snapshot.step <= step:
             shutil.rmtree(snapshot.folder_in(save), ignore_errors=True)
 
 
 def share_files(folder: str) -> list[Path]:
-    """The file of each rank in a snapshot's folder; empty unless the snapshot is complete."""
+    """Return each rank's file in a snapshot's directory, or an empty list if any is missing."""
     starts: dict[tuple[int, str], dict[int, Path]] = {}
     for found in _matching(Path(folder), _FILE):
         files = starts.setdefault((int(found[2]), found[3]), {})
@@ -62,14 +67,20 @@ def share_files(folder: str) -> list[Path]:
 
 
 def share_name(rank: int, world_size: int, token: str) -> str:
-    """The name of a rank's file. Two starts of a job may both write a snapshot of the same step and
-    generation, and their files must not add up to a complete one: their tokens tell them apart."""
+    """Return the name of a rank's snapshot file.
+
+    Two launches of a job may both write a snapshot of the same step and generation. The name
+    includes a hash of the launch's token, so that their files never combine into one snapshot.
+    """
     start = hashlib.sha256(token.encode()).hexdigest()[:8]
     return f"rank-{rank:05}-of-{world_size:05}-{start}.share"
 
 
 def write_share(path: Path, checksums: Checksums, index: bytes, buffer: memoryview) -> None:
-    """Write a share atomically. Raises Damaged if it does not match its checksums, or OSError."""
+    """Write a snapshot shard to a file atomically.
+
+    Raises Damaged if the shard does not match its checksums, and OSError if the write fails.
+    """
     checksums.verify_index(index)
     path.parent.mkdir(parents=True, exist_ok=True)
     partial = path.with_name(f"{path.name}.{secrets.token_hex(4)}.partial")
@@ -85,16 +96,16 @@ def write_share(path: Path, checksums: Checksums, index: bytes, buffer: memoryvi
         partial.replace(path)
     finally:
         partial.unlink(missing_ok=True)
-    # The snapshot's folder and SAVE/everstep may be new too.
+    # The snapshot's directory and SAVE/everstep may be new too.
     for folder in path.parents[:3]:
         _sync(folder)
 
 
 def read_header(file: BinaryIO) -> Checksums:
-    """Read a share's file up to its index. Raises Damaged."""
+    """Read the header of a snapshot file, and return its checksums. Raises Damaged."""
     start = file.read(len(MAGIC) + HEADER.size)
     if len(start) < len(MAGIC) + HEADER.size or not start.startswith(MAGIC):
-        raise Damaged("it does not begin as the snapshots of this version of everstep do")
+        raise Damaged("it does not begin with the snapshot header of this version of everstep")
     (size,) = HEADER.unpack_from(start, len(MAGIC))
     try:
         checksums = msgspec.msgpack.decode(file.read(min(size, MOST_MESSAGE_BYTES)), type=Checksums)
@@ -119,7 +130,7 @@ def _matching(folder: Path, pattern: re.Pattern[str]) -> list[re.Match[str]]:
 
 
 def _sync(folder: Path) -> None:
-    # Some network file systems cannot sync a folder, and have no need to.
+    # Some network file systems cannot sync a directory, and do not need to.
     with suppress(OSError):
         descriptor = os.open(folder, os.O_RDONLY)
         try:

@@ -1,12 +1,12 @@
-"""Which shares of which snapshots a node holds, and which of them may still change.
+"""A node's record of the snapshot shards that it holds, and of which shards may still change.
 
-Pure. A *share* is what one rank has of a snapshot. It lies in one of the rank's slots, on the
-rank's own node and in the slot of the same name on the buddy node.
+This module does no I/O. A shard is one rank's part of a snapshot. It is stored in one of the rank's
+slots on the rank's own node, and in the slot with the same ID on the buddy node.
 
-The planner chooses a snapshot from what the nodes report, and it must not miss a committed one. So
-a node *fences* earlier generations in the moment in which it reports: their ranks may be alive
-somewhere, but can no longer add, overwrite or drop a share here. A step is committed only after
-both nodes have accepted each of its shares, so it is in the reports of both.
+The planner chooses a snapshot from the nodes' reports, and must not miss a committed snapshot. So a
+node fences earlier generations at the moment it reports. Their ranks may still be alive, but they
+cannot add, overwrite or drop a shard on this node. A step is committed only after both nodes have
+accepted each of its shards, so a committed step appears in both nodes' reports.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ Content = TypeVar("Content")
 
 
 class SlotId(NamedTuple):
-    """One of the `commits.SLOTS` buffers that a rank has in a generation."""
+    """The ID of one of the `commits.SLOTS` snapshot buffers that a rank has in a generation."""
 
     generation: int
     rank: int
@@ -28,51 +28,51 @@ class SlotId(NamedTuple):
 
 
 class Refused(ConnectionError):
-    """A writer asked for a change that it may not make."""
+    """A snapshot writer requested a change that is not allowed."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Share(Generic[Content]):
+class _Shard(Generic[Content]):
     snapshot: SnapshotId
     world_size: int
     content: Content
 
 
 class HeldShards(Generic[Content]):
-    """The complete shares on one node, during one life of its agent.
+    """The complete snapshot shards on one node, during one incarnation of its agent.
 
-    Writers call `clear`, `add` and `release`, which raise Refused for a generation that is fenced.
-    The agent calls `fence` and `keep`.
+    Writers call `clear`, `add` and `release`, which raise Refused for a fenced generation. The
+    agent calls `fence` and `keep`.
     """
 
     def __init__(self) -> None:
         self.generation = 0
         """All generations before this one are fenced."""
-        self._held: dict[SlotId, _Share[Content]] = {}
+        self._held: dict[SlotId, _Shard[Content]] = {}
         self._committed = SnapshotId(0, -1)
 
     def __contains__(self, slot: SlotId) -> bool:
         return slot in self._held
 
     def clear(self, slot: SlotId) -> None:
-        """Forget the share in a slot, which is about to be overwritten."""
+        """Forget the shard in a slot that is about to be overwritten."""
         self.admit(slot.generation)
-        share = self._held.get(slot)
-        if share is None:
+        shard = self._held.get(slot)
+        if shard is None:
             return
-        # A rank may reuse a slot before its `release` arrives, but only if a newer share is here.
-        if share.snapshot == self._committed and not any(
-            other.rank == slot.rank and each.snapshot > share.snapshot
-            for other, each in self._held.items()
+        # A rank may reuse a slot before its `release` arrives, but only if a newer shard is here.
+        if shard.snapshot == self._committed and not any(
+            other.rank == slot.rank and held.snapshot > shard.snapshot
+            for other, held in self._held.items()
         ):
             raise Refused(
                 f"slot {slot.number} of rank {slot.rank} holds the committed snapshot of step "
-                f"{share.snapshot.step}, which must not be overwritten"
+                f"{shard.snapshot.step}, which must not be overwritten"
             )
         del self._held[slot]
 
     def add(self, slot: SlotId, step: int, world_size: int, content: Content) -> None:
-        """Record that a cleared slot has the rank's complete share of `step`."""
+        """Record that a cleared slot contains the rank's complete shard for `step`."""
         self.admit(slot.generation)
         if slot in self._held:
             raise Refused(
@@ -81,54 +81,57 @@ class HeldShards(Generic[Content]):
             )
         snapshot = SnapshotId(slot.generation, step)
         if snapshot >= self._committed:
-            self._held[slot] = _Share(snapshot, world_size, content)
+            self._held[slot] = _Shard(snapshot, world_size, content)
 
     def release(self, committed: SnapshotId) -> None:
-        """Drop the shares of all ranks that are older than a committed snapshot."""
+        """Drop the shards of all ranks that are older than the `committed` snapshot."""
         self.admit(committed.generation)
         self.generation = committed.generation
         self._committed = max(self._committed, committed)
-        self._held = {slot: each for slot, each in self._held.items() if each.snapshot >= committed}
+        self._held = {
+            slot: shard for slot, shard in self._held.items() if shard.snapshot >= committed
+        }
 
     def admit(self, generation: int) -> None:
         """Raise Refused if the writers of `generation` are fenced."""
         if generation < self.generation:
             raise Refused(
-                f"generation {generation} is over, as generation {self.generation} was announced"
+                f"generation {generation} is over, because generation {self.generation} was "
+                "announced"
             )
 
     def fence(self, generation: int) -> tuple[HeldSnapshot, ...]:
-        """Fence the generations before this one; returns what is held of them, oldest first."""
+        """Fence all generations before `generation`, and return their snapshots, oldest first."""
         self.generation = max(self.generation, generation)
         ranks: dict[tuple[SnapshotId, int], set[int]] = {}
-        for slot, share in self._held.items():
+        for slot, shard in self._held.items():
             if slot.generation < generation:
-                ranks.setdefault((share.snapshot, share.world_size), set()).add(slot.rank)
+                ranks.setdefault((shard.snapshot, shard.world_size), set()).add(slot.rank)
         return tuple(HeldSnapshot(*key, tuple(sorted(ranks[key]))) for key in sorted(ranks))
 
     def keep(self, generation: int, *kept: SnapshotId | None) -> None:
-        """Follow the plan of `generation`: of earlier generations, only `kept` remain."""
+        """Apply the plan of `generation`: drop earlier generations' snapshots, except `kept`."""
         if generation < self.generation:
-            # The plan is late. The next one may rely on anything that was reported since.
+            # This plan is stale. The next plan may rely on any snapshot that was reported since.
             return
         self.generation = generation
         self._held = {
-            slot: share
-            for slot, share in self._held.items()
-            if slot.generation >= generation or share.snapshot in kept
+            slot: shard
+            for slot, shard in self._held.items()
+            if slot.generation >= generation or shard.snapshot in kept
         }
 
     def find(self, snapshot: SnapshotId, rank: int) -> Content | None:
-        """The content of a share; None if it is not held."""
-        for slot, share in self._held.items():
-            if (share.snapshot, slot.rank) == (snapshot, rank):
-                return share.content
+        """Return the content of a rank's shard of `snapshot`, or None if the node lacks it."""
+        for slot, shard in self._held.items():
+            if (shard.snapshot, slot.rank) == (snapshot, rank):
+                return shard.content
         return None
 
     def drop(self, snapshot: SnapshotId, rank: int) -> None:
-        """Forget a share that is damaged."""
+        """Forget a corrupted shard."""
         self._held = {
-            slot: share
-            for slot, share in self._held.items()
-            if (share.snapshot, slot.rank) != (snapshot, rank)
+            slot: shard
+            for slot, shard in self._held.items()
+            if (shard.snapshot, slot.rank) != (snapshot, rank)
         }

@@ -1,8 +1,8 @@
-"""Whether the host has the memory for snapshots.
+"""Checks that a node has enough host memory for snapshots.
 
-Snapshots lie in shared memory, which the kernel cannot drop as it drops cached files. It counts
-against the host's memory and against the limit of the agent's cgroup. Beyond either, the kernel
-would kill some process, so both are checked first.
+Snapshots are stored in shared memory, which the kernel cannot evict as it evicts the page cache.
+They count against both the host's memory and the limit of the agent's cgroup. Exceeding either
+would trigger the OOM killer, so both are checked before allocating.
 """
 
 from __future__ import annotations
@@ -15,17 +15,17 @@ from typing import NamedTuple
 from everstep.elastic.snapshots.commits import SLOTS
 
 RESERVE_BYTES = 512 << 20
-"""Snapshots leave so much to the job's processes."""
+"""The host memory that snapshots leave free for the job's processes."""
 
 _HOST_REMEDY = "Free some memory on the node"
 _CGROUP_REMEDY = "Raise the limit (--mem under Slurm, the agent's memory limit on Kubernetes)"
-# The folder of the hierarchy, the files with limit and usage, and the prefix in memory.stat.
+# The mount point, the limit file, the usage file, and the prefix of the keys in memory.stat.
 _CGROUP_V1 = "sys/fs/cgroup/memory", "memory.limit_in_bytes", "memory.usage_in_bytes", "total_"
 _CGROUP_V2 = "sys/fs/cgroup", "memory.max", "memory.current", ""
 
 
 class Available(NamedTuple):
-    """So many `bytes` can still be allocated according to `source`; `remedy` gives more."""
+    """The memory available under one limit, the limit's `source`, and advice on raising it."""
 
     bytes: int
     source: str
@@ -35,10 +35,10 @@ class Available(NamedTuple):
 def problem(
     bytes_per_rank: int, ranks_here: int, has_buddy: bool, root: Path = Path("/")
 ) -> str | None:
-    """Why this node cannot hold the snapshots of its ranks, and those of as many ranks of another
-    node if it has a buddy; None if it can.
+    """Return why this node lacks the host memory for its snapshots, or None if it has enough.
 
-    Slots that its agent has allocated already count as used memory, so ask before there are any.
+    A node with a buddy also needs memory for the same number of ranks from another node. Slots that
+    the agent has already allocated count as used memory, so call this before any are allocated.
     """
     copies = 2 if has_buddy else 1
     lack = shortage(bytes_per_rank * ranks_here * SLOTS * copies, root)
@@ -47,25 +47,26 @@ def problem(
     buddy = " x 2 for the copies from another node" if has_buddy else ""
     return (
         f"Snapshots take {_size(bytes_per_rank)} per rank x {ranks_here} ranks on this node x "
-        f"{SLOTS} slots{buddy}. {lack}"
+        f"{SLOTS} snapshots per rank{buddy}. {lack}"
     )
 
 
 def shortage(needed: int, root: Path = Path("/")) -> str | None:
-    """Why `needed` more bytes cannot be allocated for snapshots; None if they can."""
+    """Return why `needed` more bytes cannot be allocated for snapshots, or None if they can."""
     least = min(_limits(root), default=None)
     if least is None or needed + RESERVE_BYTES <= least.bytes:
         return None
     return (
-        f"They need {_size(needed)} more of host memory and a reserve of {_size(RESERVE_BYTES)}, "
-        f"but only {_size(max(least.bytes, 0))} are available ({least.source}). {least.remedy}, or "
-        "run the job on more nodes, which makes each rank's share smaller. With --set "
-        "megatron.snapshots=false it takes none, and recovers from Megatron's checkpoints."
+        f"The snapshots need {_size(needed)} more host memory, plus a reserve of "
+        f"{_size(RESERVE_BYTES)}, but only {_size(max(least.bytes, 0))} are available "
+        f"({least.source}). {least.remedy}, or run the job on more nodes to make each rank's "
+        "snapshot smaller. With --set megatron.snapshots=false, the job takes no snapshots and "
+        "recovers from Megatron's checkpoints."
     )
 
 
 def _limits(root: Path) -> Iterator[Available]:
-    """All limits that can be read."""
+    """Yield the available memory under each host or cgroup limit that can be read."""
     with suppress(OSError, KeyError, ValueError):
         kibibytes = _numbers(root / "proc/meminfo")["MemAvailable:"]
         yield Available(kibibytes << 10, "MemAvailable in /proc/meminfo", _HOST_REMEDY)
@@ -83,8 +84,8 @@ def _cgroup_limits(
 ) -> Iterator[Available]:
     # Slurm limits an ancestor of the process's group, and a container may see only the root.
     own = Path(group.lstrip("/"))
-    for folder in (root / mount / each for each in (own, *own.parents)):
-        # A group without a limit has no such file, or "max" in it.
+    for folder in (root / mount / ancestor for ancestor in (own, *own.parents)):
+        # For a cgroup without a limit, the file is missing or contains "max".
         with suppress(OSError, KeyError, ValueError):
             limit = int((folder / limit_file).read_text())
             stat = _numbers(folder / "memory.stat")

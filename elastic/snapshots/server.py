@@ -1,12 +1,12 @@
-"""The snapshot memory of an agent: the slots of its ranks, and the copies from another node.
+"""An agent's snapshot server, which holds its ranks' snapshots and copies from another node.
 
-A slot is a file without a name (memfd) that the agent owns, so it outlives the rank that fills it
-and does not count against /dev/shm. Ranks get its descriptor over a Unix socket. Buddies and
-readers use TCP.
+Each slot is an anonymous file (memfd) that the agent owns, so it outlives the rank that fills it
+and does not count against /dev/shm. Ranks get its file descriptor over a Unix socket. Buddy nodes
+and readers use TCP.
 
 Each connection has a thread, which hashes, sends and receives without the GIL. `HeldShards` decides
-what is held, under a lock that nobody keeps while waiting. So the methods that the agent calls from
-its event loop return at once.
+which shards are kept, under a lock that no thread holds while it waits. The methods that the agent
+calls from its event loop therefore return immediately.
 """
 
 from __future__ import annotations
@@ -59,21 +59,22 @@ from everstep.elastic.snapshots.checksums import (
 )
 from everstep.elastic.snapshots.commits import SLOTS
 from everstep.elastic.snapshots.held_shards import HeldShards, Refused, SlotId
-from everstep.elastic.wire.server import MOST_TOKEN_BYTES
+from everstep.elastic.wire.server import MOST_TOKEN_BYTES, log_first_rejection
 
 TOKEN_SECONDS = 30
-"""A client that sends no token for so long loses its connection and its thread."""
+"""The time within which a client must send its token, or lose its connection and thread."""
 SILENCE_SECONDS = 120
-"""How long a peer may be silent within a request. A buddy may have to allocate the slot first."""
+"""The timeout for a silent peer during a request. A buddy may first have to allocate the slot."""
 ALLOCATION_BYTES = 64 << 20
-"""Memory is allocated in such pieces, with a check before each, as all ranks allocate at once."""
+"""The size of one allocation. Free memory is checked before each one, because all ranks allocate at
+the same time."""
 ACCEPT_PAUSE_SECONDS = 0.1
 
 _log = logging.getLogger(__name__)
 
 
 class _Memory:
-    """The memory of a slot. It is freed with the last reference, so never under a running copy."""
+    """The memory of a slot. It is freed with its last reference, so never during a copy."""
 
     def __init__(self, slot: SlotId, size: int, node: int) -> None:
         self.size = size
@@ -82,14 +83,17 @@ class _Memory:
         mapped = max(size, 1)
         for start in range(0, mapped, ALLOCATION_BYTES):
             if (lack := host_memory.shortage(mapped - start)) is not None:
-                reason = f"Node {node} has no room for the snapshots of rank {slot.rank}. {lack}"
+                reason = (
+                    f"Node {node} has too little memory for the snapshots of rank {slot.rank}. "
+                    f"{lack}"
+                )
                 raise OSError(errno.ENOMEM, reason)
             os.posix_fallocate(self.descriptor, start, min(ALLOCATION_BYTES, mapped - start))
         self.view = memoryview(mmap.mmap(self.descriptor, mapped))[:size]
 
 
 @dataclass(frozen=True, slots=True)
-class _Share:
+class _Shard:
     memory: _Memory
     index: bytes
     checksums: Checksums
@@ -97,7 +101,7 @@ class _Share:
 
 @dataclass(eq=False, slots=True)
 class _Client:
-    """A connection, and the one to the buddy that carries its shares, which are of `generation`."""
+    """A client's connection, the connection that forwards its shards, and their generation."""
 
     channel: Channel
     buddy: Channel | None = None
@@ -105,10 +109,10 @@ class _Client:
 
 
 class SnapshotServer:
-    """The snapshot memory of `node`, for clients that have the job's `token`.
+    """The snapshot server of `node`, for clients that have the job's `token`.
 
-    `notify` is called from other threads with what the agent is to report. `refused` counts the
-    clients that had another token or sent no valid request.
+    Other threads call `notify` with messages for the agent to report. `refused` counts the clients
+    that sent a wrong token or an invalid request.
     """
 
     def __init__(
@@ -119,17 +123,17 @@ class SnapshotServer:
         self._token = token
         self._notify = notify
         self._lock = threading.Lock()
-        self._shares: HeldShards[_Share] = HeldShards()
+        self._shards: HeldShards[_Shard] = HeldShards()
         self._memory: dict[SlotId, _Memory] = {}
         self._slot_locks: dict[SlotId, threading.Lock] = defaultdict(threading.Lock)
         self._clients: set[_Client] = set()
         self._listeners: list[socket.socket] = []
         self._closed = threading.Event()
 
-    # What the agent calls.
+    # Methods for the agent.
 
     def start(self, host: str) -> str:
-        """Listen on a free port of `host`, and on the Unix socket for it; returns host:port."""
+        """Listen on a free port of `host` and on the matching Unix socket. Returns host:port."""
         family, *_, where = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
         remote = socket.create_server(where, family=family, backlog=socket.SOMAXCONN)
         address = f"{host}:{remote.getsockname()[1]}"
@@ -140,20 +144,23 @@ class SnapshotServer:
         return address
 
     def fence(self, generation: int) -> tuple[HeldSnapshot, ...]:
-        """See `HeldShards.fence`."""
+        """Fence earlier generations, and return their snapshots. See `HeldShards.fence`."""
         with self._lock:
-            held = self._shares.fence(generation)
+            held = self._shards.fence(generation)
             self._clean_up()
         return held
 
     def keep(self, generation: int, *kept: SnapshotId | None) -> None:
-        """See `HeldShards.keep`."""
+        """Drop earlier generations' snapshots, except `kept`. See `HeldShards.keep`."""
         with self._lock:
-            self._shares.keep(generation, *kept)
+            self._shards.keep(generation, *kept)
             self._clean_up()
 
     def write(self, order: WriteSnapshot) -> None:
-        """Begin to write the shares that `order` assigns to this node. SnapshotWritten follows."""
+        """Start writing the shards that `order` assigns to this node to disk.
+
+        `notify` is called with SnapshotWritten when the writes have finished.
+        """
         _start_thread(partial(self._write_all, order))
 
     def close(self) -> None:
@@ -166,12 +173,15 @@ class SnapshotServer:
                     listener.shutdown(socket.SHUT_RDWR)
             for client in self._clients:
                 client.channel.abort()
-            self._shares.keep(2**63, None)
+            self._shards.keep(2**63, None)
             self._clean_up()
 
     def _clean_up(self) -> None:
-        """End the copies of fenced generations, and free their empty slots. Needs the lock."""
-        current = self._shares.generation
+        """Abort the transfers of fenced generations, and free their empty slots.
+
+        The caller must hold the lock.
+        """
+        current = self._shards.generation
         for client in self._clients:
             if client.generation is not None and client.generation < current:
                 # A copy from or to a node that hangs would keep its memory until it times out.
@@ -184,7 +194,7 @@ class SnapshotServer:
         freed = [
             self._memory.pop(slot)
             for slot in list(self._memory)
-            if slot.generation < current and slot not in self._shares
+            if slot.generation < current and slot not in self._shards
         ]
         if freed:
             # The kernel takes seconds to free many gigabytes.
@@ -199,7 +209,7 @@ class SnapshotServer:
                     connection, peer = listener.accept()
                     _start_thread(partial(self._serve, connection, str(peer or "a local process")))
                 except (OSError, RuntimeError):
-                    # The server is closed, or the process has no descriptor or thread to spare.
+                    # The server is closed, or the process is out of file descriptors or threads.
                     self._closed.wait(ACCEPT_PAUSE_SECONDS)
 
     def _serve(self, connection: socket.socket, peer: str) -> None:
@@ -214,9 +224,9 @@ class SnapshotServer:
                 self.refused += 1
                 is_first = self.refused == 1
             if is_first:
-                _log.warning("refused a message from %s, and will count others: %s", peer, error)
+                log_first_rejection(_log, peer, error)
         except OSError as error:
-            # Raw bytes may be under way, so the connection ends with any failure.
+            # Raw bytes may be in flight, so any failure closes the connection.
             if not isinstance(error, ConnectionError | FileNotFoundError):
                 _log.warning("%s", error.strerror or error)
             number = error.errno or errno.ECONNREFUSED
@@ -277,12 +287,12 @@ class SnapshotServer:
         with self._using(client, slot):
             with self._lock:
                 memory = self._memory.get(slot)
-                if memory is None or slot in self._shares:
+                if memory is None or slot in self._shards:
                     raise Refused(f"slot {slot.number} of rank {slot.rank} was not opened")
             if request.buddy:
                 self._hold_and_copy(client, request, memory, index)
             else:
-                self._hold(request, _Share(memory, index, checksums_of(memory.view, index)))
+                self._hold(request, _Shard(memory, index, checksums_of(memory.view, index)))
         client.channel.send(Done())
 
     def _hold_and_copy(
@@ -292,9 +302,10 @@ class SnapshotServer:
 
         def hash_and_hold() -> None:
             hashed.append(checksums_of(memory.view, index))
-            # The share counts here however slow the buddy is. A fence is raised below.
+            # This node keeps the shard however slow the buddy is. If the generation is fenced,
+            # `admit` raises below.
             with suppress(Refused):
-                self._hold(finalize, _Share(memory, index, hashed[0]))
+                self._hold(finalize, _Shard(memory, index, hashed[0]))
 
         hashing = _start_thread(hash_and_hold)
         try:
@@ -308,13 +319,13 @@ class SnapshotServer:
         finally:
             hashing.join()
         with self._lock:
-            self._shares.admit(finalize.slot.generation)
+            self._shards.admit(finalize.slot.generation)
         buddy.send(Described(hashed[0]))
         buddy.answer(Done)
 
-    def _hold(self, request: FinalizeSlot | CopySlot, share: _Share) -> None:
+    def _hold(self, request: FinalizeSlot | CopySlot, shard: _Shard) -> None:
         with self._lock:
-            self._shares.add(request.slot, request.step, request.world_size, share)
+            self._shards.add(request.slot, request.step, request.world_size, shard)
 
     def _take_copy(self, client: _Client, request: CopySlot) -> None:
         channel, slot = client.channel, request.slot
@@ -327,16 +338,16 @@ class SnapshotServer:
             if channel.receive(Described).checksums != checksums:
                 self._notify_of_damage(SnapshotId(slot.generation, request.step), slot.rank)
                 raise Refused(
-                    f"the snapshot of rank {slot.rank} for step {request.step} arrived damaged on "
-                    f"node {self._node}"
+                    f"the snapshot of rank {slot.rank} for step {request.step} arrived corrupted "
+                    f"on node {self._node}"
                 )
-            self._hold(request, _Share(memory, index, checksums))
+            self._hold(request, _Shard(memory, index, checksums))
         channel.send(Done())
 
     def _release(self, client: _Client, request: Release) -> None:
         with self._lock:
             client.generation = request.committed.generation
-            self._shares.release(request.committed)
+            self._shards.release(request.committed)
             self._clean_up()
         if request.buddy:
             buddy = self._buddy(client, request.buddy)
@@ -346,20 +357,20 @@ class SnapshotServer:
 
     @contextmanager
     def _using(self, client: _Client, slot: SlotId) -> Iterator[None]:
-        """Have a slot to oneself. Other slots are not held up."""
+        """Lock one slot for exclusive use, without blocking other slots."""
         if not 0 <= slot.number < SLOTS or slot.rank < 0:
             raise ValueError(f"there is no slot {slot.number} of rank {slot.rank}")
         with self._lock:
-            self._shares.admit(slot.generation)
+            self._shards.admit(slot.generation)
             client.generation = slot.generation
             lock = self._slot_locks[slot]
         with lock:
             yield
 
     def _cleared(self, slot: SlotId, size: int) -> _Memory:
-        """The memory of a slot, which holds no share any more. It is reused if it has this size."""
+        """Clear a slot and return its memory, which is reused if it already has this size."""
         with self._lock:
-            self._shares.clear(slot)
+            self._shards.clear(slot)
             memory = self._memory.get(slot)
             if memory is not None and memory.size == size:
                 return memory
@@ -368,62 +379,63 @@ class SnapshotServer:
         del memory
         memory = _Memory(slot, size, self._node)
         with self._lock:
-            self._shares.admit(slot.generation)
+            self._shards.admit(slot.generation)
             self._memory[slot] = memory
         return memory
 
     def _buddy(self, client: _Client, address: str) -> Channel:
-        """The client's connection to the buddy, which is the same node throughout a generation."""
+        """Return the client's connection to its buddy node, which is fixed for a generation."""
         if client.buddy is None:
             client.buddy = Channel.connect(address, self._token, SILENCE_SECONDS)
             with self._lock:
-                # A fence may have come while there was no connection to sever.
+                # The generation may have been fenced before there was a connection to abort.
                 self._clean_up()
         return client.buddy
 
     # Readers.
 
     def _describe(self, channel: Channel, request: Describe) -> None:
-        share = self._find(request.snapshot, request.rank)
-        channel.send(Described(share.checksums))
+        shard = self._find(request.snapshot, request.rank)
+        channel.send(Described(shard.checksums))
         if request.with_index:
-            channel.send_bytes(share.index)
+            channel.send_bytes(shard.index)
 
     def _send_blocks(self, channel: Channel, request: ReadBlocks) -> None:
         memory = self._find(request.snapshot, request.rank).memory
         ranges = [(first * BLOCK_BYTES, (first + n) * BLOCK_BYTES) for first, n in request.runs]
         if any(stop - BLOCK_BYTES >= memory.size for _, stop in ranges):
-            raise ValueError(f"it asks for blocks beyond the {memory.size:,} bytes of a share")
+            raise ValueError(f"it requests blocks beyond the shard's {memory.size:,} bytes")
         channel.send(Done())
         for start, stop in ranges:
             channel.send_file(memory.descriptor, start, min(stop, memory.size))
 
     def _verify(self, channel: Channel, request: Verify) -> None:
-        share = self._find(request.snapshot, request.rank)
-        if checksums_of(share.memory.view, share.index) != share.checksums:
-            self._drop(request.snapshot, request.rank, share)
-            raise FileNotFoundError(errno.ENOENT, f"node {self._node} dropped its damaged copy")
+        shard = self._find(request.snapshot, request.rank)
+        if checksums_of(shard.memory.view, shard.index) != shard.checksums:
+            self._drop(request.snapshot, request.rank, shard)
+            raise FileNotFoundError(errno.ENOENT, f"node {self._node} dropped its corrupted copy")
         channel.send(Done())
 
-    def _find(self, snapshot: SnapshotId, rank: int) -> _Share:
+    def _find(self, snapshot: SnapshotId, rank: int) -> _Shard:
         with self._lock:
-            share = self._shares.find(snapshot, rank)
-        if share is None:
-            raise FileNotFoundError(errno.ENOENT, f"node {self._node} does not hold it")
-        return share
+            shard = self._shards.find(snapshot, rank)
+        if shard is None:
+            raise FileNotFoundError(errno.ENOENT, f"node {self._node} does not have this snapshot")
+        return shard
 
-    def _drop(self, snapshot: SnapshotId, rank: int, damaged: _Share) -> None:
+    def _drop(self, snapshot: SnapshotId, rank: int, damaged: _Shard) -> None:
         with self._lock:
-            # Several readers may have found the same damage.
-            if self._shares.find(snapshot, rank) is not damaged:
+            # Several readers may have found the same corruption.
+            if self._shards.find(snapshot, rank) is not damaged:
                 return
-            self._shares.drop(snapshot, rank)
+            self._shards.drop(snapshot, rank)
             self._clean_up()
         self._notify_of_damage(snapshot, rank)
 
     def _notify_of_damage(self, snapshot: SnapshotId, rank: int) -> None:
         _log.warning(
-            "node %d dropped the snapshot of rank %d for step %d, as its checksums did not match",
+            "Node %d dropped the snapshot of rank %d for step %d, because its checksums did not "
+            "match.",
             self._node,
             rank,
             snapshot.step,
@@ -444,25 +456,27 @@ class SnapshotServer:
                 )
 
         ranks = [rank for rank, node in enumerate(order.writers) if node == self._node]
-        # Parallel file systems need several streams for their bandwidth.
+        # Parallel file systems need several streams to reach their full bandwidth.
         for thread in [_start_thread(partial(write, rank)) for rank in ranks]:
             thread.join()
         problem = problems[min(problems)] if problems else ""
         self._notify(SnapshotWritten(self._node, order.snapshot, problem))
 
     def _write(self, order: WriteSnapshot, rank: int) -> None:
-        share = self._find(order.snapshot, rank)
+        shard = self._find(order.snapshot, rank)
         path = Path(order.folder, files.share_name(rank, len(order.writers), self._token))
         try:
-            files.write_share(path, share.checksums, share.index, share.memory.view)
+            files.write_share(path, shard.checksums, shard.index, shard.memory.view)
         except Damaged:
-            self._drop(order.snapshot, rank, share)
+            self._drop(order.snapshot, rank, shard)
             raise
 
 
 def _receive_and_hash(channel: Channel, buffer: memoryview) -> bytes:
-    """Fill `buffer`, and return the digests of its blocks. Hashing takes half as long as receiving,
-    so another thread does it meanwhile."""
+    """Receive into `buffer`, and return the digests of its blocks.
+
+    Hashing takes half as long as receiving, so another thread overlaps it with the transfer.
+    """
     arrived: SimpleQueue[memoryview | None] = SimpleQueue()
     digests: list[bytes] = []
     hashing = _start_thread(lambda: digests.extend(map(digest, iter(arrived.get, None))))

@@ -1,11 +1,11 @@
-"""The store of a cluster: etcd, reached through `etcd3aio`.
+"""The etcd implementation of the store, built on `etcd3aio`.
 
-Every write is a transaction that compares what the port promises (a key that is absent, a guard of
-a given creation revision) in the same revision in which it writes. A configured prefix goes before
-every key, so that several clusters, or users with different permissions, share one etcd.
+Every write is a transaction, so its conditions (an absent key, or a guard's creation revision) are
+checked atomically with the write. A configurable prefix is prepended to every key, so that several
+clusters, or users with different permissions, can share one etcd.
 
-In an outage, calls wait (`etcd_client`); watches go on where they were (`etcd_watch`), and leases
-are renewed once etcd is back (`etcd_lease`).
+During an outage, calls wait (`etcd_client`). Afterward, watches continue where they stopped
+(`etcd_watch`), and leases are renewed (`etcd_lease`).
 """
 
 from __future__ import annotations
@@ -37,11 +37,12 @@ from everstep.elastic.store.port import (
 from everstep.elastic.store.private_etcd import LOOPBACK, PrivateEtcd
 
 CONNECT_SECONDS = 10.0
-"""Longest wait for the first answer, whose absence rather means a wrong address than an outage."""
+"""The timeout for etcd's first response. At startup, silence more likely means a wrong address than
+an outage."""
 
 
 class EtcdStore:
-    """One client of an etcd. Made by `connect`."""
+    """A store in etcd. Create it with `connect`."""
 
     def __init__(self, access: EtcdAccess, prefix: str) -> None:
         self._access = access
@@ -53,11 +54,11 @@ class EtcdStore:
     async def connect(
         cls, access: EtcdAccess, prefix: str = "", timeout_seconds: float = CONNECT_SECONDS
     ) -> Self:
-        """A store whose keys are under `prefix` in etcd.
+        """Connect to etcd, and return a store whose keys are under `prefix`.
 
         Raises:
-            StoreUnavailable: etcd did not answer within `timeout_seconds`.
-            StoreRefused: etcd does not let this client read.
+            StoreUnavailable: etcd did not respond within `timeout_seconds`.
+            StoreRefused: etcd does not allow this client to read.
         """
         store = cls(access, prefix)
         try:
@@ -67,8 +68,8 @@ class EtcdStore:
             reason = store._calls.outage.reason
             await store.close()
             raise StoreUnavailable(
-                f"{access} did not answer within {timeout_seconds:g} s ({reason}); check "
-                "store.endpoints, store.ca, and that etcd runs"
+                f"{access} did not respond within {timeout_seconds:g} s ({reason}). Check that "
+                "etcd is running, and that store.endpoints and store.ca are correct."
             ) from error
         except BaseException:
             await store.close()
@@ -76,13 +77,13 @@ class EtcdStore:
         return store
 
     async def get(self, key: str) -> bytes | None:
-        """Value of `key`, or None."""
+        """Return the value of `key`, or None if the key does not exist."""
         name = self._prefix + key
         answer, _ = await self._ask("read", name, lambda: self._calls.kv.get(name))
         return answer.kvs[0].value if answer.kvs else None
 
     async def get_prefix(self, prefix: str) -> Snapshot:
-        """All keys that begin with `prefix`."""
+        """Return all keys that begin with `prefix`, with their values."""
         start = self._prefix + prefix
         end = prefix_range_end(start)
         answer, _ = await self._ask("read", start, lambda: self._calls.kv.get(start, end))
@@ -108,20 +109,20 @@ class EtcdStore:
         absent = KVService.txn_compare_create_revision(name, 0)
         write = KVService.txn_op_put(name, value, lease=lease_id)
         names = [name] if guard is None else [name, self._prefix + guard.key]
-        looks = [KVService.txn_op_get(each) for each in names]
-        answer, repeated = await self._commit(name, [absent, *self._holds(guard)], write, looks)
+        reads = [KVService.txn_op_get(read_name) for read_name in names]
+        answer, repeated = await self._commit(name, [absent, *self._holds(guard)], write, reads)
         if answer.succeeded:
             return int(answer.header.revision)
-        there, *guards = (look.response_range.kvs for look in answer.responses)
-        if repeated and there and (there[0].value, there[0].lease) == (value, lease_id):
-            # An earlier attempt wrote it, and the answer was lost.
-            return int(there[0].create_revision)
+        existing, *guards = (read.response_range.kvs for read in answer.responses)
+        if repeated and existing and (existing[0].value, existing[0].lease) == (value, lease_id):
+            # An earlier attempt wrote the key, but its response was lost.
+            return int(existing[0].create_revision)
         if guard is not None and [pair.create_revision for pair in guards[0]] != [guard.revision]:
             raise _failed(guard)
-        raise AlreadyExists(f"{key} exists already")
+        raise AlreadyExists(f"The key {key} already exists.")
 
     async def delete(self, key: str, guard: Guard | None = None) -> bool:
-        """Remove `key`; returns whether it existed. Raises GuardFailed."""
+        """Delete `key`, and return whether it existed. Raises GuardFailed."""
         name = self._prefix + key
         remove = KVService.txn_op_delete(name)
         answer, _ = await self._commit(name, self._holds(guard), remove)
@@ -130,18 +131,18 @@ class EtcdStore:
         return bool(answer.responses[0].response_delete_range.deleted)
 
     async def lease(self, time_to_live_seconds: float) -> Lease:
-        """A new lease, in whole seconds, 2 at least. Raises ValueError unless positive."""
+        """Grant a lease. Its time to live is rounded up as in `grant_lease`."""
         lease = await grant_lease(self._calls, self._access, time_to_live_seconds)
         self._leases.append(lease)
         return lease
 
     def watch(self, prefix: str, after: int | None = None) -> AsyncGenerator[Change, None]:
-        """Every change under `prefix` after `after`, or from this call on, in order of revision."""
+        """Yield the changes under `prefix` in revision order. See `Store.watch`."""
         start = self._calls.revision if after is None else after
         return EtcdWatch(self._calls, self._prefix, prefix, start).changes()
 
     async def close(self) -> None:
-        """End the watches and the connection; leases end by themselves."""
+        """Close the watches and the connection. Leases are left to expire."""
         for lease in self._leases:
             await lease.abandon()
         await self._calls.close()
@@ -149,7 +150,7 @@ class EtcdStore:
     async def _commit(
         self, name: str, compares: list[Any], write: Any, otherwise: Sequence[Any] = ()
     ) -> tuple[Any, bool]:
-        """Write the key `name` if all compares hold."""
+        """Run `write` on the key `name` if all comparisons succeed, and `otherwise` if not."""
         return await self._ask(
             "write", name, lambda: self._calls.kv.txn(compares, [write], otherwise)
         )
@@ -157,13 +158,13 @@ class EtcdStore:
     async def _ask(
         self, right: str, name: str, call: Callable[[], Awaitable[Any]]
     ) -> tuple[Any, bool]:
-        """As `EtcdCalls.ask`; a refusal names the right to `name` that is missing."""
+        """Call `EtcdCalls.ask`, and name the user, key and missing permission in StoreForbidden."""
         try:
             return await self._calls.ask(call)
         except StoreForbidden as error:
             raise StoreForbidden(
-                f"{error}: user {self._access.user} may not {right} {name}; set store.user to one "
-                "that may, or give this one a role that may (docs/security.md)"
+                f"{error} The user {self._access.user} may not {right} {name}. Set store.user to "
+                "a user who may, or give this user a role with that permission (docs/security.md)."
             ) from None
 
     def _holds(self, guard: Guard | None) -> list[Any]:
@@ -176,8 +177,11 @@ class EtcdStore:
 async def open_etcd(
     config: StoreConfig, log: Path, host: str = LOOPBACK
 ) -> AsyncIterator[tuple[EtcdStore, tuple[str, ...], PrivateEtcd | None]]:
-    """A client of the configured etcd, its endpoints, and the etcd itself if it is a private one,
-    which listens on `host` and writes to `log`. Raises as `elastic.store.open.open_store`."""
+    """Connect to the configured etcd, or start a private etcd if no endpoints are configured.
+
+    Yields the store, its endpoints, and the private etcd or None. A private etcd listens on `host`
+    and logs to `log`. Raises the same errors as `elastic.store.open.open_store`.
+    """
     private = None if config.endpoints else PrivateEtcd(log, host=host)
     try:
         if private is not None:
@@ -202,4 +206,6 @@ def _lease_id(lease: Lease | None) -> int:
 
 def _failed(guard: Guard | None) -> GuardFailed:
     assert guard is not None, "a transaction without conditions succeeds"
-    return GuardFailed(f"{guard.key} of revision {guard.revision} is gone or was replaced")
+    return GuardFailed(
+        f"The key {guard.key}, created at revision {guard.revision}, was deleted or replaced."
+    )

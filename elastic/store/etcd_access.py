@@ -1,12 +1,15 @@
-"""How an etcd is reached: addresses, certificates, a user, and the connections made from them.
+"""The addresses, certificates and credentials for etcd, and the gRPC channels that use them.
 
-gRPC's defaults do not suit a control plane. Its pause between two attempts to connect grows to two
-minutes, longer than any lease, so it is bounded here to half a second. Pings detect a connection
-that is broken without notice; etcd closes connections that ping more often than every 5 s, or
-without a call under way. Answers may be of any length: a prefix of a large cluster has megabytes.
+gRPC's defaults do not suit a control plane, so three of them are changed:
 
-Certificates are replaced while a job runs for months. gRPC keeps those that a connection was made
-with, so whoever gets no answer any more asks for `renewed` access, and connects anew.
+- The reconnect backoff is capped at half a second. By default it grows to two minutes, which is
+  longer than any lease.
+- Keepalive pings detect connections that broke silently. etcd closes connections that ping more
+  often than every 5 s, or that ping without an active call.
+- Responses may have any size, because a prefix holds megabytes in a large cluster.
+
+Certificates are rotated while a job runs for months, but a gRPC channel keeps the certificates that
+it was created with. So a client that stops getting responses calls `renewed` and reconnects.
 """
 
 from __future__ import annotations
@@ -29,7 +32,7 @@ CHANNEL_OPTIONS: tuple[tuple[str, str | int], ...] = (
     ("grpc.max_reconnect_backoff_ms", 500),
     ("grpc.keepalive_time_ms", 6_000),
     ("grpc.keepalive_timeout_ms", 3_000),
-    # Without these two, gRPC holds pings back on a quiet watch and waits a minute for an answer.
+    # Without these two options, gRPC delays pings on an idle watch and waits a minute for a reply.
     ("grpc.http2.max_pings_without_data", 0),
     ("grpc.http2.ping_timeout_ms", 3_000),
     ("grpc.dns_min_time_between_resolutions_ms", 1_000),  # a new pod has a new address
@@ -39,27 +42,28 @@ CHANNEL_OPTIONS: tuple[tuple[str, str | int], ...] = (
 
 @dataclass(frozen=True, slots=True)
 class EtcdAccess:
-    """Addresses, certificates and credentials of an etcd.
-
-    `endpoints` are host:port. `authority`, `certificate` and `key` are PEM; with an authority the
-    connections use TLS. `server_name` is expected in the servers' certificates instead of the host.
-    `source` names the files that these were read from.
-    """
+    """The addresses, certificates and credentials for connecting to etcd."""
 
     endpoints: tuple[str, ...]
+    """The addresses of etcd's members, as host:port."""
     user: str | None = None
     password: str = field(default="", repr=False)
     authority: bytes | None = field(default=None, repr=False)
+    """The CA certificate in PEM format. If it is set, connections use TLS."""
     certificate: bytes | None = field(default=None, repr=False)
+    """The client certificate in PEM format."""
     key: bytes | None = field(default=None, repr=False)
+    """The client's private key in PEM format."""
     server_name: str | None = None
+    """The name to expect in the servers' certificates, instead of the host."""
     source: StoreConfig | None = field(default=None, repr=False, compare=False)
+    """The settings that name the files from which the certificates were read."""
 
     def __str__(self) -> str:
         return f"etcd at {', '.join(self.endpoints)}"
 
     def renewed(self) -> EtcdAccess | None:
-        """With what the files have now; None: with nothing else, or they cannot be read."""
+        """Reread the certificate files. Returns None if they are unchanged or unreadable."""
         if self.source is None or self.authority is None:
             return None
         try:
@@ -69,21 +73,21 @@ class EtcdAccess:
         return found if found != self else None
 
     def channel(self) -> grpc.aio.Channel:
-        """A connection of the running event loop."""
+        """Open a gRPC channel on the running event loop."""
         credentials = self._credentials()
         if credentials is None:
             return grpc.aio.insecure_channel(self._target(), self._options())
         return grpc.aio.secure_channel(self._target(), credentials, self._options())
 
     def blocking_channel(self) -> grpc.Channel:
-        """A connection for a thread without an event loop."""
+        """Open a gRPC channel for a thread without an event loop."""
         credentials = self._credentials()
         if credentials is None:
             return grpc.insecure_channel(self._target(), self._options())
         return grpc.secure_channel(self._target(), credentials, self._options())
 
     def _target(self) -> str:
-        """The endpoints as a gRPC target: several addresses, or one name to resolve."""
+        """Return the endpoints as a gRPC target: a list of IP addresses, or one DNS name."""
         hosts = [endpoint.rpartition(":")[0].strip("[]") for endpoint in self.endpoints]
         try:
             versions = {ip_address(host).version for host in hosts}
@@ -95,8 +99,8 @@ class EtcdAccess:
 
     def _options(self) -> list[tuple[str, str | int]]:
         options = list(CHANNEL_OPTIONS)
-        if all(each.startswith(("127.", "localhost:", "[::1]:")) for each in self.endpoints):
-            # gRPC would ask the proxy of the environment for them, which is on another host.
+        if all(address.startswith(("127.", "localhost:", "[::1]:")) for address in self.endpoints):
+            # gRPC would send loopback traffic to the environment's HTTP proxy, on another host.
             options.append(("grpc.enable_http_proxy", 0))
         if self.server_name is not None:
             options.append(("grpc.ssl_target_name_override", self.server_name))
@@ -109,10 +113,10 @@ class EtcdAccess:
 
 
 def read_access(config: StoreConfig) -> EtcdAccess:
-    """Access as configured: reads the certificates' files and the password's environment variable.
+    """Read the configured certificate files and password, and return the connection details.
 
     Raises:
-        ValueError: a file cannot be read, or the variable is not set.
+        ValueError: A file cannot be read, or the password's environment variable is not set.
     """
     return EtcdAccess(
         endpoints=config.endpoints,
@@ -132,8 +136,8 @@ def _password(config: StoreConfig) -> str:
     password = os.environ.get(config.password_env)
     if password is None:
         raise ValueError(
-            f"store.password_env: the environment variable {config.password_env} is not set; "
-            f"export {config.password_env}=... on every host that runs an agent or a controller"
+            f"store.password_env: The environment variable {config.password_env} is not set. Run "
+            f"`export {config.password_env}=...` on every host that runs an agent or a controller."
         )
     return password
 
@@ -146,4 +150,4 @@ def _read(setting: str, path: Path | None) -> bytes | None:
     except LimitExceeded as error:
         raise ValueError(f"{setting}: {error}") from None
     except OSError as error:
-        raise ValueError(f"{setting}: cannot read {path}: {error.strerror}") from error
+        raise ValueError(f"{setting}: Cannot read {path}: {error.strerror}.") from error

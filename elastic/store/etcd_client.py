@@ -1,15 +1,15 @@
-"""Calls to etcd that are repeated until it answers.
+"""Calls to etcd that are retried until etcd responds.
 
-Theory of operation. An outage of etcd must not end a job, so a call without an answer is made
-again, with a pause that doubles up to a second, without limit. Without an answer the call's effect
-is unknown, so `ask` returns whether there was a repetition. One case is left open: an attempt that
-was given up may still be on its way, and would then be applied after its repetition.
+An etcd outage must not end a job, so a call without a response is retried indefinitely, with
+exponential backoff of up to a second. Such a call may or may not have taken effect, so `ask`
+reports whether it retried. One case is not handled: an abandoned attempt may still be in flight,
+and would then be applied after its retry.
 
-The client authenticates when it has no token, and again when etcd does not accept the token any
-more: tokens end with time and with etcd's process. Refusals are raised as the port's errors.
+The client authenticates when it has no token, and again when etcd rejects the token. Tokens expire
+over time, and when etcd restarts. Rejected calls raise the errors of `elastic.store.port`.
 
-Calls and watches ask for a member that has a leader. One that is cut off from the others would
-keep them waiting; so it refuses them, and the next attempt goes to another member.
+Calls and watches require an etcd member that has a leader. A partitioned member therefore rejects
+them instead of keeping them waiting, and the next attempt goes to another member.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from everstep.elastic.store.etcd_access import EtcdAccess
 from everstep.elastic.store.port import LeaseLost, StoreForbidden, StoreRefused
 
 ATTEMPT_SECONDS = 5.0
-"""Longest duration of one attempt; the next one may reach another member of the cluster."""
+"""The timeout of one attempt to call etcd. The next attempt may reach another member."""
 FIRST_PAUSE_SECONDS = 0.05
 LONGEST_PAUSE_SECONDS = 1.0
 
@@ -51,7 +51,7 @@ WAIT_CODES = frozenset(
         grpc.StatusCode.CANCELLED,
         grpc.StatusCode.DEADLINE_EXCEEDED,
         grpc.StatusCode.INTERNAL,
-        grpc.StatusCode.RESOURCE_EXHAUSTED,  # overloaded, or full until somebody makes room
+        grpc.StatusCode.RESOURCE_EXHAUSTED,  # overloaded, or full until someone frees space
         grpc.StatusCode.UNAVAILABLE,
         grpc.StatusCode.UNKNOWN,
     }
@@ -61,50 +61,51 @@ logger = logging.getLogger(__name__)
 
 
 class HistoryCompacted(StoreRefused):
-    """The revision asked for was compacted away."""
+    """The requested revision was removed by etcd's compaction."""
 
 
 class Outage:
-    """Logs once when etcd stops answering, and once when it is back. Any thread may call it."""
+    """A thread-safe tracker that logs one line when etcd stops responding, and one when it is
+    back."""
 
     def __init__(self, name: str) -> None:
         self._name = name
         self._lock = threading.Lock()
         self._since: float | None = None
-        self.reason = "no attempt has ended yet"
+        self.reason = "the first attempt is still pending"
 
     def failed(self, reason: str) -> None:
-        """An attempt got no answer."""
+        """Record that an attempt got no response."""
         with self._lock:
             self.reason = reason
             if self._since is not None:
                 return
             self._since = time.monotonic()
-        logger.warning("%s does not answer (%s); waiting for it", self._name, reason)
+        logger.warning("%s is not responding (%s). Retrying until it does.", self._name, reason)
 
     def answered(self) -> None:
-        """An attempt got an answer."""
+        """Record that an attempt got a response."""
         with self._lock:
             if self._since is None:
                 return
             seconds = time.monotonic() - self._since
             self._since = None
-        logger.warning("%s answers again, after %.1f s", self._name, seconds)
+        logger.warning("%s is responding again after %.1f s.", self._name, seconds)
 
 
 def call_metadata(token: str | None) -> tuple[tuple[str, str], ...]:
-    """What goes with each call: the demand for a leader, and the user's token if there is one."""
+    """Return the gRPC metadata that requires a leader and carries the user's token, if any."""
     leader = ("hasleader", "true")
     return (leader,) if token is None else (leader, ("token", token))
 
 
 def needs_new_token(error: Exception) -> bool:
-    """Whether the token has ended, or users or roles were changed after it was issued."""
+    """Return whether etcd rejected the token, because it expired or users or roles changed."""
     return any(words in str(error) for words in ("invalid auth token", "auth store is old"))
 
 
 class EtcdCalls:
-    """One client's connection to etcd. `revision` is the newest one in any answer."""
+    """One client's connection to etcd. `revision` is the highest revision in any response."""
 
     def __init__(self, access: EtcdAccess) -> None:
         self.outage = Outage(str(access))
@@ -114,14 +115,14 @@ class EtcdCalls:
         self._connect(access)
 
     async def close(self) -> None:
-        """Close the connection; streams that are open end."""
+        """Close the connection and all open streams."""
         self.closed = True
         for channel in self._channels:
             await channel.close()
 
     def _connect(self, access: EtcdAccess) -> None:
         channel = access.channel()
-        # Calls of others may still wait on the one before, and would be cancelled with it.
+        # The previous channel stays open, because closing it would cancel calls that still use it.
         self._channels.append(channel)
         self._access = access
         self._auth = AuthService(channel, max_attempts=1)
@@ -131,14 +132,15 @@ class EtcdCalls:
         self._watches = WatchStub(channel)
 
     async def ask(self, call: Callable[[], Awaitable[Any]]) -> tuple[Any, bool]:
-        """The answer to `call`, and whether an earlier attempt may have had its effect already.
+        """Retry `call` until etcd responds.
 
-        Answers are protobuf messages, which have no static types.
+        Returns the response, and whether an earlier attempt may already have taken effect.
+        Responses are protobuf messages, which have no static types.
 
         Raises:
-            LeaseLost: the call names a lease that has ended.
-            StoreForbidden: the user lacks the right to this call.
-            StoreRefused: etcd refuses the call, or this client.
+            LeaseLost: The call names a lease that has ended.
+            StoreForbidden: The user lacks permission for this call.
+            StoreRefused: etcd rejects the call or this client.
         """
         pause, repeated, renewed = FIRST_PAUSE_SECONDS, False, False
         while True:
@@ -156,7 +158,7 @@ class EtcdCalls:
                     case _Verdict.WAIT:
                         self.outage.failed(_reason_to_wait(error))
                         if (access := self._access.renewed()) is not None:
-                            logger.warning("connecting to %s with other certificates", access)
+                            logger.warning("Reconnecting to %s with new certificates.", access)
                             self._connect(access)
                         await asyncio.sleep(pause * random.uniform(0.5, 1.0))
                         pause, repeated = min(2 * pause, LONGEST_PAUSE_SECONDS), True
@@ -172,9 +174,9 @@ class EtcdCalls:
     async def stream(
         self, start: bytes, end: bytes, start_revision: int
     ) -> AsyncGenerator[Any, None]:
-        """Watch responses for the keys from `start` to before `end`, until the stream ends.
+        """Yield watch responses for the keys in [`start`, `end`) until the stream ends.
 
-        Raises grpc.aio.AioRpcError if it breaks.
+        Raises grpc.aio.AioRpcError if the stream breaks.
         """
         stream = self._watches.Watch(metadata=call_metadata(self.token))
         try:
@@ -195,7 +197,7 @@ class EtcdCalls:
 
 
 class _Verdict(Enum):
-    """How the call goes on after an error."""
+    """The next action after a failed attempt to call etcd."""
 
     WAIT = auto()
     AUTHENTICATE = auto()
@@ -209,7 +211,7 @@ def _verdict(error: Exception) -> _Verdict:
         case _ if isinstance(error, EtcdUnauthenticatedError) or needs_new_token(error):
             return _Verdict.AUTHENTICATE
         case _ if "larger than max" in str(error):
-            return _Verdict.REFUSED  # It has the code of an overload, but never passes.
+            return _Verdict.REFUSED  # The status code means overload, but no retry can succeed.
         case _ if "not supported for learner" in str(error):
             return _Verdict.WAIT  # FAILED_PRECONDITION since etcd 3.6; another member answers.
         case grpc.aio.AioRpcError() if error.code() in WAIT_CODES:
@@ -221,29 +223,32 @@ def _verdict(error: Exception) -> _Verdict:
 def _reason_to_wait(error: Exception) -> str:
     if "database space exceeded" in str(error):
         return (
-            "it is full, and takes no writes until you run etcdctl compact, defrag and "
-            "alarm disarm: see docs/runbook.md"
+            "its database is full and accepts no writes until you run etcdctl compact, defrag and "
+            "alarm disarm; see docs/runbook.md"
         )
-    return str(error) or "no answer in time"
+    return str(error) or "the request timed out"
 
 
 def _refusal(error: Exception, access: EtcdAccess) -> Exception:
-    """The port's error for a refusal of etcd."""
+    """Convert a rejection by etcd to an error of `elastic.store.port`."""
     if isinstance(error, EtcdPermissionDeniedError):
-        return StoreForbidden(f"{access}: permission denied")
+        return StoreForbidden(f"{access} rejected the request: permission denied.")
     if not isinstance(error, grpc.aio.AioRpcError):
-        return StoreRefused(f"{access} refuses: {error}; check store.user and its roles in etcd")
+        return StoreRefused(
+            f"{access} rejected the request: {error}. Check store.user and its roles in etcd."
+        )
     details = error.details() or error.code().name
+    rejected = f"{access} rejected the request: {details}."
     if "lease not found" in details:
-        return LeaseLost(f"{access}: {details}")
+        return LeaseLost(rejected)
     if "compacted" in details:
-        return HistoryCompacted(f"{access}: {details}")
+        return HistoryCompacted(rejected)
     if "user name is empty" in details:
-        remedy = "it requires a user; set store.user and store.password_env"
+        remedy = "This etcd requires a user, so set store.user and store.password_env."
     elif "invalid user ID or password" in details:
-        remedy = "check store.user and its password"
+        remedy = "Check store.user and its password."
     elif "too large" in details or "larger than max" in details:
-        remedy = "start etcd with a larger --max-request-bytes"
+        remedy = "Start etcd with a larger --max-request-bytes."
     else:
-        remedy = "a repetition would not help"
-    return StoreRefused(f"{access} refuses: {details}; {remedy}")
+        remedy = "Retrying would not help."
+    return StoreRefused(f"{rejected} {remedy}")

@@ -1,14 +1,13 @@
-"""A lease in etcd that is kept alive from a thread of its own.
+"""An etcd lease that a dedicated thread keeps alive.
 
-Theory of operation. The thread has its own connection and no event loop, so a busy event loop does
-not delay a renewal.
+The thread has its own connection and no event loop, so a busy event loop cannot delay a renewal.
 
-A renewal is due every third of the time to live. Without an answer it is repeated every
-RETRY_SECONDS: an etcd that restarts gives every lease its whole time to live again, so an outage
-of etcd ends no lease. The lease is over when etcd answers with a time to live of zero.
+The thread renews the lease after each third of its time to live. If etcd does not respond, the
+thread retries every RETRY_SECONDS. A restarted etcd resets every lease to its full time to live, so
+an etcd outage does not end a lease. The lease has ended when etcd reports a time to live of zero.
 
-From 3.5.28 and 3.6.9 on, etcd checks the user's token of a renewal. The thread begins with that of
-its client, and gets a new one by itself.
+Since 3.5.28 and 3.6.9, etcd checks the user's token on renewals. The thread starts with its
+client's token, and authenticates again when needed.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from contextlib import suppress
 
 import grpc
 
-# The generated stubs are not public in etcd3aio, but its lease service works in an event loop only.
+# etcd3aio's generated stubs are private, but its public lease service needs an event loop.
 from etcd3aio._protobuf import AuthenticateRequest, AuthStub, LeaseKeepAliveRequest, LeaseStub
 
 from everstep.elastic.store.etcd_access import EtcdAccess
@@ -37,15 +36,18 @@ from everstep.elastic.store.etcd_client import (
 from everstep.elastic.store.port import LeaseLost
 
 SHORTEST_SECONDS = 2
-"""etcd's own minimum with its default election timeout."""
+"""The shortest lease that etcd grants with its default election timeout."""
 RETRY_SECONDS = 0.2
-"""Pause between two attempts to renew while etcd does not answer."""
+"""The pause between attempts to renew a lease while etcd does not respond."""
 
 logger = logging.getLogger(__name__)
 
 
 class EtcdLease:
-    """Lease number `id` for `seconds`, which was asked for at `asked_at`; renewed from now on."""
+    """A lease that etcd granted for `seconds`, and that is renewed in the background.
+
+    `asked_at` is the monotonic time at which the lease was requested.
+    """
 
     def __init__(
         self, calls: EtcdCalls, access: EtcdAccess, id: int, seconds: float, asked_at: float
@@ -67,7 +69,7 @@ class EtcdLease:
 
     @property
     def lasts_until(self) -> float:
-        """The time of the event loop until which it surely lasts."""
+        """The event loop time until which the lease is guaranteed to last."""
         return self._renewal.lasts_until
 
     async def wait_lost(self) -> None:
@@ -75,31 +77,33 @@ class EtcdLease:
         await self._ended.wait()
 
     async def revoke(self) -> None:
-        """End it now; if etcd does not answer, it expires within its time to live."""
+        """Revoke the lease. If etcd does not respond, the lease expires within its time to live."""
         await self.abandon()
         try:
             async with asyncio.timeout(self._seconds):
                 await self._calls.ask(lambda: self._calls.leases.revoke(self.id))
         except LeaseLost:
-            pass  # It had ended before.
+            pass  # The lease had already ended.
         except TimeoutError:
-            logger.warning("lease %x was not revoked in time, and expires by itself", self.id)
+            logger.warning("Revoking the etcd lease %x timed out. The lease will expire.", self.id)
         self._ended.set()
 
     async def abandon(self) -> None:
-        """Renew it no more. It expires after its time to live."""
+        """Stop renewing the lease, so that it expires after its time to live."""
         await asyncio.to_thread(self._renewal.stop)
 
 
 async def grant_lease(
     calls: EtcdCalls, access: EtcdAccess, time_to_live_seconds: float
 ) -> EtcdLease:
-    """A new lease; etcd counts in whole seconds, so the time to live is rounded up, to 2 at least.
+    """Grant a lease, with the time to live rounded up to whole seconds and to at least 2.
 
-    Raises ValueError for a time to live that is not positive.
+    Raises ValueError if the time to live is not positive.
     """
     if not time_to_live_seconds > 0:
-        raise ValueError(f"a lease of {time_to_live_seconds} s: it must be above 0")
+        raise ValueError(
+            f"A lease's time to live must be above 0, but it is {time_to_live_seconds} s."
+        )
     seconds = max(math.ceil(time_to_live_seconds), SHORTEST_SECONDS)
     asked_at = time.monotonic()
     answer, _ = await calls.ask(lambda: calls.leases.grant(seconds))
@@ -107,10 +111,10 @@ async def grant_lease(
 
 
 class _Renewal:
-    """The thread that renews a lease until it is stopped or the lease is over.
+    """The thread that renews a lease until the thread is stopped or the lease ends.
 
-    `lasts_until` is counted from before the newest request that was answered, by the monotonic
-    clock, which is that of event loops.
+    `lasts_until` counts from just before the latest successful renewal was sent. It uses the
+    monotonic clock, as event loops do.
     """
 
     def __init__(
@@ -131,14 +135,14 @@ class _Renewal:
         self._on_lost = on_lost
         self._connect(access)
         self._stopped = threading.Event()
-        # A daemon: a lease that nobody revoked must not keep the process from ending.
+        # The thread is a daemon, so that an unrevoked lease does not keep the process alive.
         self._thread = threading.Thread(target=self._run, name=f"lease-{id:x}", daemon=True)
         self._thread.start()
 
     def stop(self) -> None:
-        """End the thread and wait for it."""
+        """Stop the renewal thread and wait for it to exit."""
         self._stopped.set()
-        self._channel.close()  # ends a call that is under way
+        self._channel.close()  # This also cancels a pending call.
         self._thread.join()
 
     def _connect(self, access: EtcdAccess) -> None:
@@ -155,7 +159,7 @@ class _Renewal:
                 if needs_new_token(error):
                     self._token = None
                 elif not self._stopped.is_set():
-                    self._outage.failed(f"no renewal of a lease: {_reason(error)}")
+                    self._outage.failed(f"a lease could not be renewed: {_reason(error)}")
                     if (access := self._access.renewed()) is not None:
                         self._channel.close()
                         self._connect(access)
@@ -173,11 +177,11 @@ class _Renewal:
             pause = self._every
 
     def _renew(self) -> int:
-        """Seconds that the lease has from now; 0 when it is over."""
+        """Renew the lease, and return its remaining seconds, or 0 if it has ended."""
         if self._access.user is not None and self._token is None:
             user = AuthenticateRequest(name=self._access.user, password=self._access.password)
             self._token = AuthStub(self._channel).Authenticate(user, timeout=ATTEMPT_SECONDS).token
-        # Each renewal is a stream of one request: an old stream would hide a restart of etcd.
+        # Each renewal opens a new stream, because an old stream would hide a restart of etcd.
         stream = LeaseStub(self._channel).LeaseKeepAlive(
             iter([self._request]), timeout=self._every, metadata=call_metadata(self._token)
         )

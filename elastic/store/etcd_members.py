@@ -1,7 +1,7 @@
-"""The members of a private etcd on several hosts.
+"""The members of a private etcd cluster that spans several hosts.
 
-Others use the same network, so members and clients know each other by one certificate, which is
-its own authority. Only the job's user can read its key.
+Other users share the network, so members and clients authenticate each other with one self-signed
+certificate. Only the job's user can read its private key.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ SERVER_NAME = "everstep"
 
 
 def endpoint(host: str, port: int) -> str:
-    """Both as they stand in a URL."""
+    """Return host:port as written in a URL, with an IPv6 address in brackets."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def reserved_port(host: str) -> int:
-    """A port on which etcd can listen, and which no connection takes while this process lives."""
+    """Reserve a port for etcd, so that no other connection takes it while this process lives."""
     held = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
     held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     held.bind((host, 0))
@@ -34,19 +34,20 @@ def reserved_port(host: str) -> int:
 
 
 def check_programs() -> None:
-    """Raises ValueError if no certificate can be made here."""
+    """Raise ValueError if openssl, which creates the certificate, is not on the PATH."""
     if shutil.which("openssl") is None:
         raise ValueError(
-            "the job's own etcd needs a certificate, and there is no openssl on the PATH; install "
-            "it, or set store.endpoints"
+            "The job's own etcd needs a certificate, but openssl is not on the PATH. Install "
+            "openssl, or set store.endpoints to use an existing etcd."
         )
 
 
 @dataclass(frozen=True, slots=True)
 class EtcdMembers:
-    """`places` are address, port for clients and port for peers, by a number of each member."""
+    """The addresses and the shared certificate of a private etcd cluster."""
 
     places: Mapping[int, tuple[str, int, int]]
+    """The host, client port and peer port of each member, by member number."""
     certificate: Path
 
     @property
@@ -55,9 +56,9 @@ class EtcdMembers:
         return self.certificate.with_suffix(".key")
 
     def make_certificate(self) -> None:
-        """Write certificate and key. Raises OSError."""
+        """Create the self-signed certificate and its private key. Raises OSError."""
         names = ",".join({f"IP:{host}" for host, _, _ in self.places.values()})
-        # In the place of the host's own file, whose extensions may be any.
+        # This replaces the host's openssl.cnf, which could add arbitrary extensions.
         settings = f"""
             [req]
             prompt = no
@@ -76,10 +77,10 @@ class EtcdMembers:
             [*command.split(), *files], input=settings, capture_output=True, text=True, check=False
         )
         if made.returncode:
-            raise OSError(f"openssl made no certificate: {made.stderr.strip()}")
+            raise OSError(f"openssl could not create a certificate for etcd: {made.stderr.strip()}")
 
     def access(self) -> StoreConfig:
-        """How clients reach them."""
+        """Return the store settings with which clients connect to the members."""
         return StoreConfig(
             endpoints=tuple(endpoint(host, port) for host, port, _ in self.places.values()),
             ca=self.certificate,
@@ -89,7 +90,7 @@ class EtcdMembers:
         )
 
     def options(self, own: int) -> dict[str, object]:
-        """Those of etcd for the member `own`, but for its own addresses."""
+        """Return etcd's command-line options for member `own`, except for its own URLs."""
         peers = (f"m{n}=https://{endpoint(at, port)}" for n, (at, _, port) in self.places.items())
         tls = {
             "cert-file": self.certificate,

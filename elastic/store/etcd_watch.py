@@ -1,14 +1,14 @@
-"""A watch on etcd that yields every change exactly once, across broken connections.
+"""An etcd watch that yields every change exactly once, even across broken connections.
 
-Theory of operation. The watch keeps its own position: the revision of the last change it yielded.
-A stream that ends or breaks is followed by a new one from there. etcd3aio's own watch is not used:
-it reconnects by itself, but from the revision of the newest answer, which may be ahead of changes
-that a stream behind the present has not yielded yet.
+The watch tracks its position, which is the revision of the last change that it yielded. When a
+stream ends or breaks, a new stream starts from that position. etcd3aio's own watch is not used,
+because it reconnects from the revision of the latest response. If the stream was lagging, that
+skips changes.
 
-etcd discards old revisions by compaction. A watch whose position was discarded reads the present
-keys and yields the difference: keys written since, and keys it knew that are gone. Intermediate
-values are lost then, which the port's users must bear after any absence. To know which keys are
-gone, the watch reads the names of the keys at its first position before it begins.
+etcd's compaction discards old revisions. If the watch's position was discarded, the watch reads the
+current keys and yields the difference: the keys written since, and the known keys that were
+deleted. Intermediate values are then lost, which callers must tolerate after any disconnection. To
+detect deletions, the watch first reads the names of the keys at its starting position.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from everstep.elastic.store.etcd_client import EtcdCalls, HistoryCompacted
 from everstep.elastic.store.port import Change
 
 RESTART_SECONDS = 0.1
-"""Pause before a new stream, for a server that ends every stream at once."""
+"""The pause before a new stream, which avoids a busy loop if etcd closes every stream at once."""
 
 
 class EtcdWatch:
-    """One watch on the keys under `prefix`, from the change after revision `after` on.
+    """A watch on the keys under `prefix` that starts after revision `after`.
 
-    `base` is prepended to every key in etcd, and removed from the keys of changes.
+    `base` is prepended to every key in etcd, and removed from the keys that the watch yields.
     """
 
     def __init__(self, calls: EtcdCalls, base: str, prefix: str, after: int) -> None:
@@ -43,19 +43,19 @@ class EtcdWatch:
         self._keys: set[str] = set()
 
     async def changes(self) -> AsyncGenerator[Change, None]:
-        """The changes, in order of revision, until the client is closed."""
+        """Yield the changes in revision order until the client is closed."""
         try:
             self._keys = await self._keys_at_start()
             while True:
-                # Twice: calls go to the members in turn, so of two members the call below would
-                # always get the one that is well, and the stream the one that is cut off.
+                # Try twice, because calls go to the members round-robin. With two members, the
+                # call below could always reach the healthy one, and the stream the partitioned one.
                 for _ in range(2):
                     async with aclosing(self._stream()) as changes:
                         async for change in changes:
                             self._position = change.revision
                             yield change
                 await asyncio.sleep(RESTART_SECONDS)
-                # Waits for the end of an outage, renews the token, and raises what is refused.
+                # This call waits out an outage, renews the token, and raises if it is rejected.
                 await self._calls.ask(
                     lambda: self._calls.kv.get(self._prefix, self._end, count_only=True)
                 )
@@ -66,7 +66,7 @@ class EtcdWatch:
                 raise
 
     async def _stream(self) -> AsyncGenerator[Change, None]:
-        """Changes from the position on, until the stream must be replaced."""
+        """Yield the changes after the current position until the stream must be replaced."""
         stream = self._calls.stream(self._prefix.encode(), self._end, self._position + 1)
         async with aclosing(stream) as responses:
             try:
@@ -80,7 +80,7 @@ class EtcdWatch:
                     for event in response.events:
                         yield self._change(event)
             except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
-                # The latter if the stream was over before the request could be written.
+                # InvalidStateError means that the stream ended before the request was written.
                 return
 
     def _change(self, event: Any) -> Change:
@@ -92,7 +92,7 @@ class EtcdWatch:
         return Change(key, event.kv.value, event.kv.mod_revision)
 
     async def _difference(self) -> AsyncIterator[Change]:
-        """From the state at the position to the present one."""
+        """Yield the changes that turn the keys at the watch's position into the current keys."""
         before = self._position
         answer, _ = await self._calls.ask(lambda: self._calls.kv.get(self._prefix, self._end))
         for pair in sorted(answer.kvs, key=lambda pair: pair.mod_revision):
@@ -106,7 +106,7 @@ class EtcdWatch:
 
     async def _keys_at_start(self) -> set[str]:
         if self._position == 0:
-            return set()  # To etcd, revision 0 is the present.
+            return set()  # etcd would read revision 0 as the current revision.
         try:
             answer, _ = await self._calls.ask(
                 lambda: self._calls.kv.get(
@@ -114,7 +114,8 @@ class EtcdWatch:
                 )
             )
         except HistoryCompacted:
-            # The keys of then are unknown. The stream will be refused likewise.
+            # The keys at that revision are unknown. etcd will reject the stream for the same
+            # reason.
             return set()
         return {self._key(pair) for pair in answer.kvs}
 

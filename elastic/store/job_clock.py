@@ -1,18 +1,17 @@
-"""The clock of a job, whose times can be compared whatever happens to the clocks of its hosts.
+"""The job's clock, whose times stay comparable even if the hosts' wall clocks are adjusted.
 
-Theory of operation. A host's wall clock may be set at any time, by minutes: NTP corrects it, or a
-virtual machine goes on after a pause. Its monotonic clock is never set, and all of its processes
-share it, but it begins anywhere and again with every boot. So the first process of a job on a host
-notes in the store, under the name of this boot, when by the wall clock the monotonic one was at 0.
-Every process there counts from that, also one that starts after the wall clock was set. So the
-job's time is in seconds since the epoch, as the host's wall clock showed them when the host joined.
+A host's wall clock can jump by minutes at any time, when NTP corrects it or a paused virtual
+machine resumes. The monotonic clock never jumps and is shared by all processes of a host, but its
+origin is arbitrary and changes with every boot. So the job's first process on a host records the
+wall-clock time of that origin in the store, under the host's boot ID. Every process on the host
+counts from the recorded time, even if it starts after the wall clock was adjusted. Job time is
+therefore in seconds since the epoch, according to the host's wall clock when the host joined.
 
-What holds. On one host, the difference of two times is exactly what passed between them, without
-the time in which the machine itself stood still. Between hosts, it is wrong by what their wall
-clocks differed by when they joined, and by nothing that was done to these clocks later.
+On one host, the difference between two times is exactly the elapsed time, excluding any time for
+which the machine was suspended. Between hosts, the difference is off by the skew of their wall
+clocks when they joined. Later adjustments have no effect.
 
-Everything that decides takes its time from here or from a monotonic clock; a rule of the linter
-forbids the wall clock everywhere else.
+All decisions use this clock or a monotonic clock. A lint rule forbids the wall clock elsewhere.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 @dataclass(frozen=True, slots=True)
 class HostClocks:
-    """The clocks of a host, both in seconds; `boot` names the time since it started."""
+    """A host's monotonic clock and wall clock, in seconds, and the ID of its current boot."""
 
     boot: str
     monotonic: Callable[[], float] = time.monotonic
@@ -41,29 +40,29 @@ class HostClocks:
 
 @dataclass(frozen=True, slots=True)
 class JobClock:
-    """The job's time on one host; `booted_at` is that at which its monotonic clock was at 0."""
+    """The job's clock on one host. `booted_at` is the job time when the monotonic clock was 0."""
 
     host: HostClocks
     booted_at: float
 
     def now(self) -> float:
-        """Seconds since the epoch; never set."""
+        """Return the job time in seconds since the epoch. Unlike the wall clock, it never jumps."""
         return self.booted_at + self.host.monotonic()
 
     def wall_ahead(self) -> float:
-        """How far the wall clock is ahead, in seconds: it was set since the host joined the job.
+        """Return how many seconds the wall clock was moved forward since the host joined the job.
 
-        For a reader of the run's files, and no decision.
+        The value is only for readers of the run's files. No decision may depend on it.
         """
         return self.host.wall() - self.now()
 
 
 async def join_clock(store: Store, job: str, host: HostClocks | None = None) -> JobClock:
-    """The clock of `job` on this host, for all of its processes until it restarts."""
+    """Return the job's clock on this host, which all its processes share until it reboots."""
     host = host or HostClocks(_boot())
     key = boot_key(job, host.boot)
     while (noted := await store.get(key)) is None:
-        # Another process of the host may be first.
+        # Another process on this host may create the key first.
         with suppress(AlreadyExists):
             await store.create(key, repr(host.wall() - host.monotonic()).encode())
     return JobClock(host, float(noted))
@@ -73,5 +72,5 @@ def _boot() -> str:
     try:
         return BOOT_ID.read_text().strip()
     except OSError:
-        # Some sandboxes do not have it: then each process there reads the wall clock for itself.
+        # Some sandboxes have no boot ID. Each process there reads the wall clock for itself.
         return uuid4().hex

@@ -1,8 +1,8 @@
-"""The store of a one-machine run: a dictionary in the launcher's process.
+"""The in-memory store of a single-node run, which is a dictionary in the launcher's process.
 
-Each watch is a queue, filled before a write returns, so a watcher gets the change in the next turn
-of the event loop. A lease and its holder share a process, so time does not end it: only `revoke`
-does.
+Each watch is a queue that is filled before a write returns, so a watcher gets the change in the
+next iteration of the event loop. A lease lives in the same process as its holder, so it never
+expires. Only `revoke` ends it.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from everstep.elastic.store.port import (
 )
 
 HISTORY_CHANGES = 10_000
-"""Changes that are kept for watches that begin in the past."""
+"""The number of changes to keep for watches that start at an earlier revision."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Record:
-    """A key's value, the revision of its creation, and the lease that it is under."""
+    """A key's value, creation revision and lease."""
 
     value: bytes
     created: int
@@ -37,25 +37,25 @@ class _Record:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _Watcher:
-    """A watch's prefix and the changes that it has yet to yield; None ends it."""
+    """A watch's prefix and its queue of pending changes. None in the queue ends the watch."""
 
     prefix: str
     changes: asyncio.Queue[Change | None]
 
 
 class MemoryLease:
-    """Lease on keys of a MemoryStore, for `seconds` from any time on."""
+    """A lease on keys of a MemoryStore, which always has `seconds` left until it is revoked."""
 
     def __init__(self, store: MemoryStore, seconds: float) -> None:
         self._store = store
         self._seconds = seconds
         self._ended = asyncio.Event()
-        # Any thread may ask how long it lasts.
+        # The loop is saved because any thread may read `lasts_until`.
         self._loop = asyncio.get_running_loop()
 
     @property
     def lasts_until(self) -> float:
-        """The time of the event loop until which it surely lasts."""
+        """The event loop time until which the lease is guaranteed to last."""
         return self._loop.time() + self._seconds
 
     @property
@@ -68,17 +68,17 @@ class MemoryLease:
         await self._ended.wait()
 
     async def revoke(self) -> None:
-        """End it now, with the keys under it."""
+        """End the lease and delete its keys."""
         self.expire()
 
     def expire(self) -> None:
-        """End it as `revoke` does; tests call it in place of a holder that does not renew it."""
+        """End the lease as `revoke` does. Tests call this to simulate a missed renewal."""
         self._ended.set()
         self._store.drop(self)
 
 
 class MemoryStore:
-    """In-process implementation of the store's port."""
+    """An in-process implementation of `Store`."""
 
     def __init__(self) -> None:
         self._records: dict[str, _Record] = {}
@@ -87,12 +87,12 @@ class MemoryStore:
         self._watchers: list[_Watcher] = []
 
     async def get(self, key: str) -> bytes | None:
-        """Value of `key`, or None."""
+        """Return the value of `key`, or None if the key does not exist."""
         record = self._records.get(key)
         return record.value if record is not None else None
 
     async def get_prefix(self, prefix: str) -> Snapshot:
-        """All keys that begin with `prefix`."""
+        """Return all keys that begin with `prefix`, with their values."""
         keys = sorted(key for key in self._records if key.startswith(prefix))
         return Snapshot({key: self._records[key].value for key in keys}, self._revision)
 
@@ -110,12 +110,12 @@ class MemoryStore:
         """Write `key` if it does not exist. Raises AlreadyExists, GuardFailed, LeaseLost."""
         self._check(guard)
         if key in self._records:
-            raise AlreadyExists(f"{key} exists already")
+            raise AlreadyExists(f"The key {key} already exists.")
         self._write(key, value, lease)
         return self._revision
 
     async def delete(self, key: str, guard: Guard | None = None) -> bool:
-        """Remove `key`; returns whether it existed. Raises GuardFailed."""
+        """Delete `key`, and return whether it existed. Raises GuardFailed."""
         self._check(guard)
         if self._records.pop(key, None) is None:
             return False
@@ -123,11 +123,11 @@ class MemoryStore:
         return True
 
     async def lease(self, time_to_live_seconds: float) -> Lease:
-        """A new lease."""
+        """Grant a new lease."""
         return MemoryLease(self, time_to_live_seconds)
 
     def watch(self, prefix: str, after: int | None = None) -> AsyncGenerator[Change, None]:
-        """Every change under `prefix` after `after`, or from this call on, in order of revision."""
+        """Yield the changes under `prefix` in revision order. See `Store.watch`."""
         start = self._revision if after is None else after
         watcher = _Watcher(prefix, asyncio.Queue())
         for change in self._since(start):
@@ -142,7 +142,7 @@ class MemoryStore:
             watcher.changes.put_nowait(None)
 
     def drop(self, lease: MemoryLease) -> None:
-        """Remove the keys under an ended lease."""
+        """Delete the keys of a lease that has ended."""
         for key in sorted(key for key, record in self._records.items() if record.lease is lease):
             del self._records[key]
             self._record_change(key, None)
@@ -153,14 +153,14 @@ class MemoryStore:
         record = self._records.get(guard.key)
         if record is None or record.created != guard.revision:
             raise GuardFailed(
-                f"{guard.key} of revision {guard.revision} "
-                + ("is gone" if record is None else f"was replaced in revision {record.created}")
+                f"The key {guard.key}, created at revision {guard.revision}, was "
+                + ("deleted." if record is None else f"replaced at revision {record.created}.")
             )
 
     def _write(self, key: str, value: bytes, lease: Lease | None) -> None:
         assert lease is None or isinstance(lease, MemoryLease), lease
         if lease is not None and lease.ended:
-            raise LeaseLost(f"{key} was not written: its lease has ended")
+            raise LeaseLost(f"The key {key} was not written, because its lease has ended.")
         before = self._records.get(key)
         created = before.created if before is not None else self._revision + 1
         self._records[key] = _Record(value, created, lease)
@@ -175,7 +175,7 @@ class MemoryStore:
                 watcher.changes.put_nowait(change)
 
     def _since(self, revision: int) -> list[Change]:
-        """The changes after `revision`. Each revision is one change, so they are counted."""
+        """Return the changes after `revision`. Each revision has exactly one change."""
         count = self._revision - revision
         assert 0 <= count <= len(self._history), (
             f"revision {revision} is not among the last {len(self._history)} of {self._revision}"

@@ -1,4 +1,4 @@
-"""The store of a run, from its configuration."""
+"""Opening the store that a run's settings describe."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from everstep.elastic.store.port import Store
 
 @asynccontextmanager
 async def open_store(config: StoreConfig, log: Path) -> AsyncIterator[Store]:
-    """The store that `config` describes, closed at the end; a private etcd writes to `log`.
+    """Open the store that `config` describes, and close it on exit. A private etcd logs to `log`.
 
     Raises:
-        ValueError: a certificate or password is missing, or there is no etcd to start.
-        StoreUnavailable: etcd does not answer, or does not start.
-        StoreRefused: etcd does not let this user in.
+        ValueError: A certificate or password is missing, or there is no etcd binary to start.
+        StoreUnavailable: etcd does not respond or does not start.
+        StoreRefused: etcd rejects this user.
     """
     if config.kind == "memory":
         memory = MemoryStore()
@@ -27,7 +27,7 @@ async def open_store(config: StoreConfig, log: Path) -> AsyncIterator[Store]:
         finally:
             await memory.close()
         return
-    # Imported here, as gRPC takes longer to import than all that a run without etcd needs.
+    # Importing gRPC takes longer than all imports of a run without etcd, so it is deferred.
     from everstep.elastic.store.etcd import open_etcd
 
     async with open_etcd(config, log) as (etcd, _, _):

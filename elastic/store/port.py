@@ -1,20 +1,21 @@
-"""The store's port: the few operations that coordination needs, and nothing a backend adds.
+"""The interface of the key-value store through which a job's processes coordinate.
 
-Theory of operation. Keys are strings, values bytes. Every write gets a revision, a number that only
-grows; watches yield changes in its order. Adapters: `memory`, in the launcher's process, and
-`etcd`. One suite of tests holds both to these promises.
+Keys are strings, and values are bytes. Every write gets a revision, which is a number that only
+increases. Watches yield changes in revision order. There are two implementations: `memory`, in the
+launcher's process, and `etcd`. One test suite checks these guarantees for both:
 
-- **Compare-and-swap.** `create` lets exactly one of any number of writers have a key.
-- **Fencing.** The revision that `create` returned identifies that very record: a key that was
-  deleted and created again has another one. A write with a `Guard` happens only while the guard's
-  record exists, so a leader that lost its lease without knowing can no longer write.
-- **Snapshot and watch.** `get_prefix` returns the revision at which it read; a watch `after` that
-  revision continues it without a gap.
-- **Leases** are renewed by the adapter, however busy the event loop is, and end with their process.
+- **Compare-and-swap.** If several writers `create` the same key, exactly one succeeds.
+- **Fencing.** The revision that `create` returns identifies one record. A key that is deleted and
+  created again gets a different revision. A write with a `Guard` succeeds only while the guard's
+  record exists, so a leader that has unknowingly lost its lease cannot write.
+- **Snapshot and watch.** `get_prefix` returns the revision at which it read. A watch that starts
+  `after` that revision misses no change.
+- **Leases.** The implementation renews a lease however busy the event loop is. A lease ends with
+  its process.
 
-An operation waits for a store that does not answer: an outage delays a job and does not end it.
-Therefore an adapter may repeat an operation without the caller's knowledge, and if the first
-attempt did reach the store, the result is that of the repetition; each method documents the effect.
+Operations wait while the store does not respond, so an outage delays a job but does not end it. An
+implementation may therefore retry an operation without telling the caller. The caller gets the
+result of the retry even if the first attempt reached the store. Each method documents the effect.
 """
 
 from __future__ import annotations
@@ -26,15 +27,15 @@ from typing import Protocol
 
 
 class AlreadyExists(ValueError):
-    """`create` was called for a key that exists; the message names it."""
+    """`create` was called for a key that already exists."""
 
 
 class GuardFailed(RuntimeError):
-    """The guard's key is gone or was created again: nothing was written."""
+    """A write was rejected because its guard's key was deleted or created again."""
 
 
 class LeaseLost(RuntimeError):
-    """The lease has ended: nothing was written under it, and its keys are gone."""
+    """A write was rejected because its lease has ended. The lease's keys have been deleted."""
 
 
 class StoreUnavailable(RuntimeError):
@@ -42,16 +43,19 @@ class StoreUnavailable(RuntimeError):
 
 
 class StoreRefused(RuntimeError):
-    """The store refuses, and a repetition would not help: credentials, permissions, limits."""
+    """The store rejected a request because of credentials, permissions or limits.
+
+    Retrying would not help.
+    """
 
 
 class StoreForbidden(StoreRefused):
-    """The user may not read or write a key; the message names both."""
+    """The user lacks permission to read or write a key. The message names the user and the key."""
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """One write: the key, its new value (None: deleted or its lease ended), and the revision."""
+    """One write to the store. `value` is None if the key was deleted or its lease ended."""
 
     key: str
     value: bytes | None
@@ -68,40 +72,45 @@ class Snapshot:
 
 @dataclass(frozen=True, slots=True)
 class Guard:
-    """Condition of a write: `key` exists, and was created at `revision`."""
+    """The condition for a write that `key` exists and was created at `revision`."""
 
     key: str
     revision: int
 
 
 class Lease(Protocol):
-    """Keys written under a lease disappear when it ends. It is renewed until `revoke`."""
+    """A lease, whose keys are deleted when it ends. It is renewed until `revoke` is called."""
 
     @property
     def lasts_until(self) -> float:
-        """The time of the event loop until which it surely lasts, even if the store is not reached
-        from now on: its time to live after the newest renewal was sent."""
+        """The event loop time until which the lease lasts even if the store becomes unreachable.
+
+        This is the time at which the latest renewal was sent, plus the time to live.
+        """
 
     async def wait_lost(self) -> None:
-        """Return once the lease is known to have ended, be it revoked or not renewed in time."""
+        """Wait until the lease is known to have been revoked or to have expired."""
 
     async def revoke(self) -> None:
-        """End it and its keys now; if the store does not answer, they expire."""
+        """End the lease and delete its keys. If the store does not respond, the keys expire."""
 
 
 class Store(Protocol):
-    """The operations that coordination needs."""
+    """The key-value store through which a job's processes coordinate."""
 
     async def get(self, key: str) -> bytes | None:
-        """Value of `key`, or None; not older than any write that returned before the call."""
+        """Return the value of `key`, or None if the key does not exist.
+
+        The value reflects every write that returned before this call.
+        """
 
     async def get_prefix(self, prefix: str) -> Snapshot:
-        """All keys that begin with `prefix`."""
+        """Return all keys that begin with `prefix`, with their values."""
 
     async def put(
         self, key: str, value: bytes, lease: Lease | None = None, guard: Guard | None = None
     ) -> int:
-        """Write `key`, under `lease` or under none, and return the revision of the write.
+        """Write `key`, optionally under `lease`, and return the revision of the write.
 
         Raises:
             GuardFailed: the guard does not hold.
@@ -111,10 +120,10 @@ class Store(Protocol):
     async def create(
         self, key: str, value: bytes, lease: Lease | None = None, guard: Guard | None = None
     ) -> int:
-        """Write `key` if it does not exist; returns its creation revision, for a `Guard`.
+        """Write `key` if it does not exist, and return its creation revision for use in a `Guard`.
 
-        A repetition that finds this value under this lease counts as a success of the first
-        attempt, so competitors for a key must write different values, or use leases.
+        A retry that finds the same value under the same lease assumes that the first attempt
+        succeeded. Writers that compete for a key must therefore use different values or leases.
 
         Raises:
             AlreadyExists: the key is taken.
@@ -123,28 +132,34 @@ class Store(Protocol):
         """
 
     async def delete(self, key: str, guard: Guard | None = None) -> bool:
-        """Remove `key`; returns whether it existed (False if the first of two attempts removed it).
+        """Delete `key`, and return whether it existed.
+
+        The result is False if the call was retried and its first attempt deleted the key.
 
         Raises:
             GuardFailed: the guard does not hold.
         """
 
     async def lease(self, time_to_live_seconds: float) -> Lease:
-        """A new lease, which ends when it is not renewed for so long; a store may round it up."""
+        """Grant a lease that expires unless it is renewed within its time to live.
+
+        A store may round the time up.
+        """
 
     def watch(self, prefix: str, after: int | None = None) -> AsyncGenerator[Change, None]:
-        """Every change under `prefix` after revision `after`, in order of revision, without end.
+        """Yield every change under `prefix` after revision `after`, in revision order, forever.
 
-        None: from this call on. No change after this call is missed, however late the iterator is
-        first awaited. It may also yield writes of other clients from shortly before this call.
+        If `after` is None, the watch starts at this call. It misses no later change, however late
+        the iterator is first awaited. It may also yield other clients' writes from shortly before
+        this call.
         """
 
     async def close(self) -> None:
-        """End the watches, and renew leases no more, without revoking them."""
+        """End the watches, and stop renewing the leases without revoking them."""
 
 
 async def create_when_free(store: Store, key: str, value: bytes, lease: Lease) -> int:
-    """Create `key` under `lease` as soon as it does not exist; returns its creation revision."""
+    """Wait until `key` is free, create it under `lease`, and return its creation revision."""
     # The watch begins before the first attempt, so that no deletion is missed.
     async with aclosing(store.watch(key)) as changes:
         while True:

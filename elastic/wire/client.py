@@ -1,4 +1,4 @@
-"""The other end of `elastic.wire.server`, for threads that wait for their answers."""
+"""The blocking client for `elastic.wire.server`."""
 
 from __future__ import annotations
 
@@ -9,15 +9,16 @@ import msgspec
 from everstep.elastic.wire.server import HEADER, frame
 
 MOST_ANSWER_BYTES = 32 << 20
-"""No agent sends more at once; another program may listen at its port by now."""
+"""The maximum size of an agent's response. A larger size means that another program has taken over
+the port."""
 
 
 class MessageConnection:
-    """A connection to the server at `address` (host:port) of the job that has the `token`. It takes
-    one request at a time.
+    """A connection to a job's message server, which carries one request at a time.
 
-    Every method raises OSError: ConnectionError if the server is gone or refuses, and TimeoutError
-    if it is silent for `timeout_seconds`.
+    `address` is host:port, and `token` is the job's token. Every method can raise OSError. The
+    error is ConnectionError if the server is gone or rejects the client, and TimeoutError if the
+    server is silent for `timeout_seconds`.
     """
 
     def __init__(self, address: str, token: str, timeout_seconds: float) -> None:
@@ -31,23 +32,25 @@ class MessageConnection:
             raise
 
     def ask(self, request: msgspec.Struct) -> bytearray:
-        """The answer to a request, encoded."""
+        """Send a request, and return the encoded response."""
         self._socket.sendall(frame(msgspec.msgpack.encode(request)))
         (size,) = HEADER.unpack(self._receive(HEADER.size))
         if size > MOST_ANSWER_BYTES:
-            raise ConnectionError(f"no agent answers there: {size:,} bytes are announced")
+            raise ConnectionError(
+                f"the peer is not an everstep agent: it announced a response of {size:,} bytes"
+            )
         return self._receive(size)
 
     def set_timeout(self, seconds: float) -> None:
-        """How long the server may be silent from now on."""
+        """Set how long future requests wait for a silent server."""
         self._socket.settimeout(seconds)
 
     def abort(self) -> None:
-        """End a pending request with an error. May be called from any thread."""
+        """Make a pending request fail. Any thread may call this method."""
         try:
             self._socket.shutdown(socket.SHUT_RDWR)
         except OSError:
-            # It was closed already, by us or by the server.
+            # One of the two sides has already closed the connection.
             return
 
     def close(self) -> None:

@@ -1,14 +1,17 @@
-"""Requests over TCP that only processes of the same job may make.
+"""A TCP request server that accepts only processes of the same job.
 
-Theory of operation. A job has a token, which its processes read from the store
-(`elastic.agent.job_token`). A client sends it first, and then requests, each of which gets one
-answer. Requests and answers are msgpack, and every message is framed by its length as four
-big-endian bytes.
+Each job has a token, which its processes read from the store (`elastic.agent.job_token`). A client
+first sends the token, and then sends requests, each of which gets one response. Requests and
+responses are msgpack, and every message is prefixed with its length as four big-endian bytes.
 
-A client is refused, which ends its connection and is counted, if its token is another one, as that
-of another job is whose agent had the port before; if a message is longer than allowed, of which
-then nothing is read; and if it is none that this server answers. Nobody who sends nothing is
-refused: leaders keep such connections to learn when an agent ends.
+The server rejects a client by closing its connection, and counts the rejections. It does so if:
+
+- The token is wrong. This happens when another job's agent had the port before.
+- A message is too long. The server reads none of its content.
+- A message is not a request that this server handles.
+
+A client that sends nothing is never rejected, because leaders keep idle connections open to detect
+when an agent exits.
 """
 
 from __future__ import annotations
@@ -31,11 +34,11 @@ _log = logging.getLogger(__name__)
 
 
 class MessageServer(Generic[Request]):
-    """Answers requests of the type `kind`, up to `most_bytes` long, with what `answer` returns, to
-    clients that have the `token`.
+    """A server that responds to requests of type `kind` from clients that have the job's token.
 
-    `answer` also gets the connection's reader, which tells when the client hangs up, and may raise
-    ValueError to refuse. `refused` counts the refused clients.
+    A request may have up to `most_bytes`. The callback `answer` returns the response, or raises
+    ValueError to reject the client. It also gets the connection's reader, from which it can tell
+    when the client disconnects. `refused` counts the rejected clients.
     """
 
     def __init__(
@@ -54,7 +57,7 @@ class MessageServer(Generic[Request]):
         self._server: asyncio.Server | None = None
 
     async def start(self, host: str) -> str:
-        """Listen on a free port of `host`; returns host:port."""
+        """Listen on a free port of `host`, and return host:port."""
         self._server = await asyncio.start_server(self._serve_client, host, 0)
         port = self._server.sockets[0].getsockname()[1]
         return f"{host}:{port}"
@@ -76,15 +79,15 @@ class MessageServer(Generic[Request]):
         assert task is not None
         self._connections[task] = writer
         try:
-            # A worker that dies or severs its connection causes the first two; asyncio would log
-            # the end of a task that `close` cancels.
+            # A worker that dies or aborts its connection causes the first two errors. The third
+            # comes from `close`, and asyncio would log it.
             with suppress(asyncio.IncompleteReadError, ConnectionError, asyncio.CancelledError):
                 await self._converse(reader, writer)
         except (msgspec.DecodeError, ValueError) as error:
             self.refused += 1
             if self.refused == 1:
                 peer = writer.get_extra_info("peername")
-                _log.warning("refused a message from %s, and will count others: %s", peer, error)
+                log_first_rejection(_log, peer, error)
         finally:
             del self._connections[task]
             writer.close()
@@ -92,7 +95,7 @@ class MessageServer(Generic[Request]):
     async def _converse(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         token = await _receive(reader, MOST_TOKEN_BYTES)
         if not secrets.compare_digest(token, self._token):
-            raise ValueError("it does not begin with the token of this job")
+            raise ValueError("it does not begin with this job's token")
         while True:
             request = self._decoder.decode(await _receive(reader, self._most_bytes))
             answer = await self._respond(request, reader)
@@ -100,13 +103,22 @@ class MessageServer(Generic[Request]):
             await writer.drain()
 
 
+def log_first_rejection(log: logging.Logger, peer: object, error: Exception) -> None:
+    """Log why a server rejected a client. Servers only count later rejections."""
+    log.warning(
+        "Rejected a message from %s (%s). Further rejections are counted but not logged.",
+        peer,
+        error,
+    )
+
+
 def frame(message: bytes) -> bytes:
-    """A message with its length before it, as it is sent."""
+    """Return the message prefixed with its length."""
     return HEADER.pack(len(message)) + message
 
 
 async def _receive(reader: asyncio.StreamReader, most_bytes: int) -> bytes:
     (size,) = HEADER.unpack(await reader.readexactly(HEADER.size))
     if size > most_bytes:
-        raise ValueError(f"it has {size:,} bytes, and may have {most_bytes:,}")
+        raise ValueError(f"it has {size:,} bytes, but the limit is {most_bytes:,}")
     return await reader.readexactly(size)

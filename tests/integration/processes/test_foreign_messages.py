@@ -138,5 +138,5 @@ def test_a_program_that_took_the_port_of_an_agent_is_not_believed() -> None:
             connection, _ = server.accept()
             with connection:
                 connection.sendall(b"HTTP/1.1 400 Bad Request")
-                with pytest.raises(DistNetworkError, match=r"no agent answers there: 1,213,"):
+                with pytest.raises(DistNetworkError, match=r"not an everstep agent: .* 1,213,"):
                     store.get("key")

@@ -203,7 +203,9 @@ def test_too_little_memory_is_refused_and_is_no_lost_connection(
     for node, ask in enumerate(
         [lambda: writer.memory(1, SIZE), lambda: writer.finalize(0, 0, b"")]
     ):
-        with pytest.raises(OSError, match=f"Node {node} has no room .* 2.0 MiB more") as raised:
+        with pytest.raises(
+            OSError, match=f"Node {node} has too little memory .* 2.0 MiB more"
+        ) as raised:
             ask()
         assert raised.value.errno == errno.ENOMEM
 
@@ -299,7 +301,9 @@ def test_a_damaged_copy_is_dropped_and_reported_and_the_other_is_used(nodes: Nod
     assert nodes.steps() == [[], [0]]
 
     nodes.damage(1)
-    with pytest.raises(SnapshotLost, match=r"rank 0 for step 0 .* node 1 dropped its damaged copy"):
+    with pytest.raises(
+        SnapshotLost, match=r"rank 0 for step 0 .* node 1 dropped its corrupted copy"
+    ):
         whole(nodes.reader(1, 0))
     assert nodes.notice() == SnapshotDamaged(1, FIRST, 0)
     assert nodes.steps() == [[], []]
@@ -327,7 +331,7 @@ def test_a_buddy_refuses_a_copy_that_arrives_damaged(nodes: Nodes) -> None:
     agent.answer(Done)
     agent.send_bytes(state(0)[:-1] + bytes([state(0)[-1] ^ 1]))
     agent.send(Described(checksums_of(memoryview(state(0)), b"")))
-    with pytest.raises(ConnectionError, match="arrived damaged on node 1"):
+    with pytest.raises(ConnectionError, match="arrived corrupted on node 1"):
         agent.answer(Done)
     assert nodes.notice() == SnapshotDamaged(1, FIRST, 0)
     assert nodes.steps() == [[], []]
@@ -512,7 +516,10 @@ def test_a_share_that_cannot_be_written_is_reported_and_leaves_no_file(
     take(nodes.writer(), 0)
     (tmp_path / "file").touch()
     assert "Not a directory" in write(nodes, 0, tmp_path / "file", FIRST, 0).problem
-    assert "node 0 does not hold it" in write(nodes, 0, tmp_path, SnapshotId(1, 7), 0).problem
+    assert (
+        "node 0 does not have this snapshot"
+        in write(nodes, 0, tmp_path, SnapshotId(1, 7), 0).problem
+    )
     nodes.damage(0)
     assert write(nodes, 0, tmp_path, FIRST, 0) == SnapshotDamaged(0, FIRST, 0)
     assert "does not match its checksum" in nodes.notice().problem

@@ -87,7 +87,7 @@ def test_a_killed_etcd_is_waited_for(etcd: PrivateEtcd, etcd_backend: EtcdBacken
                 etcd.kill()
                 putting = asyncio.create_task(store.put("/w/a", b"during"))
                 reading = asyncio.create_task(other.get("/w/a"))
-                assert "does not answer" in await lines.get()
+                assert "is not responding" in await lines.get()
                 assert not putting.done() and not reading.done()
                 # The outage is longer than the lease.
                 await asyncio.sleep(1.5 * LEASE_SECONDS)
@@ -112,8 +112,8 @@ def test_an_outage_is_logged_once_each_way(etcd: PrivateEtcd, etcd_backend: Etcd
                 await etcd.start()
                 await asyncio.gather(*putting)
                 back = await lines.get()
-                assert etcd.endpoint in away and "waiting" in away
-                assert etcd.endpoint in back and "answers again, after" in back
+                assert etcd.endpoint in away and "Retrying" in away
+                assert etcd.endpoint in back and "is responding again after" in back
                 assert lines.empty()
 
     run(main())
@@ -134,7 +134,7 @@ def test_a_stopped_etcd_is_waited_for(
                     # Its threads run on until the kernel has stopped each of them.
                     os.waitid(os.P_PID, etcd.pid, os.WSTOPPED | os.WNOWAIT)
                     putting = asyncio.create_task(store.put("/w/a", b"during"))
-                    assert "does not answer" in await lines.get()
+                    assert "is not responding" in await lines.get()
                 finally:
                     os.kill(etcd.pid, signal.SIGCONT)
                 await putting

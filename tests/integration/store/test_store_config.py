@@ -86,5 +86,5 @@ def test_secrets_are_read_when_needed_and_not_shown(
 def test_a_missing_certificate_is_named(tmp_path: Path) -> None:
     missing = tmp_path / "ca.pem"
     config = StoreConfig(kind="etcd", endpoints=ONE, ca=missing)
-    with pytest.raises(ValueError, match=rf"store\.ca: cannot read {missing}"):
+    with pytest.raises(ValueError, match=rf"store\.ca: Cannot read {missing}"):
         read_access(config)

@@ -23,11 +23,12 @@ def test_a_buddy_doubles_what_is_needed(tmp_path: Path) -> None:
     root = host(tmp_path, 90, {})
     assert problem(2 * GIB, 8, False, root) is None
     assert problem(2 * GIB, 8, True, root) == (
-        "Snapshots take 2.0 GiB per rank x 8 ranks on this node x 3 slots x 2 for the copies from "
-        "another node. They need 96.0 GiB more of host memory and a reserve of 512.0 MiB, but only "
-        "90.0 GiB are available (MemAvailable in /proc/meminfo). Free some memory on the node, or "
-        "run the job on more nodes, which makes each rank's share smaller. With --set "
-        "megatron.snapshots=false it takes none, and recovers from Megatron's checkpoints."
+        "Snapshots take 2.0 GiB per rank x 8 ranks on this node x 3 snapshots per rank x 2 for the "
+        "copies from another node. The snapshots need 96.0 GiB more host memory, plus a reserve of "
+        "512.0 MiB, but only 90.0 GiB are available (MemAvailable in /proc/meminfo). Free some "
+        "memory on the node, or run the job on more nodes to make each rank's snapshot smaller. "
+        "With --set megatron.snapshots=false, the job takes no snapshots and recovers from "
+        "Megatron's checkpoints."
     )
 
 
