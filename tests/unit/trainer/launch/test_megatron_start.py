@@ -447,7 +447,9 @@ def test_too_few_gpus_are_refused(job, monkeypatch, gpus, words):
 
 
 def test_snapshots_that_cannot_fit_into_host_memory_are_refused(job):
-    with pytest.raises(RunRefused, match=r"x 8 ranks on this node x 3 slots x 2 .* estimated"):
+    with pytest.raises(
+        RunRefused, match=r"x 8 ranks on this node x 3 snapshots .* x 2 .* estimated"
+    ):
         job.prepare(f"megatron.state_bytes={10**15}")
 
 
