@@ -16,6 +16,8 @@ import pytest
 ROOT = Path(__file__).parents[2]
 PACKAGES = ("trainer", "elastic", "ntp", "health")
 IMPORTERS = (*PACKAGES, "benchmarks", "tests")
+EXPORTING_PACKAGES = ("everstep.elastic.protocol.messages",)
+"""Packages that export the names that their own modules define."""
 
 
 def modules(*folders: str) -> dict[str, ast.Module]:
@@ -69,6 +71,9 @@ def forwarded_imports(trees: dict[str, ast.Module], name: str) -> list[str]:
         if not isinstance(node, ast.ImportFrom) or node.module not in PRODUCT:
             continue
         defined = defined_names(PRODUCT[node.module])
+        if node.module in EXPORTING_PACKAGES:
+            own = (tree for module, tree in PRODUCT.items() if module.startswith(f"{node.module}."))
+            defined = defined.union(*map(defined_names, own))
         for alias in node.names:
             if alias.name not in defined and f"{node.module}.{alias.name}" not in PRODUCT:
                 found.append(f"{name}:{node.lineno} {alias.name} from {node.module}")
