@@ -241,7 +241,7 @@ class _Life:
                 found[whole_plan_key(spec.job)] = whole
             self._deliver(events.Recorded(tuple(self._decoded(found))))
             watched = [f"{prefix}commands/", f"{prefix}plan/", own]
-            if self.machine.needs_progress:
+            if self.machine.devices.needs_progress:
                 watched.append(f"{prefix}progress/")
                 self._follows_progress = True
             for each in watched:
@@ -275,7 +275,11 @@ class _Life:
     def _deliver(self, event: Event) -> None:
         for effect in self.machine.handle(event):
             self._perform(effect)
-        if self._has_new_faults and not self._follows_progress and self.machine.awaits_healing:
+        if (
+            self._has_new_faults
+            and not self._follows_progress
+            and self.machine.devices.awaits_healing
+        ):
             # Only where one has struck: thousands of agents cannot all read each other.
             self._follows_progress = True
             self._start(self._read(self._store.watch(f"{job_prefix(self._spec.job)}progress/")))

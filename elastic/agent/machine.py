@@ -35,7 +35,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
-from typing import assert_never
+from typing import Protocol, assert_never
 
 from everstep.elastic.agent import events
 from everstep.elastic.agent.events import Departure, Effect, Event, InjectedFault, Notice, Timer
@@ -146,7 +146,7 @@ _STEPS = {kind for _, kind in _NEXT}
 
 
 @dataclass(slots=True)
-class _Worker:
+class WorkerEntry:
     """A process. `fault` made it fail; `killed_for` is why the agent killed it."""
 
     member: Member
@@ -156,7 +156,7 @@ class _Worker:
 
 
 @dataclass(slots=True)
-class _Device:
+class DeviceEntry:
     """A device's processes so far. `heals_at` is the step from which a lost one may be used.
 
     `is_due`: a process is to be started once a fork server is ready. `is_on_trial`: it has to pass
@@ -167,7 +167,7 @@ class _Device:
     incarnations: int
     is_due: bool = True
     failed_spawns: int = 0
-    worker: _Worker | None = None
+    worker: WorkerEntry | None = None
     heals_at: int | None = None
     is_on_trial: bool = False
     is_out: bool = False
@@ -187,6 +187,288 @@ class _Answers:
     generation: int = 0
     awaited: set[Member] = field(default_factory=set)
     given: list[Quiesced] = field(default_factory=list)
+
+
+class Owner(Protocol):
+    """The part of `AgentMachine` that `NodeDevices` uses."""
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether workers can be started at once."""
+
+    @property
+    def awaits_fork_server(self) -> bool:
+        """Whether workers can be started once a fork server is ready."""
+
+    @property
+    def record(self) -> AgentRecord:
+        """The agent's current record."""
+
+    def notify(self, notice: NodeNotice) -> list[Effect]:
+        """Report a notice to the controller at once."""
+
+
+class NodeDevices:
+    """The devices of a node and their workers, during one life of its agent."""
+
+    def __init__(
+        self,
+        owner: Owner,
+        node: int,
+        life: int,
+        devices: tuple[DeviceId, ...],
+        faults: Iterable[InjectedFault],
+        health: HealthConfig,
+        hardware: HardwareHealth,
+        failures: Counter[tuple[DeviceId, FaultKind]],
+    ) -> None:
+        self._owner = owner
+        self._node = node
+        self._health = health
+        self._hardware = hardware
+        self._failures = failures
+        self._faults = {fault.id: fault for fault in faults}
+        # Each life numbers its processes in a range of its own.
+        first = (life - 1) * INCARNATIONS_PER_LIFE
+        self.by_id = {device: DeviceEntry(first) for device in devices}
+        self._may_fire = frozenset(self._faults)
+
+    @property
+    def members(self) -> tuple[Member, ...]:
+        """All workers that have not ended, including those that are still starting."""
+        return tuple(worker.member for worker in self._workers())
+
+    @property
+    def ready(self) -> tuple[Member, ...]:
+        """The workers that can take a plan."""
+        return tuple(worker.member for worker in self._workers() if worker.ready)
+
+    @property
+    def is_starting(self) -> bool:
+        """Whether another worker will be ready soon."""
+        return any(device.is_starting for device in self.by_id.values())
+
+    @property
+    def needs_progress(self) -> bool:
+        """Whether it has to see the NodeProgress of all nodes: a device may heal at a step."""
+        return any(fault.heal_at_step for fault in self._faults.values())
+
+    @property
+    def awaits_healing(self) -> bool:
+        """Whether one of its devices is to heal at a step."""
+        return any(device.heals_at is not None for device in self.by_id.values())
+
+    # Workers.
+
+    def spawn_due(self) -> list[Effect]:
+        """Start the workers that were waiting for a fork server."""
+        effects: list[Effect] = []
+        for id in [id for id, device in self.by_id.items() if device.is_due]:
+            effects += self._spawn(id)
+        return effects
+
+    def not_forked(self, member: Member) -> list[Effect]:
+        """Replace a worker whose fork server ended before it could fork the worker."""
+        self.by_id[member.device].worker = None
+        return self._spawn(member.device)
+
+    def mark_ready(self, member: Member) -> None:
+        device = self.by_id[member.device]
+        assert device.worker is not None
+        device.worker.ready = True
+        device.failed_spawns, device.is_on_trial, device.held_by = 0, False, None
+
+    def kill(self, member: Member, signal: Signal) -> list[Effect]:
+        """Kill a worker because of `signal`. Its failure is reported once it is gone."""
+        worker = self.worker(member)
+        if worker is None:
+            return []
+        worker.killed_for = signal
+        return [events.Kill(member)]
+
+    def worker_ended(self, event: events.WorkerEnded) -> tuple[Failed, list[Effect]]:
+        """Return the report of a worker's failure, and the effects that replace the worker."""
+        member = event.member
+        worker, device = self.worker(member), self.by_id[member.device]
+        assert worker is not None, f"{member} ended twice"
+        device.worker = None
+        fired = worker.fault
+        is_broken = member.device in self._hardware.failed
+        # A device that computes wrongly does so with another process too.
+        is_wrong = isinstance(worker.killed_for, Fenced) and worker.killed_for.kind is FaultKind.SDC
+        heal = None if is_broken or is_wrong else 0
+        if is_broken:
+            fired = device.injected
+        if fired is not None:
+            heal = self._faults[fired.fault].heal_at_step
+        failure = classify(
+            worker.killed_for or event.exited, device_healthy=heal == 0, now=event.at
+        )
+        failure = replace(failure, log=event.exited.log)
+        if worker.killed_for is None:
+            same_as = self._hardware.exited(member.device, failure.id, event.at)
+            failure = replace(failure, same_as=same_as)
+        self._count(failure)
+        failed = Failed(
+            failure,
+            fired.fault if fired else None,
+            fired.at if fired else None,
+            fired.phase if fired else None,
+            fired.step if fired else None,
+        )
+        next_one: list[Effect] = []
+        if not worker.ready:
+            device.failed_spawns += 1
+        if heal == 0 and is_broken:
+            next_one = self._readmit(member.device)
+        elif heal == 0 and device.failed_spawns < self._health.spawn_attempts:
+            next_one = self._spawn(member.device)
+        elif heal:
+            device.heals_at = heal
+        elif heal is None and not is_broken:
+            device.is_out = True
+        return failed, next_one
+
+    def _spawn(self, id: DeviceId) -> list[Effect]:
+        device = self.by_id[id]
+        is_broken = id in self._hardware.failed
+        device.is_due = self._owner.awaits_fork_server and not is_broken
+        if is_broken or not self._owner.is_serving:
+            return []
+        device.incarnations += 1
+        device.worker = WorkerEntry(Member(id, device.incarnations))
+        return [events.Spawn(device.worker.member, self._may_fire, device.is_on_trial)]
+
+    def worker(self, member: Member) -> WorkerEntry | None:
+        """The worker, unless it ended."""
+        device = self.by_id.get(member.device)
+        worker = device.worker if device is not None else None
+        return worker if worker is not None and worker.member == member else None
+
+    def _workers(self) -> list[WorkerEntry]:
+        return [d.worker for d in self.by_id.values() if d.worker is not None]
+
+    # Hardware.
+
+    def see_hardware(self, signals: tuple[HardwareSignal, ...], at: float) -> list[Effect]:
+        effects: list[Effect] = []
+        before = self._hardware.degraded
+        for outcome in self._hardware.observe(signals, at):
+            match outcome:
+                case FailureEvent():
+                    effects += self._hardware_failed(outcome)
+                case Cleared(device):
+                    effects += self._readmit(device)
+                case Dropped(count):
+                    effects += self._owner.notify(SignsDropped(self._node, count))
+        if self._hardware.degraded != before:
+            effects.append(events.Write(self._owner.record))
+        return effects
+
+    def _hardware_failed(self, failure: FailureEvent) -> list[Effect]:
+        self._count(failure)
+        hurt = tuple(self.by_id) if failure.scope.has_all_devices else (failure.device,)
+        effects: list[Effect] = []
+        if failure.severity is Severity.FATAL:
+            for id in hurt:
+                device = self.by_id[id]
+                device.is_due = False
+                if device.worker is not None:
+                    signal = Fenced(
+                        id,
+                        device.worker.member.incarnation,
+                        failure.kind,
+                        failure.evidence,
+                        failure.scope,
+                        failure.signals,
+                        (failure.id, *failure.same_as),
+                    )
+                    effects += self.kill(device.worker.member, signal)
+        if effects:
+            return effects
+        fired = self.by_id[failure.device].injected
+        if fired is None:
+            return self._owner.notify(DeviceNotice(failure))
+        return self._owner.notify(
+            DeviceNotice(failure, fired.fault, fired.at, fired.phase, fired.step)
+        )
+
+    def _count(self, failure: FailureEvent) -> None:
+        """Count a failure, unless an earlier one turned out to be the same."""
+        if not failure.same_as:
+            self._failures[failure.device, failure.kind] += 1
+
+    def _readmit(self, id: DeviceId) -> list[Effect]:
+        """The hardware of a device is well again."""
+        device = self.by_id[id]
+        effects: list[Effect] = []
+        if device.injected is not None:
+            device.injected = None
+            effects.append(events.Inject(id, None))
+        self._hardware.readmit(id)
+        if device.worker is not None or device.is_out or device.heals_at is not None:
+            return [*effects, events.Write(self._owner.record)]
+        device.is_on_trial = True
+        return effects + self._spawn(id)
+
+    # Injected faults.
+
+    def add_fault(self, fault: InjectedFault, waits: bool) -> None:
+        """Add a fault to a running job. If it `waits` for a step, later workers get it too."""
+        self._faults[fault.id] = fault
+        self._may_fire |= {fault.id} if waits else set()
+
+    def fault_fired(self, member: Member, fired: FaultFired) -> list[Effect]:
+        """Record that a fault fired in a worker. The probes report a hardware fault."""
+        self._may_fire -= {fired.fault}
+        fault, device = self._faults[fired.fault], self.by_id[member.device]
+        assert device.worker is not None
+        if fault.fails_worker:
+            device.worker.fault = fired
+        if fault.may_hold_device:
+            device.held_by = fault.id
+        if not fault.is_of_hardware:
+            return []
+        device.injected = fired
+        if fault.heal_at_step:
+            device.heals_at = fault.heal_at_step
+        return [events.Inject(member.device, fault.id)]
+
+    def exclude_fault(self, struck: FaultFiredNotice) -> None:
+        """The fault struck somewhere: it is not to strike here, if it strikes one worker only."""
+        known = self._faults.get(struck.fault)
+        if struck.everywhere or (known is not None and known.strikes_one):
+            self._may_fire -= {struck.fault}
+
+    def heal(self, progress: NodeProgress) -> list[Effect]:
+        lost = {id: d.heals_at for id, d in self.by_id.items() if d.heals_at is not None}
+        steps = (
+            report.step for report in progress.reports if lost and isinstance(report, StepDone)
+        )
+        committed = max(steps, default=-1)
+        effects: list[Effect] = []
+        for device, heals_at in lost.items():
+            if committed >= heals_at:
+                self.by_id[device].heals_at = None
+                effects += self._readmit(device)
+        return effects
+
+    def heal_now(self, fault: int) -> list[Effect]:
+        """Return the devices that this injected fault took, unless they are really broken."""
+        if not any(device.held_by == fault for device in self.by_id.values()):
+            return []
+        # A worker that it struck may not have ended yet.
+        known = self._faults[fault] = replace(self._faults[fault], heal_at_step=0)
+        # An error of an NVSwitch also takes the devices whose workers it did not strike.
+        has_node = known.is_of_hardware and not known.strikes_one
+        effects: list[Effect] = []
+        for id, device in self.by_id.items():
+            has_other_trouble = id in self._hardware.failed and device.injected is None
+            if not (has_node if has_other_trouble else device.held_by == fault):
+                continue
+            device.held_by, device.heals_at, device.is_out = None, None, False
+            effects += self._readmit(id)
+        return effects
 
 
 class AgentMachine:
@@ -219,22 +501,20 @@ class AgentMachine:
         rack: str = "",
     ) -> None:
         self.state = State.CATCHING_UP
-        self._failures = Counter() if failures is None else failures
         self.hardware = hardware or HardwareHealth(node, life, devices, rules)
         self._node = node
         self._life = life
         self._rendezvous = rendezvous
-        self._faults = {fault.id: fault for fault in faults}
         self._health = health
         self._files = files
         self._kube_node = kube_node
         self._snapshots = snapshots
         self._rack = rack
         self._parts = parts
-        # Each life numbers its processes in a range of its own.
-        first = (life - 1) * INCARNATIONS_PER_LIFE
-        self._devices = {device: _Device(first) for device in devices}
-        self._may_strike = frozenset(self._faults)
+        failures = Counter() if failures is None else failures
+        self.devices = NodeDevices(
+            self, node, life, devices, faults, health, self.hardware, failures
+        )
         self._announced = 0
         self._held: list[Adopt | PlanChange] = []
         self._plans = PlanHistory()
@@ -250,11 +530,11 @@ class AgentMachine:
         return AgentRecord(
             self._node,
             self._life,
-            tuple(self._devices),
-            tuple(worker.member for worker in self._workers() if worker.ready),
+            tuple(self.devices.by_id),
+            self.devices.ready,
             self._rendezvous,
             self.state is State.DRAINING,
-            any(device.is_starting for device in self._devices.values()),
+            self.devices.is_starting,
             self._files,
             self._parts,
             tuple(sorted(self.hardware.degraded)),
@@ -265,9 +545,9 @@ class AgentMachine:
 
     def device_states(self) -> dict[DeviceId, DeviceState]:
         """What each device of the node does."""
-        return {id: self._device_state(id, device) for id, device in self._devices.items()}
+        return {id: self._device_state(id, device) for id, device in self.devices.by_id.items()}
 
-    def _device_state(self, id: DeviceId, device: _Device) -> DeviceState:
+    def _device_state(self, id: DeviceId, device: DeviceEntry) -> DeviceState:
         if id in self.hardware.failed or device.is_out:
             return DeviceState.FAILED
         if device.is_starting:
@@ -277,19 +557,17 @@ class AgentMachine:
         return DeviceState.DEGRADED if id in self.hardware.degraded else DeviceState.READY
 
     @property
+    def is_serving(self) -> bool:
+        return self.state is State.SERVING
+
+    @property
+    def awaits_fork_server(self) -> bool:
+        return self.state is State.WAITING
+
+    @property
     def committed(self) -> int:
         """The last step that a worker of this life committed; -1 if none did."""
         return self._progress.committed
-
-    @property
-    def needs_progress(self) -> bool:
-        """Whether it has to see the NodeProgress of all nodes: a device may heal at a step."""
-        return any(fault.heal_at_step for fault in self._faults.values())
-
-    @property
-    def awaits_healing(self) -> bool:
-        """Whether one of its devices is to heal at a step."""
-        return any(device.heals_at is not None for device in self._devices.values())
 
     def flush_progress(self) -> NodeProgress | None:
         """The progress that was not written yet; None if there is none."""
@@ -311,10 +589,9 @@ class AgentMachine:
             case events.ForkServerEnded(how):
                 self._lost_fork_servers += 1
                 number = self._lost_fork_servers
-                return self._notify(ForkServerLost(self._node, self._life, number, how))
+                return self.notify(ForkServerLost(self._node, self._life, number, how))
             case events.NotForked(member):
-                self._devices[member.device].worker = None
-                return self._spawn(member.device)
+                return self.devices.not_forked(member)
             case Quiesce():
                 return self._announce(event)
             case Adopt() | PlanChange():
@@ -323,13 +600,13 @@ class AgentMachine:
             case Fence():
                 return self._fence(event)
             case FaultFiredNotice():
-                self._exclude_fault(event)
+                self.devices.exclude_fault(event)
                 # Processes that are about to be ready were started with it too.
-                return [events.SendToWorkers(event, tuple(each.member for each in self._workers()))]
+                return [events.SendToWorkers(event, self.devices.members)]
             case SaveRequested() | Finalize() | CheckUpdate() | ProfileRequested():
                 return [self._send_to_ready(event)]
             case HealRequested(number):
-                return [self._send_to_ready(event), *self._heal_now(number)]
+                return [self._send_to_ready(event), *self.devices.heal_now(number)]
             case RemoveOld():
                 return [events.LookAtDisk(event)]
             case events.DiskListed(parts):
@@ -340,9 +617,9 @@ class AgentMachine:
             case WriteSnapshot():
                 return [events.WriteShards(event)] if self._node in event.writers else []
             case SnapshotDamaged() | SnapshotWritten():
-                return self._notify(event)
+                return self.notify(event)
             case NodeProgress():
-                return self._heal(event)
+                return self.devices.heal(event)
             case Leave():
                 meant = (event.node, event.life) == (self._node, self._life)
                 return self._end(Departure.DRAINED) if meant else []
@@ -353,19 +630,21 @@ class AgentMachine:
             case events.WorkerWrote():
                 return self._worker_wrote(event.member, event.message)
             case events.WorkerHangs(signal, hang):
-                named = self._notify(Hung(hang)) if hang is not None else []
-                return named + self._kill(Member(signal.device, signal.incarnation), signal)
+                named = self.notify(Hung(hang)) if hang is not None else []
+                return named + self.devices.kill(Member(signal.device, signal.incarnation), signal)
             case events.FaultAdded(fault, order, waits):
-                self._faults[fault.id] = fault
-                self._may_strike |= {fault.id} if waits else set()
-                return [events.SendToWorkers(order, tuple(each.member for each in self._workers()))]
+                self.devices.add_fault(fault, waits)
+                return [events.SendToWorkers(order, self.devices.members)]
             case events.WorkerEnded():
                 return self._worker_ended(event)
             case events.HardwareSeen(signals, at):
-                return self._see_hardware(signals, at)
+                if not signals and not self.hardware.is_waiting:
+                    return []
+                self._progress.throttle_reasons.observe(signals)
+                return self.devices.see_hardware(signals, at)
             case events.ProbeNews(change, at):
                 notice = ProbeChanged(self._node, change.probe, change.state, change.reason, at)
-                return self._notify(notice)
+                return self.notify(notice)
             case events.StallChecked():
                 at_once = self._progress.record_stall(event.stall)
                 return self._report_progress() if at_once else []
@@ -390,7 +669,7 @@ class AgentMachine:
                 case Quiesce(generation):
                     self._announced = max(self._announced, generation)
                 case FaultFiredNotice():
-                    self._exclude_fault(message)
+                    self.devices.exclude_fault(message)
                 case Stop():
                     return self._end(_departure(message))
                 case _:
@@ -404,10 +683,8 @@ class AgentMachine:
     def _start(self) -> list[Effect]:
         effects: list[Effect] = []
         if self._lost_fork_servers:
-            effects += self._notify(ForkServerReady(self._node))
-        for id in [id for id, device in self._devices.items() if device.is_due]:
-            effects += self._spawn(id)
-        return effects
+            effects += self.notify(ForkServerReady(self._node))
+        return effects + self.devices.spawn_due()
 
     def _drain(self) -> list[Effect]:
         timeout = events.StartTimer(Timer.DRAIN, self._health.drain_timeout_seconds)
@@ -423,80 +700,11 @@ class AgentMachine:
         self.state = State.ENDED
         return [events.EndLife(departure)]
 
-    # Hardware.
-
-    def _see_hardware(self, signals: tuple[HardwareSignal, ...], at: float) -> list[Effect]:
-        if not signals and not self.hardware.is_waiting:
-            return []
-        effects: list[Effect] = []
-        before = self.hardware.degraded
-        self._progress.throttle_reasons.observe(signals)
-        for outcome in self.hardware.observe(signals, at):
-            match outcome:
-                case FailureEvent():
-                    effects += self._hardware_failed(outcome)
-                case Cleared(device):
-                    effects += self._mend(device)
-                case Dropped(count):
-                    effects += self._notify(SignsDropped(self._node, count))
-        if self.hardware.degraded != before:
-            effects.append(events.Write(self.record))
-        return effects
-
-    def _hardware_failed(self, failure: FailureEvent) -> list[Effect]:
-        self._count(failure)
-        hurt = tuple(self._devices) if failure.scope.has_all_devices else (failure.device,)
-        effects: list[Effect] = []
-        if failure.severity is Severity.FATAL:
-            for id in hurt:
-                device = self._devices[id]
-                device.is_due = False
-                if device.worker is not None:
-                    signal = Fenced(
-                        id,
-                        device.worker.member.incarnation,
-                        failure.kind,
-                        failure.evidence,
-                        failure.scope,
-                        failure.signals,
-                        (failure.id, *failure.same_as),
-                    )
-                    effects += self._kill(device.worker.member, signal)
-        if effects:
-            return effects
-        fired = self._devices[failure.device].injected
-        if fired is None:
-            return self._notify(DeviceNotice(failure))
-        return self._notify(DeviceNotice(failure, fired.fault, fired.at, fired.phase, fired.step))
-
-    def _count(self, failure: FailureEvent) -> None:
-        """Count a failure, unless an earlier one turned out to be the same."""
-        if not failure.same_as:
-            self._failures[failure.device, failure.kind] += 1
-
-    def _mend(self, id: DeviceId) -> list[Effect]:
-        """The hardware of a device is well again."""
-        device = self._devices[id]
-        effects: list[Effect] = []
-        if device.injected is not None:
-            device.injected = None
-            effects.append(events.Inject(id, None))
-        self.hardware.readmit(id)
-        if device.worker is not None or device.is_out or device.heals_at is not None:
-            return [*effects, events.Write(self.record)]
-        device.is_on_trial = True
-        return effects + self._spawn(id)
-
-    def _notify(self, notice: NodeNotice) -> list[Effect]:
-        self._progress.add_notice(notice)
-        return self._report_progress()
-
     # Announcements, plans and fences.
 
     def _announce(self, quiesce: Quiesce) -> list[Effect]:
         self._announced = max(self._announced, quiesce.generation)
-        ready = {worker.member for worker in self._workers() if worker.ready}
-        self._answers = _Answers(quiesce.generation, ready)
+        self._answers = _Answers(quiesce.generation, set(self.devices.ready))
         effects: list[Effect] = []
         if quiesce.ask_agents:
             effects.append(events.Write(NodeAlive(quiesce.generation, self._node)))
@@ -546,9 +754,13 @@ class AgentMachine:
             # Its answer only waits for another worker of the node, which is fenced too.
             return self._report_answers()
         signal = Fenced(member.device, member.incarnation, fence.kind, fence.evidence)
-        return self._kill(member, signal)
+        return self.devices.kill(member, signal)
 
     # Progress.
+
+    def notify(self, notice: NodeNotice) -> list[Effect]:
+        self._progress.add_notice(notice)
+        return self._report_progress()
 
     def _add_report(self, member: Member, report: WorkerReport) -> list[Effect]:
         self._progress.add_report(member, report)
@@ -568,36 +780,28 @@ class AgentMachine:
             effects.append(events.WriteProgress())
         return effects
 
-    # Processes.
+    # Workers.
 
     def _worker_wrote(self, member: Member, message: WorkerMessage) -> list[Effect]:
-        worker = self._worker(member)
-        assert worker is not None, f"{member} ended, and wrote {type(message).__name__}"
+        is_alive = self.devices.worker(member) is not None
+        assert is_alive, f"{member} ended, and wrote {type(message).__name__}"
         match message:
             case Ready(accelerator=accelerator, defect=defect):
-                device = self._devices[member.device]
                 if defect:
                     signal = Fenced(*member, FaultKind.SDC, defect, Scope.DEVICE)
-                    return self._kill(member, signal)
-                worker.ready = True
-                device.failed_spawns, device.is_on_trial, device.held_by = 0, False, None
+                    return self.devices.kill(member, signal)
+                self.devices.mark_ready(member)
                 known = [events.Identify(member.device, accelerator)] if accelerator else []
                 return [*known, events.Write(self.record), *self._send_newest_plan(member)]
             case Quiesced():
                 return self._answered(message)
             case FaultFired():
-                self._may_strike -= {message.fault}
                 self.was_struck = True
-                fault = self._faults[message.fault]
-                if fault.fails_worker:
-                    worker.fault = message
-                if fault.may_hold_device:
-                    self._devices[member.device].held_by = fault.id
                 effects = [
                     events.Write(FaultFiredNotice(message.fault)),
                     *self._add_report(member, message),
                 ]
-                return [*effects, *self._inject(member.device, fault, message)]
+                return [*effects, *self.devices.fault_fired(member, message)]
             case PhaseDone() | ConnectionLost() | StepDone() | Anomaly() | UserCodeSlow():
                 return self._add_report(member, message)
             case ScriptEnded() | ScriptRaised() | SnapshotInterval() | GuestsRefused():
@@ -612,132 +816,20 @@ class AgentMachine:
                 return []
         assert_never(message)
 
-    def _inject(self, id: DeviceId, fault: InjectedFault, fired: FaultFired) -> list[Effect]:
-        """Have an injected fault of the hardware reported, if it is one."""
-        if not fault.is_of_hardware:
-            return []
-        device = self._devices[id]
-        device.injected = fired
-        if fault.heal_at_step:
-            device.heals_at = fault.heal_at_step
-        return [events.Inject(id, fault.id)]
-
     def _send_newest_plan(self, member: Member) -> list[Effect]:
         # It does not place this worker, but the next one is a change to it.
         plan = self._plans.newest()
         return [events.SendToWorkers(Adopt(plan), (member,))] if plan is not None else []
 
     def _worker_ended(self, event: events.WorkerEnded) -> list[Effect]:
-        member = event.member
-        worker, device = self._worker(member), self._devices[member.device]
-        assert worker is not None, f"{member} ended twice"
-        device.worker = None
-        fired = worker.fault
-        is_broken = member.device in self.hardware.failed
-        # A device that computes wrongly does so with another process too.
-        is_wrong = isinstance(worker.killed_for, Fenced) and worker.killed_for.kind is FaultKind.SDC
-        heal = None if is_broken or is_wrong else 0
-        if is_broken:
-            fired = device.injected
-        if fired is not None:
-            heal = self._faults[fired.fault].heal_at_step
-        failure = classify(
-            worker.killed_for or event.exited, device_healthy=heal == 0, now=event.at
-        )
-        failure = replace(failure, log=event.exited.log)
-        if worker.killed_for is None:
-            same_as = self.hardware.exited(member.device, failure.id, event.at)
-            failure = replace(failure, same_as=same_as)
-        self._count(failure)
-        failed = Failed(
-            failure,
-            fired.fault if fired else None,
-            fired.at if fired else None,
-            fired.phase if fired else None,
-            fired.step if fired else None,
-        )
-        self._progress.remove_worker(member)
-        self._answers.awaited.discard(member)
+        failed, replacement = self.devices.worker_ended(event)
+        self._progress.remove_worker(event.member)
+        self._answers.awaited.discard(event.member)
         answers = self._report_if_complete()
-        next_one: list[Effect] = []
-        if not worker.ready:
-            device.failed_spawns += 1
-        if heal == 0 and is_broken:
-            next_one = self._mend(member.device)
-        elif heal == 0 and device.failed_spawns < self._health.spawn_attempts:
-            next_one = self._spawn(member.device)
-        elif heal:
-            device.heals_at = heal
-        elif heal is None and not is_broken:
-            device.is_out = True
-        return [events.Write(failed), *answers, events.Write(self.record), *next_one]
-
-    def _heal(self, progress: NodeProgress) -> list[Effect]:
-        lost = {id: d.heals_at for id, d in self._devices.items() if d.heals_at is not None}
-        steps = (
-            report.step for report in progress.reports if lost and isinstance(report, StepDone)
-        )
-        committed = max(steps, default=-1)
-        effects: list[Effect] = []
-        for device, heals_at in lost.items():
-            if committed >= heals_at:
-                self._devices[device].heals_at = None
-                effects += self._mend(device)
-        return effects
-
-    def _heal_now(self, fault: int) -> list[Effect]:
-        """Return the devices that this injected fault took, unless they are really broken."""
-        if not any(device.held_by == fault for device in self._devices.values()):
-            return []
-        # A worker that it struck may not have ended yet.
-        known = self._faults[fault] = replace(self._faults[fault], heal_at_step=0)
-        # An error of an NVSwitch also takes the devices whose workers it did not strike.
-        has_node = known.is_of_hardware and not known.strikes_one
-        effects: list[Effect] = []
-        for id, device in self._devices.items():
-            has_other_trouble = id in self.hardware.failed and device.injected is None
-            if not (has_node if has_other_trouble else device.held_by == fault):
-                continue
-            device.held_by, device.heals_at, device.is_out = None, None, False
-            effects += self._mend(id)
-        return effects
-
-    def _exclude_fault(self, struck: FaultFiredNotice) -> None:
-        """The fault struck somewhere: it is not to strike here, if it strikes one worker only."""
-        known = self._faults.get(struck.fault)
-        if struck.everywhere or (known is not None and known.strikes_one):
-            self._may_strike -= {struck.fault}
-
-    def _spawn(self, id: DeviceId) -> list[Effect]:
-        device = self._devices[id]
-        is_broken = id in self.hardware.failed
-        device.is_due = self.state is State.WAITING and not is_broken
-        if is_broken or self.state is not State.SERVING:
-            return []
-        device.incarnations += 1
-        device.worker = _Worker(Member(id, device.incarnations))
-        return [events.Spawn(device.worker.member, self._may_strike, device.is_on_trial)]
-
-    def _kill(self, member: Member, signal: Signal) -> list[Effect]:
-        """Kill a worker because of `signal`. Its failure is reported once it is gone."""
-        worker = self._worker(member)
-        if worker is None:
-            return []
-        worker.killed_for = signal
-        return [events.Kill(member)]
+        return [events.Write(failed), *answers, events.Write(self.record), *replacement]
 
     def _send_to_ready(self, message: AgentMessage) -> Effect:
-        ready = tuple(worker.member for worker in self._workers() if worker.ready)
-        return events.SendToWorkers(message, ready)
-
-    def _worker(self, member: Member) -> _Worker | None:
-        """The worker, unless it ended."""
-        device = self._devices.get(member.device)
-        worker = device.worker if device is not None else None
-        return worker if worker is not None and worker.member == member else None
-
-    def _workers(self) -> list[_Worker]:
-        return [d.worker for d in self._devices.values() if d.worker is not None]
+        return events.SendToWorkers(message, self.devices.ready)
 
 
 def _departure(stop: Stop) -> Departure:

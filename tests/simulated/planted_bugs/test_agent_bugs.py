@@ -14,7 +14,7 @@ from world import World
 
 from everstep.elastic.agent import events
 from everstep.elastic.agent.events import Departure, Effect, Event, Notice
-from everstep.elastic.agent.machine import _NEXT, AgentMachine, State
+from everstep.elastic.agent.machine import _NEXT, AgentMachine, NodeDevices, State
 from everstep.elastic.protocol.messages import Failed, Leave, Quiesce
 from everstep.elastic.protocol.topology import Member
 from everstep.health.classify import ProcessExited, Signal
@@ -32,11 +32,12 @@ def test_a_fence_that_also_strikes_those_who_answered_is_found(
 def test_a_failure_that_is_reported_before_its_process_is_dead_is_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def report_only(machine: AgentMachine, member: Member, signal: Signal) -> list[Effect]:
+    def report_only(devices: NodeDevices, member: Member, signal: Signal) -> list[Effect]:
         exited = ProcessExited(member.device, member.incarnation, -9, "")
+        machine: Any = devices._owner
         return machine._worker_ended(events.WorkerEnded(member, exited, 0.0))
 
-    monkeypatch.setattr(AgentMachine, "_kill", report_only)
+    monkeypatch.setattr(NodeDevices, "kill", report_only)
     found = first_violation()[0]
     assert "is reported, but lives" in found or "ended, and wrote" in found
 
@@ -66,10 +67,10 @@ def test_an_agent_that_adopts_its_old_workers_again_is_found(
             return start(machine)
         former, workers, former_machine = before
         now.workers, now._may_strike, now._watch = workers, former._may_strike, former._watch
-        machine._devices = former_machine._devices
+        machine.devices.by_id = former_machine.devices.by_id
         for worker in workers.values():
             worker.link.wrote = partial(now.wrote, worker)
-        effects = start(machine) if not machine._workers() else []
+        effects = start(machine) if not machine.devices.members else []
         machine.state = State.SERVING
         return [events.Write(machine.record), *effects]
 
@@ -123,15 +124,15 @@ def test_a_life_that_reuses_the_numbers_of_its_processes_is_found(
 
 
 def test_a_device_that_is_used_before_it_heals_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    heal = AgentMachine._heal
+    heal = NodeDevices.heal
 
-    def early(machine: AgentMachine, progress: object) -> list[Effect]:
-        for device in machine._devices.values():
+    def early(devices: NodeDevices, progress: object) -> list[Effect]:
+        for device in devices.by_id.values():
             if device.heals_at is not None:
                 device.heals_at -= 1
-        return heal(machine, progress)
+        return heal(devices, progress)
 
-    monkeypatch.setattr(AgentMachine, "_heal", early)
+    monkeypatch.setattr(NodeDevices, "heal", early)
     assert "its device is lost until step" in first_violation()[0]
 
 
