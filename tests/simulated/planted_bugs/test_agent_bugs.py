@@ -13,8 +13,9 @@ from violations import first_violation
 from world import World
 
 from everstep.elastic.agent import events
+from everstep.elastic.agent.devices import NodeDevices
 from everstep.elastic.agent.events import Departure, Effect, Event, Notice
-from everstep.elastic.agent.machine import _NEXT, AgentMachine, NodeDevices, State
+from everstep.elastic.agent.machine import _NEXT, AgentMachine, State
 from everstep.elastic.protocol.messages import Failed, Leave, Quiesce
 from everstep.elastic.protocol.topology import Member
 from everstep.health.classify import ProcessExited, Signal
@@ -118,7 +119,7 @@ def test_a_death_that_is_not_reported_is_found(monkeypatch: pytest.MonkeyPatch) 
 def test_a_life_that_reuses_the_numbers_of_its_processes_is_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("everstep.elastic.agent.machine.INCARNATIONS_PER_LIFE", 0)
+    monkeypatch.setattr("everstep.elastic.agent.devices.INCARNATIONS_PER_LIFE", 0)
     found = first_violation()[0]
     assert "are placed" in found or "counts on state that is gone" in found
 

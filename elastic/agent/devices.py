@@ -1,0 +1,345 @@
+"""The devices."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from typing import Protocol
+
+from everstep.elastic.agent import events
+from everstep.elastic.agent.events import Effect, InjectedFault
+from everstep.elastic.config.health import HealthConfig
+from everstep.elastic.protocol.messages import (
+    AgentRecord,
+    DeviceNotice,
+    Failed,
+    FaultFired,
+    FaultFiredNotice,
+    NodeNotice,
+    NodeProgress,
+    SignsDropped,
+    StepDone,
+)
+from everstep.elastic.protocol.topology import INCARNATIONS_PER_LIFE, Member
+from everstep.health.classify import Fenced, Signal, classify
+from everstep.health.events import DeviceId, FailureEvent, FaultKind, Severity
+from everstep.health.hardware import Cleared, Dropped, HardwareHealth
+from everstep.health.signals import HardwareSignal
+
+
+@dataclass(slots=True)
+class WorkerEntry:
+    """A process. `fault` made it fail; `killed_for` is why the agent killed it."""
+
+    member: Member
+    ready: bool = False
+    fault: FaultFired | None = None
+    killed_for: Signal | None = None
+
+
+@dataclass(slots=True)
+class DeviceEntry:
+    """A device's processes so far. `heals_at` is the step from which a lost one may be used.
+
+    `is_due`: a process is to be started once a fork server is ready. `is_on_trial`: it has to pass
+    all checks first. `is_out`: it gets no more processes in this life. `injected` is what its
+    hardware is made to report, and `held_by` the last injected fault that may keep it out.
+    """
+
+    incarnations: int
+    is_due: bool = True
+    failed_spawns: int = 0
+    worker: WorkerEntry | None = None
+    heals_at: int | None = None
+    is_on_trial: bool = False
+    is_out: bool = False
+    injected: FaultFired | None = None
+    held_by: int | None = None
+
+    @property
+    def is_starting(self) -> bool:
+        """Whether a process of it is to be ready soon."""
+        return self.is_due if self.worker is None else not self.worker.ready
+
+
+class Owner(Protocol):
+    """The part of `AgentMachine` that `NodeDevices` uses."""
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether workers can be started at once."""
+
+    @property
+    def awaits_fork_server(self) -> bool:
+        """Whether workers can be started once a fork server is ready."""
+
+    @property
+    def record(self) -> AgentRecord:
+        """The agent's current record."""
+
+    def notify(self, notice: NodeNotice) -> list[Effect]:
+        """Report a notice to the controller at once."""
+
+
+class NodeDevices:
+    """The devices of a node and their workers, during one life of its agent."""
+
+    def __init__(
+        self,
+        owner: Owner,
+        node: int,
+        life: int,
+        devices: tuple[DeviceId, ...],
+        faults: Iterable[InjectedFault],
+        health: HealthConfig,
+        hardware: HardwareHealth,
+        failures: Counter[tuple[DeviceId, FaultKind]],
+    ) -> None:
+        self._owner = owner
+        self._node = node
+        self._health = health
+        self._hardware = hardware
+        self._failures = failures
+        self._faults = {fault.id: fault for fault in faults}
+        # Each life numbers its processes in a range of its own.
+        first = (life - 1) * INCARNATIONS_PER_LIFE
+        self.by_id = {device: DeviceEntry(first) for device in devices}
+        self._may_fire = frozenset(self._faults)
+
+    @property
+    def members(self) -> tuple[Member, ...]:
+        """All workers that have not ended, including those that are still starting."""
+        return tuple(worker.member for worker in self._workers())
+
+    @property
+    def ready(self) -> tuple[Member, ...]:
+        """The workers that can take a plan."""
+        return tuple(worker.member for worker in self._workers() if worker.ready)
+
+    @property
+    def is_starting(self) -> bool:
+        """Whether another worker will be ready soon."""
+        return any(device.is_starting for device in self.by_id.values())
+
+    @property
+    def needs_progress(self) -> bool:
+        """Whether it has to see the NodeProgress of all nodes: a device may heal at a step."""
+        return any(fault.heal_at_step for fault in self._faults.values())
+
+    @property
+    def awaits_healing(self) -> bool:
+        """Whether one of its devices is to heal at a step."""
+        return any(device.heals_at is not None for device in self.by_id.values())
+
+    # Workers.
+
+    def spawn_due(self) -> list[Effect]:
+        """Start the workers that were waiting for a fork server."""
+        effects: list[Effect] = []
+        for id in [id for id, device in self.by_id.items() if device.is_due]:
+            effects += self._spawn(id)
+        return effects
+
+    def not_forked(self, member: Member) -> list[Effect]:
+        """Replace a worker whose fork server ended before it could fork the worker."""
+        self.by_id[member.device].worker = None
+        return self._spawn(member.device)
+
+    def mark_ready(self, member: Member) -> None:
+        device = self.by_id[member.device]
+        assert device.worker is not None
+        device.worker.ready = True
+        device.failed_spawns, device.is_on_trial, device.held_by = 0, False, None
+
+    def kill(self, member: Member, signal: Signal) -> list[Effect]:
+        """Kill a worker because of `signal`. Its failure is reported once it is gone."""
+        worker = self.worker(member)
+        if worker is None:
+            return []
+        worker.killed_for = signal
+        return [events.Kill(member)]
+
+    def worker_ended(self, event: events.WorkerEnded) -> tuple[Failed, list[Effect]]:
+        """Return the report of a worker's failure, and the effects that replace the worker."""
+        member = event.member
+        worker, device = self.worker(member), self.by_id[member.device]
+        assert worker is not None, f"{member} ended twice"
+        device.worker = None
+        fired = worker.fault
+        is_broken = member.device in self._hardware.failed
+        # A device that computes wrongly does so with another process too.
+        is_wrong = isinstance(worker.killed_for, Fenced) and worker.killed_for.kind is FaultKind.SDC
+        heal = None if is_broken or is_wrong else 0
+        if is_broken:
+            fired = device.injected
+        if fired is not None:
+            heal = self._faults[fired.fault].heal_at_step
+        failure = classify(
+            worker.killed_for or event.exited, device_healthy=heal == 0, now=event.at
+        )
+        failure = replace(failure, log=event.exited.log)
+        if worker.killed_for is None:
+            same_as = self._hardware.exited(member.device, failure.id, event.at)
+            failure = replace(failure, same_as=same_as)
+        self._count(failure)
+        failed = Failed(
+            failure,
+            fired.fault if fired else None,
+            fired.at if fired else None,
+            fired.phase if fired else None,
+            fired.step if fired else None,
+        )
+        next_one: list[Effect] = []
+        if not worker.ready:
+            device.failed_spawns += 1
+        if heal == 0 and is_broken:
+            next_one = self._readmit(member.device)
+        elif heal == 0 and device.failed_spawns < self._health.spawn_attempts:
+            next_one = self._spawn(member.device)
+        elif heal:
+            device.heals_at = heal
+        elif heal is None and not is_broken:
+            device.is_out = True
+        return failed, next_one
+
+    def _spawn(self, id: DeviceId) -> list[Effect]:
+        device = self.by_id[id]
+        is_broken = id in self._hardware.failed
+        device.is_due = self._owner.awaits_fork_server and not is_broken
+        if is_broken or not self._owner.is_serving:
+            return []
+        device.incarnations += 1
+        device.worker = WorkerEntry(Member(id, device.incarnations))
+        return [events.Spawn(device.worker.member, self._may_fire, device.is_on_trial)]
+
+    def worker(self, member: Member) -> WorkerEntry | None:
+        """The worker, unless it ended."""
+        device = self.by_id.get(member.device)
+        worker = device.worker if device is not None else None
+        return worker if worker is not None and worker.member == member else None
+
+    def _workers(self) -> list[WorkerEntry]:
+        return [d.worker for d in self.by_id.values() if d.worker is not None]
+
+    # Hardware.
+
+    def see_hardware(self, signals: tuple[HardwareSignal, ...], at: float) -> list[Effect]:
+        effects: list[Effect] = []
+        before = self._hardware.degraded
+        for outcome in self._hardware.observe(signals, at):
+            match outcome:
+                case FailureEvent():
+                    effects += self._hardware_failed(outcome)
+                case Cleared(device):
+                    effects += self._readmit(device)
+                case Dropped(count):
+                    effects += self._owner.notify(SignsDropped(self._node, count))
+        if self._hardware.degraded != before:
+            effects.append(events.Write(self._owner.record))
+        return effects
+
+    def _hardware_failed(self, failure: FailureEvent) -> list[Effect]:
+        self._count(failure)
+        hurt = tuple(self.by_id) if failure.scope.has_all_devices else (failure.device,)
+        effects: list[Effect] = []
+        if failure.severity is Severity.FATAL:
+            for id in hurt:
+                device = self.by_id[id]
+                device.is_due = False
+                if device.worker is not None:
+                    signal = Fenced(
+                        id,
+                        device.worker.member.incarnation,
+                        failure.kind,
+                        failure.evidence,
+                        failure.scope,
+                        failure.signals,
+                        (failure.id, *failure.same_as),
+                    )
+                    effects += self.kill(device.worker.member, signal)
+        if effects:
+            return effects
+        fired = self.by_id[failure.device].injected
+        if fired is None:
+            return self._owner.notify(DeviceNotice(failure))
+        return self._owner.notify(
+            DeviceNotice(failure, fired.fault, fired.at, fired.phase, fired.step)
+        )
+
+    def _count(self, failure: FailureEvent) -> None:
+        """Count a failure, unless an earlier one turned out to be the same."""
+        if not failure.same_as:
+            self._failures[failure.device, failure.kind] += 1
+
+    def _readmit(self, id: DeviceId) -> list[Effect]:
+        """The hardware of a device is well again."""
+        device = self.by_id[id]
+        effects: list[Effect] = []
+        if device.injected is not None:
+            device.injected = None
+            effects.append(events.Inject(id, None))
+        self._hardware.readmit(id)
+        if device.worker is not None or device.is_out or device.heals_at is not None:
+            return [*effects, events.Write(self._owner.record)]
+        device.is_on_trial = True
+        return effects + self._spawn(id)
+
+    # Injected faults.
+
+    def add_fault(self, fault: InjectedFault, waits: bool) -> None:
+        """Add a fault to a running job. If it `waits` for a step, later workers get it too."""
+        self._faults[fault.id] = fault
+        self._may_fire |= {fault.id} if waits else set()
+
+    def fault_fired(self, member: Member, fired: FaultFired) -> list[Effect]:
+        """Record that a fault fired in a worker. The probes report a hardware fault."""
+        self._may_fire -= {fired.fault}
+        fault, device = self._faults[fired.fault], self.by_id[member.device]
+        assert device.worker is not None
+        if fault.fails_worker:
+            device.worker.fault = fired
+        if fault.may_hold_device:
+            device.held_by = fault.id
+        if not fault.is_of_hardware:
+            return []
+        device.injected = fired
+        if fault.heal_at_step:
+            device.heals_at = fault.heal_at_step
+        return [events.Inject(member.device, fault.id)]
+
+    def exclude_fault(self, struck: FaultFiredNotice) -> None:
+        """The fault struck somewhere: it is not to strike here, if it strikes one worker only."""
+        known = self._faults.get(struck.fault)
+        if struck.everywhere or (known is not None and known.strikes_one):
+            self._may_fire -= {struck.fault}
+
+    def heal(self, progress: NodeProgress) -> list[Effect]:
+        lost = {id: d.heals_at for id, d in self.by_id.items() if d.heals_at is not None}
+        steps = (
+            report.step for report in progress.reports if lost and isinstance(report, StepDone)
+        )
+        committed = max(steps, default=-1)
+        effects: list[Effect] = []
+        for device, heals_at in lost.items():
+            if committed >= heals_at:
+                self.by_id[device].heals_at = None
+                effects += self._readmit(device)
+        return effects
+
+    def heal_now(self, fault: int) -> list[Effect]:
+        """Return the devices that this injected fault took, unless they are really broken."""
+        if not any(device.held_by == fault for device in self.by_id.values()):
+            return []
+        # A worker that it struck may not have ended yet.
+        known = self._faults[fault] = replace(self._faults[fault], heal_at_step=0)
+        # An error of an NVSwitch also takes the devices whose workers it did not strike.
+        has_node = known.is_of_hardware and not known.strikes_one
+        effects: list[Effect] = []
+        for id, device in self.by_id.items():
+            has_other_trouble = id in self._hardware.failed and device.injected is None
+            if not (has_node if has_other_trouble else device.held_by == fault):
+                continue
+            device.held_by, device.heals_at, device.is_out = None, None, False
+            effects += self._readmit(id)
+        return effects
