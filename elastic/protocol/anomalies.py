@@ -1,6 +1,6 @@
-"""What can be wrong with the numbers of a step, whose fault it is, and what is done about it.
+"""The kinds of numerical fault in a step, their diagnoses and their remedies.
 
-docs/numerics.md explains all of these; summary.json and the journal have them as they are here.
+docs/numerics.md explains them. summary.json and the journal use the values of these enums.
 """
 
 from __future__ import annotations
@@ -9,9 +9,13 @@ from enum import StrEnum
 
 
 class AnomalyKind(StrEnum):
-    """What is not as it should be: a figure that is no number, the loss, the gradient norm, the
-    summed gradients or the parameters and moments, if replicas have different ones. USER_CODE: a
-    data set, a loss function or a callback failed (docs/user-code.md)."""
+    """The symptom of a numerical fault.
+
+    NAN and INF are non-finite values. SPIKE is a loss spike, and GRAD_NORM an unusual gradient
+    norm. GRAD_SUM means that replicas have different reduced gradients, and WEIGHTS that they have
+    different parameters or optimizer moments. USER_CODE means that a data set, a loss function or a
+    callback failed (docs/user-code.md).
+    """
 
     NAN = "nan"
     INF = "inf"
@@ -23,28 +27,32 @@ class AnomalyKind(StrEnum):
 
 
 class Diagnosis(StrEnum):
-    """TRANSIENT: a device computed wrongly once. PERSISTENT: it does so again and again. CORRECT:
-    all devices agree, so data or model are the cause. UNDECIDED: nobody could tell."""
+    """The cause of an anomaly, as far as the ranks could determine it."""
 
     TRANSIENT = "transient"
+    """A device computed a wrong result once."""
     PERSISTENT = "persistent"
+    """A device computes wrong results repeatedly."""
     CORRECT = "correct"
+    """All devices agree, so the cause is the data or the model."""
     UNDECIDED = "undecided"
+    """The cause could not be determined."""
 
 
 class Remedy(StrEnum):
-    """What is done about an anomaly.
-
-    REDO: the result of the second run counts. FENCE: the device is taken out, and the step is taken
-    again without it. CONTINUE: the update is applied as it is. SKIP: the step has no update.
-    ROLLBACK: the job goes back, and leaves the samples out. REPAIR: other replicas give what is
-    right. HALT: the job ends.
-    """
+    """The job's response to an anomaly."""
 
     REDO = "redo"
+    """Use the result of the step's second run."""
     FENCE = "fence"
+    """Exclude the device, and repeat the step without it."""
     CONTINUE = "continue"
+    """Apply the optimizer update unchanged."""
     SKIP = "skip"
+    """Skip the step's optimizer update."""
     ROLLBACK = "rollback"
+    """Roll back to a checkpoint, and skip the step's samples."""
     REPAIR = "repair"
+    """Copy the correct state from other replicas."""
     HALT = "halt"
+    """End the job."""

@@ -1,11 +1,11 @@
-"""Which samples a step takes when some are left out, or left to the next step. Pure.
+"""The mapping from training steps to samples when samples are skipped or deferred.
 
-The samples of a job come in one order: step s takes those of *data step* s, a function of the seed.
-Data steps may be left out, as they did harm. Then each step takes the next one that is not, so all
-later steps move up, and no sample is used twice.
+A job's samples have a fixed order. Step s normally uses the samples of *data step* s, which depend
+only on the seed. Harmful data steps can be skipped. Each step then uses the next data step that is
+not skipped, so all later data moves up and no sample is used twice.
 
-With `train.batch_tolerance` steps may be smaller than data steps. Each goes on where the one before
-it ended, so it *lags* by all that was left before it, and has parts of two data steps.
+With `train.batch_tolerance`, a step may have fewer samples than a data step. Each step starts where
+the previous one ended, so it *lags* by all samples deferred so far and spans two data steps.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from everstep.ntp.layout.ranges import Range
 
 
 def data_step(step: int, left_out: Iterable[Range]) -> int:
-    """The data step that `step` takes; `left_out` are disjoint, in order."""
+    """Return the data step that `step` uses. The skipped ranges must be disjoint and sorted."""
     for part in left_out:
         if part.start > step:
             break
@@ -27,7 +27,11 @@ def data_step(step: int, left_out: Iterable[Range]) -> int:
 def data_parts(
     step: int, lag: int, indices: Iterable[int], batch: int, left_out: Iterable[Range]
 ) -> dict[int, dict[int, int]]:
-    """Where these samples of a step are: by data step of `batch` samples, their index in that."""
+    """Locate a step's samples in data steps of `batch` samples.
+
+    The result maps each data step to a dict from the index in the step to the index in the data
+    step.
+    """
     parts: dict[int, dict[int, int]] = {}
     for index in indices:
         full, within = divmod(step * batch - lag + index, batch)
@@ -36,7 +40,7 @@ def data_parts(
 
 
 def merged(left_out: Iterable[Range]) -> tuple[Range, ...]:
-    """The same data steps as disjoint ranges, in order."""
+    """Merge ranges of data steps into disjoint, sorted ranges."""
     result: list[Range] = []
     for part in sorted(left_out):
         if result and part.start <= result[-1].stop:

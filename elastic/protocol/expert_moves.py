@@ -1,12 +1,12 @@
-"""Which worker sends which experts to which, where teams own them (`ntp.layout.expert_parallel`).
-Pure.
+"""The transfers of experts between workers in a job with EP groups (`ntp.layout.expert_parallel`).
 
-These moves follow from a plan, and each worker finds those of its stage by itself. A *holder* is
-one copy that one worker keeps, written as ``SlotRef(rank in the meeting, copy)``: copy 0 are the
-experts that it computes with, and later ones its mirrors. A holder keeps what it has. Each other
-atom comes from the same worker if that has it, and else from the one that has least to send.
+Each worker derives the moves of its pipeline stage from the plan. A *holder* is one copy of experts
+on one worker, written as ``SlotRef(rank in the reshard group, copy)``. Copy 0 has the experts that
+the worker computes with, and later copies are its mirrors. A holder keeps the atoms that it already
+has. A missing atom comes from the same worker if possible, and otherwise from the worker that has
+the least to send.
 
-Where the state comes from a checkpoint, the first team has read it.
+If the state comes from a checkpoint, the first EP group reads it and sends it to the others.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ Holdings = Mapping[SlotRef, tuple[Range, ...]]
 
 
 def expert_moves(plan: Plan, stage: int) -> tuple[Move, ...]:
-    """Those of a stage, between holders; each lies inside one range at both ends."""
+    """Return the moves between a stage's holders. Each lies within one range at both ends."""
     if plan.experts is None or plan.state_source is StateSource.INITIALIZE:
         return ()
     if stage in plan.experts.ep_groups.dense_stages:
@@ -37,9 +37,9 @@ def expert_moves(plan: Plan, stage: int) -> tuple[Move, ...]:
     if plan.source_experts is None:
         first = plan.experts.is_first
         held: Holdings = {
-            each: atoms
-            for each, atoms in wanted.items()
-            if each.slot == 0 and first(placed[each.replica])
+            holder: atoms
+            for holder, atoms in wanted.items()
+            if holder.slot == 0 and first(placed[holder.replica])
         }
     else:
         held = _holdings(plan.source_experts, plan.survivors(stage))
@@ -56,20 +56,20 @@ def expert_moves(plan: Plan, stage: int) -> tuple[Move, ...]:
 
 
 def moved_atoms(plan: Plan, stage: int) -> Iterator[tuple[int, int, int]]:
-    """The ranks of sender and receiver of each move that travels, and its number of atoms."""
+    """Yield the sending rank, receiving rank and number of atoms of each move between two ranks."""
     for move in expert_moves(plan, stage):
         if move.atoms and move.source.replica != move.target.replica:
             yield move.source.replica, move.target.replica, len(move.atoms)
 
 
 def lost_experts(source: Plan, lost: Collection[Coordinate], stage: int) -> tuple[Range, ...]:
-    """The atoms of a stage that nobody holds without the places `lost` of `source`."""
+    """Return a stage's expert atoms that have no copy left if `source` loses these positions."""
     experts, gone = source.experts, {place.slot_ref for place in lost if place.stage == stage}
     if experts is None or stage in experts.ep_groups.dense_stages:
         return ()
     if len({source.ep_group_of(r) for r, _ in gone}) < len(source.by_ep_group):
         return ()
-    left = {each for ref, held in experts.held.items() if ref not in gone for each in held}
+    left = {ep_rank for ref, held in experts.held.items() if ref not in gone for ep_rank in held}
     everything = Range(0, experts.ep_groups.atoms)
     return subtract(everything, chain.from_iterable(map(experts.atoms, left)))
 
@@ -85,7 +85,7 @@ def _holdings(experts: ExpertMap, slots: Mapping[int, SlotRef]) -> Holdings:
 def _sources(
     experts: ExpertMap, atoms: Range, target: SlotRef, held: Holdings, sent: Counter[int]
 ) -> Iterator[tuple[Range, SlotRef]]:
-    """`atoms` in runs, each with its sender; adds to what each rank has `sent`."""
+    """Yield `atoms` in contiguous runs with their senders, and add each sender's load to `sent`."""
     stock = [
         (holder, run)
         for holder, ranges in held.items()
@@ -94,10 +94,16 @@ def _sources(
     ]
 
     def sender(atom: int) -> tuple[SlotRef, Range]:
-        having = [each for each in stock if each[1].start <= atom < each[1].stop]
+        having = [offer for offer in stock if offer[1].start <= atom < offer[1].stop]
         if not having:
             raise NoHolder(experts.axis, Range(atom, atom + 1))
-        chosen = min(having, key=lambda e: (e[0].replica != target.replica, sent[e[0].replica]))
+        chosen = min(
+            having,
+            key=lambda candidate: (
+                candidate[0].replica != target.replica,
+                sent[candidate[0].replica],
+            ),
+        )
         sent[chosen[0].replica] += chosen[0].replica != target.replica
         return chosen
 

@@ -1,12 +1,13 @@
-"""What a plan keeps of an interrupted step, and which replica computes the rest of it.
+"""The gradients that a plan keeps from an interrupted step, and the samples that remain.
 
-A failure ends the step in flight on all ranks. A healthy replica whose gradients are not yet summed
-with those of other replicas keeps them, with the samples they are over, and the next generation
-computes the remaining samples only. These are shared by all replicas, also by those that keep some,
-so that the step ends early. So every sample of the batch is in the gradient of one replica, once.
+A failure ends the current step on all ranks. A healthy replica keeps its gradients if they have not
+yet been reduced with those of other replicas, and the next generation computes only the remaining
+samples. All replicas share the remaining samples, including the replicas that keep gradients, so
+that the step finishes early. Every sample of the global batch ends up in exactly one replica's
+gradient, once.
 
-Pure. Which replicas can keep their gradients is found by `elastic.planning.kept_gradients`. Samples
-are named by their indices in the global batch of the step.
+`elastic.planning.kept_gradients` determines which replicas can keep their gradients. Samples are
+identified by their indices in the step's global batch.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from everstep.ntp.layout.ranges import EvenParts, Range, deal, merged, subtract
 
 @dataclass(frozen=True, slots=True)
 class Kept:
-    """Gradients of a replica, computed under the plan of `generation` over `samples`."""
+    """The gradients that a replica computed for `samples` under the plan of `generation`."""
 
     replica: int
     generation: int
@@ -29,10 +30,10 @@ class Kept:
 
 @dataclass(frozen=True, slots=True)
 class KeptGradients:
-    """How the first step of a generation continues from what is `kept` of it.
+    """The division of a generation's first step into kept gradients and remaining samples.
 
-    `shares` are the numbers of samples that each replica computes besides, in the layout's order; 0
-    for one that computes nothing in this step.
+    `shares` has the number of remaining samples that each replica computes, in the layout's order.
+    A replica with 0 computes nothing in this step.
     """
 
     kept: tuple[Kept, ...]
@@ -40,17 +41,17 @@ class KeptGradients:
 
     @property
     def kept_samples(self) -> int:
-        """Samples that need not be computed again."""
-        return sum(count(each.samples) for each in self.kept)
+        """The number of samples that need not be computed again."""
+        return sum(count(entry.samples) for entry in self.kept)
 
     @property
     def samples(self) -> int:
-        """All samples of the step."""
+        """The number of samples in the step."""
         return self.kept_samples + sum(self.shares)
 
     def is_whole(self, batch: int) -> bool:
-        """Whether kept and computed samples are those of a batch, each of them once."""
-        kept = sorted(chain.from_iterable(each.samples for each in self.kept))
+        """Return whether the kept and remaining samples cover a global batch exactly once."""
+        kept = sorted(chain.from_iterable(entry.samples for entry in self.kept))
         disjoint = all(one.stop <= other.start for one, other in pairwise(kept))
         return (
             disjoint
@@ -60,37 +61,37 @@ class KeptGradients:
         )
 
     def fresh(self, batch: int) -> list[tuple[Range, ...]]:
-        """The samples that each replica computes, in the layout's order."""
-        kept = chain.from_iterable(each.samples for each in self.kept)
+        """Return the remaining samples that each replica computes, in the layout's order."""
+        kept = chain.from_iterable(entry.samples for entry in self.kept)
         return list(deal(subtract(Range(0, batch), kept), self.shares))
 
 
 @dataclass(frozen=True, slots=True)
 class LocalBatch:
-    """The samples of one replica's gradient of a step: `kept`, and `fresh` ones to compute."""
+    """One replica's samples of a step: those with `kept` gradients, and `fresh` ones to compute."""
 
     kept: tuple[Range, ...]
     fresh: tuple[Range, ...]
 
     @classmethod
     def of_all(cls, shares: Sequence[LocalBatch]) -> LocalBatch:
-        """The samples of several together."""
-        kept = merged(run for each in shares for run in each.kept)
-        return cls(kept, merged(run for each in shares for run in each.fresh))
+        """Merge several local batches into one."""
+        kept = merged(run for batch in shares for run in batch.kept)
+        return cls(kept, merged(run for batch in shares for run in batch.fresh))
 
     @property
     def anew(self) -> LocalBatch:
-        """The same samples, all of them to compute."""
+        """This local batch without kept gradients, so that all of its samples are computed."""
         return LocalBatch((), tuple(sorted((*self.kept, *self.fresh))))
 
 
 def dealt(samples: Iterable[Range], parts: int) -> list[LocalBatch]:
-    """`samples` to compute, in even shares."""
+    """Split `samples` evenly into `parts` local batches without kept gradients."""
     samples = tuple(samples)
     sizes = EvenParts(count(samples), parts).sizes()
-    return [LocalBatch((), each) for each in deal(samples, sizes)]
+    return [LocalBatch((), ranges) for ranges in deal(samples, sizes)]
 
 
 def count(samples: Iterable[Range]) -> int:
-    """How many samples these are."""
+    """Return the number of samples in these ranges."""
     return sum(map(len, samples))

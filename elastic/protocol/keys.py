@@ -1,11 +1,12 @@
-"""Names of a job's keys in the store, under ``/everstep/<job>/``, and the encoding of their values.
+"""The names of a job's keys in the store, under ``/everstep/<job>/``, and their encoding.
 
-Pure. Most keys hold a message (`elastic.protocol.messages`), and its type and fields give the key:
-`key_of`, `encode`, `decode`. The others have a function each, and hold plain numbers or names.
+Most keys hold a message (`elastic.protocol.messages`), whose type and fields determine the key. See
+`key_of`, `encode` and `decode`. The other keys hold plain numbers or names, and each has its own
+function.
 
-Keys are replaced, and carry their generation inside, so that ten thousand reports need not be
-deleted after each failure. Failures stay: they keep a late record of a dead worker from being
-believed.
+Values carry their generation and are overwritten, so ten thousand reports need not be deleted after
+each failure. Failures are never deleted, because they prevent the controller from trusting a late
+record of a dead worker.
 """
 
 from __future__ import annotations
@@ -75,117 +76,120 @@ _PATHS: Mapping[type[StoreMessage], str] = {
     NodeReport: "reports/{0.node}",
     NodeProgress: "progress/{0.node}",
 }
-"""What follows the prefix of the job in the key of a message, which is `{0}`."""
+"""The key of each message type after the job's prefix, as a format string for the message."""
 _MESSAGES = frozenset(path.partition("/")[0] for path in _PATHS.values())
 _DECODER: msgspec.msgpack.Decoder[StoreMessage] = msgspec.msgpack.Decoder(StoreMessage)
 _COMPRESSED = b"\x78"
-"""The first byte of zlib's data, and of no message, which is a map or an array."""
+"""The first byte of zlib data. No message starts with it, because messages are maps or arrays."""
 COMPRESS_BYTES = 16_384
-"""Longer values are compressed: etcd takes 1.5 MB, and a whole plan of 80,000 workers has 4 MB."""
+"""The size above which values are compressed. etcd accepts 1.5 MB, and a complete plan for 80,000
+workers has 4 MB."""
 
 
 def token_key(job: str) -> str:
-    """What the job's processes know each other by. It is not below `job_prefix`, which more may
-    read."""
+    """Return the key of the token with which the job's processes authenticate to each other.
+
+    The key is outside `job_prefix`, because more users may read the keys under that prefix.
+    """
     return f"/everstep-tokens/{job}"
 
 
 def key_of(job: str, message: StoreMessage) -> str:
-    """The key that `message` is written under."""
+    """Return the key under which `message` is written."""
     return job_prefix(job) + _PATHS[type(message)].format(message)
 
 
 def job_prefix(job: str) -> str:
-    """Prefix of all keys of a job."""
+    """Return the prefix of a job's keys."""
     return f"/everstep/{job}/"
 
 
 def leader_key(job: str) -> str:
-    """The name of the leading candidate, which created this key; see `elastic.leader.election`."""
+    """Return the key that the leader creates, which holds its name (`elastic.leader.election`)."""
     return f"{job_prefix(job)}leader"
 
 
 def launcher_key(job: str) -> str:
-    """The launcher of a job, under its lease, with its name."""
+    """Return the key that holds the name of the job's launcher, under the launcher's lease."""
     return f"{job_prefix(job)}launcher"
 
 
 def controller_key(job: str, name: str) -> str:
-    """A controller, be it leader or standby, under its lease, with its name."""
+    """Return the key that holds the name of a leader or standby controller, under its lease."""
     return f"{job_prefix(job)}controllers/{name}"
 
 
 def position_key(job: str) -> str:
-    """The revision up to which the run's files are written."""
+    """Return the key of the store revision up to which the run's files are written."""
     return f"{job_prefix(job)}written"
 
 
 def notice_key(job: str) -> str:
-    """Where the leader notifies the launcher that the run's files cannot be written."""
+    """Return the key where the leader tells the launcher that it cannot write the run's files."""
     return f"{job_prefix(job)}notice"
 
 
 def settings_key(job: str) -> str:
-    """The settings that all processes of the job must have been started with."""
+    """Return the key of the settings that all processes of the job must be started with."""
     return f"{job_prefix(job)}settings"
 
 
 def protocol_key(job: str) -> str:
-    """The protocol that the job's processes speak; see `elastic.launch.upgrade`."""
+    """Return the key of the job's protocol version (`elastic.launch.upgrade`)."""
     return f"{job_prefix(job)}protocol"
 
 
 def start_key(job: str) -> str:
-    """For which start in an allocation the store was made ready."""
+    """Return the key that names the start in an allocation for which the store was prepared."""
     return f"{job_prefix(job)}start"
 
 
 def folder_key(job: str, setting: str) -> str:
-    """By what the processes of the job know the folder that `setting` names."""
+    """Return the key of the id by which the job's processes recognize a setting's directory."""
     return f"{job_prefix(job)}folders/{setting}"
 
 
 def boot_key(job: str, boot: str) -> str:
-    """When a host booted, whose time since then is named `boot`; see `elastic.store.job_clock`."""
+    """Return the key of the boot time of the host with this boot id (`elastic.store.job_clock`)."""
     return f"{job_prefix(job)}boots/{boot}"
 
 
 def plan_key(job: str, generation: int) -> str:
-    """The plan of a generation, published once."""
+    """Return the key of a generation's plan, which is published once."""
     return f"{job_prefix(job)}plan/{generation}"
 
 
 def whole_plan_key(job: str) -> str:
-    """The plan that the first published change follows, once older plans were deleted."""
+    """Return the key of the complete plan that replaces the deleted older plans."""
     return f"{job_prefix(job)}whole"
 
 
 def life_key(job: str, node: int) -> str:
-    """Prefix of one key for each life of a node's agent, so that each gets a number of its own."""
+    """Return the prefix of the keys with which each life of a node's agent claims its number."""
     return f"{job_prefix(job)}lives/{node}"
 
 
 def agent_key(job: str, node: int) -> str:
-    """The record of a node's agent."""
+    """Return the key of the record of a node's agent."""
     return f"{job_prefix(job)}{AGENTS}{node}"
 
 
 def node_of_agent(job: str, key: str) -> int | None:
-    """The node whose agent's record `key` is; None if it is another key."""
+    """Return the node whose agent record has this key, or None for any other key."""
     path = key.removeprefix(job_prefix(job))
     return int(path.removeprefix(AGENTS)) if path.startswith(AGENTS) else None
 
 
 def encode(message: StoreMessage) -> bytes:
-    """The value of a key. Not JSON, which has no number for a loss that is not finite."""
+    """Encode a message as MessagePack, which unlike JSON can represent a non-finite loss."""
     value = msgspec.msgpack.encode(message)
     return zlib.compress(value, level=1) if len(value) > COMPRESS_BYTES else value
 
 
 def decode(job: str, key: str, value: bytes) -> StoreMessage | None:
-    """Inverse of `encode`; None where `key` holds no message.
+    """Decode the value of a key, or return None if the key does not hold a message.
 
-    Raises msgspec.ValidationError or zlib.error for a foreign value.
+    Raises msgspec.ValidationError or zlib.error for a value that everstep did not write.
     """
     kind = key.removeprefix(job_prefix(job)).partition("/")[0]
     if kind not in _MESSAGES:

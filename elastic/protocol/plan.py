@@ -1,12 +1,12 @@
-"""A plan: everything that the workers need to continue as a new generation, as one value.
+"""The plan: a single value with everything that the workers need to start a new generation.
 
-The controller publishes a plan once, under its generation's key; it is never rewritten. A plan
-checks itself on construction, and the ranks compare its digest over the new world group before they
-act on it, so that two controllers, or two versions of a decision, cannot both be acted on.
+The controller publishes a plan once, under the key of its generation, and never rewrites it. A plan
+validates itself on construction. The ranks compare its digest over the new world group before they
+act, so they can never follow two controllers or two versions of a decision.
 
-A plan has two kinds of fields. Those of `Decision` are about the job as a whole. The others, those
-of `Plan` itself, have a part for each replica, and most replicas stay as they were: a published
-plan carries only how they differ from those of the plan before (`elastic.protocol.plan_delta`).
+The fields of `Decision` concern the job as a whole. `Plan` adds the fields with an entry for each
+replica. Most replicas do not change, so a published plan carries only their differences from the
+previous plan (`elastic.protocol.plan_delta`).
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from everstep.ntp.reshard.plan import ReshardPlan
 
 
 class Action(StrEnum):
-    """What a plan does about what happened."""
+    """The way in which a plan responds to a failure or another change."""
 
     CONTINUE = "CONTINUE"
     REDUCE_TP = "REDUCE_TP"
@@ -53,7 +53,7 @@ class Action(StrEnum):
 
 
 class StateSource(StrEnum):
-    """Where the state of a generation comes from."""
+    """The origin of the training state with which a generation starts."""
 
     INITIALIZE = "initialize"
     PEERS = "peers"
@@ -62,11 +62,11 @@ class StateSource(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class PendingRerun:
-    """The result of `step` is not believed, for that `kind` of reason, and no other replica could
-    repeat it.
+    """A step with a suspicious result that no other replica was able to rerun.
 
-    `suspects` computed it. `has_moved`: others have their places now, so that it can be told
-    whether they were at fault. `has_resumed`: the job ended for it before, and was started again.
+    `suspects` are the workers that computed the step. `has_moved` means that other workers have
+    taken their positions, so a rerun can show whether the suspects were at fault. `has_resumed`
+    means that the job already ended once because of this step, and was restarted.
     """
 
     step: int
@@ -78,8 +78,7 @@ class PendingRerun:
 
 @dataclass(frozen=True, slots=True)
 class Alternative:
-    """What could have been done instead: its throughput relative to full strength, and why it was
-    rejected."""
+    """An action that the planner rejected, with its throughput relative to the full job."""
 
     action: Action
     throughput: float
@@ -87,124 +86,127 @@ class Alternative:
 
 
 class Decision(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """What a plan says of the job as a whole; the change that publishes it says the same.
-
-    `donors` follow the placed workers in rank: survivors that lost their place, hold shards that
-    others may need, and take part until these have them. `movers` are survivors that lost their
-    place and got another one: each is named with the old place, whose shards it sends like a donor,
-    and is placed in the new one, whose shards it receives like a newcomer. Where another
-    worker fills the old place of a donor or mover, its replica has a number beyond the grid
-    (`elastic.planning.reshard_moves`). `newcomers` are those
-    who begin with nothing where others hold state, whatever they held before; where no worker's
-    state is used, all do, and none is named. `source_generation` is the generation in whose layout
-    the state is (0 where no worker's state is used). `moves` are those from there;
-    `moves_of_stages` names, for each pipeline stage, the ones that are its own, as stages mostly
-    have the same. `resume_step` is the first step of the generation; survivors that have not
-    committed the step before it apply that with `apply_vote`. `redone`: work on `resume_step` had
-    begun and is dropped, but for what the plan's salvage keeps of it. `rendezvous` is host:port of
-    the store to meet in. `throughput` is relative to full strength; `alternatives` are what was
-    considered beside this. `checkpoint` is the one from which the state comes, where it comes from
-    one; workers to which nothing moves then read it. It is on the nodes' disks if there are
-    `sources`, which have its shares, and else at the location of checkpoints.
-    `left_out` are the data steps that no step takes (`elastic.protocol.data_order`).
-    `pending_rerun` is about one of its steps, mostly the first, if there is any.
-
-    `holders` are the replicas that hold each shard of the distributed optimizer, its owner first
-    (`ntp.layout.roles`); without any, every replica holds all of the state. A plan that `recuts`
-    has empty `moves`, and so has one with holders whose state comes from a checkpoint.
-    """
+    """The fields of a plan that concern the whole job. A `PlanChange` copies them unchanged."""
 
     generation: int
+    """The number of the generation, counted from 1."""
     action: Action
+    """The plan's response to the failure or other change."""
     donors: tuple[Assignment, ...]
+    """Survivors that lost their position, and take part only to send their shards to others."""
     movers: tuple[Assignment, ...]
+    """Survivors that change position, listed with the old one. They send its shards like donors,
+    and receive new shards like newcomers. If another worker fills the old position of a mover or
+    donor, that position has a replica number beyond the grid (`elastic.planning.reshard_moves`)."""
     newcomers: tuple[Member, ...]
+    """Workers that start without state, whatever they held. Empty if no worker's state is used."""
     source_generation: int
+    """The generation whose layout the state has, or 0 if no worker's state is used."""
     moves: tuple[ReshardPlan, ...]
+    """The distinct reshard plans from that layout. They move nothing if the plan `recuts`, or if it
+    has `holders` and loads a checkpoint."""
     moves_of_stages: tuple[int, ...]
+    """The index into `moves` for each pipeline stage. Most stages have the same moves."""
     resume_step: int
+    """The first step of the generation."""
     apply_vote: tuple[float, ...] | None
+    """The commit vote of the step before `resume_step`, for survivors that have yet to apply it."""
     redone: bool
+    """Whether work on `resume_step` had begun and is discarded, except for kept gradients."""
     state_source: StateSource
+    """The origin of the training state."""
     rendezvous: str
+    """The host:port of the rendezvous store through which the ranks build their communicators."""
     throughput: float
+    """The estimated throughput relative to the job without failures."""
     alternatives: tuple[Alternative, ...]
+    """The actions that the planner considered and rejected."""
     reason: str
-    unbroken: bool = False  # Nothing reads it: see `Plan`.
+    """The explanation of the plan, for the journal."""
+    unbroken: bool = False
+    """An unused field that keeps its position in the encoding."""
     checkpoint: CheckpointId | None = None
+    """The checkpoint to load, if any. The workers that are not the target of a move read it."""
     sources: tuple[CheckpointSource, ...] = ()
+    """The node disks that have the checkpoint's shards. Empty if it is in checkpoint.location."""
     left_out: tuple[Range, ...] = ()
+    """The skipped data steps (`elastic.protocol.data_order`)."""
     pending_rerun: PendingRerun | None = msgspec.field(default=None, name="doubt")
+    """The pending rerun of one of the generation's steps, usually the first."""
     holders: Holders = ()
-    part_moves: tuple[tuple[int, tuple[int, ...]], ...] = ()  # Nothing reads it: see `Plan`.
+    """The replicas that hold each shard of the distributed optimizer, with the owner first
+    (`ntp.layout.roles`). Empty if every replica holds the whole optimizer state."""
+    part_moves: tuple[tuple[int, tuple[int, ...]], ...] = ()
+    """An unused field that keeps its position in the encoding."""
 
     def moves_of(self, stage: int) -> ReshardPlan:
-        """The moves of a pipeline stage."""
+        """Return the reshard plan of a pipeline stage."""
         return self.moves[self.moves_of_stages[stage]]
 
     @property
     def tier(self) -> Tier:
-        """Where its checkpoint is, if it has one."""
+        """The storage tier of the plan's checkpoint, if the plan has one."""
         return Tier.LOCAL if self.sources else Tier.SHARED
 
     @property
     def rolls_back(self) -> bool:
-        """Whether the job goes back to a checkpoint, or to its start, and takes steps again."""
+        """Whether the job rolls back to a checkpoint or to its start, and repeats steps."""
         return self.action is Action.RESTORE
 
     def decision_fields(self) -> dict[str, Any]:
-        """The fields of the decision, by name."""
+        """Return the fields of `Decision` by name."""
         return {name: getattr(self, name) for name in Decision.__struct_fields__}
 
 
 class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
-    """One generation: what is decided, and the workers, layout and samples of every replica.
+    """The plan of one generation: the decision, and each replica's workers, layout and samples.
 
-    `placement` lists the workers by rank. All `stages` pipeline stages have the same layout.
-    `source_layout` is that of `source_generation` (None where no worker's state is used).
-    `kept_replicas` are those whose tensor-parallel and pipeline communicators go on. `batch_split`
-    is samples per replica, in the layout's order. `kept_gradients` is what is kept of `resume_step`
-    (None: nothing). `draws_by_counters`: how initial weights are drawn
-    (`trainer.step.initial_weights`). `first_sample` is the number of the first sample of
-    `resume_step` in the order of all; None as long as no step leaves any to the next one
-    (`elastic.protocol.data_order`). `ep_groups` are those of the job, if it has any: a context
-    group then computes the shares of all its replicas together. Only plans for Megatron's own loop
-    have `snapshots`. Nothing moves between their workers. `full_replicas` is the job's present
-    size; 0 if that is both its first and its largest. `source_holders` are the `holders` of the
-    source's plan. `most_replicas` is the size of the grid in a plan that `recuts`, and 0 in others.
-    `keeps_kernels`: the run began when deterministic kernels and megatron-core's local layers were
-    the defaults, and they stay so for it. On everstep's own loop, `update` has the training stages
-    after all updates so far, and `trial` those that this generation tries instead
-    (`elastic.controller.updates`).
+    Fields are encoded by position, and two versions work together during a rolling upgrade. So
+    never remove a field. Add a new field last, both here and in `elastic.protocol.plan_delta`, and
+    omit its default from the digest. Frequently used derived values are cached in `__dict__`.
 
-    Processes of two versions work together while a new one is rolled out, and fields are known by
-    their places. So none is removed; a new one comes last, here and in
-    `elastic.protocol.plan_delta`, and its default is no part of the digest. What follows from a
-    plan and is asked for often is cached in its `__dict__`.
-
-    Raises ValueError on construction where fields contradict each other.
+    The constructor raises ValueError if fields contradict each other.
     """
 
     placement: tuple[Assignment, ...]
+    """The workers and their positions, in order of rank."""
     stages: int
+    """The number of pipeline stages."""
     layout: ParallelLayout
+    """The tensor-parallel layout of the replicas, which is the same in all pipeline stages."""
     source_layout: ParallelLayout | None
+    """The layout of `source_generation`, or None if no worker's state is used."""
     kept_replicas: tuple[int, ...]
+    """The replicas that keep their tensor-parallel and pipeline communicators."""
     batch_split: tuple[int, ...]
+    """The local batch size of each replica, in the layout's order."""
     kept_gradients: KeptGradients | None = msgspec.field(default=None, name="salvage")
+    """The gradients that are kept from an interrupted attempt at `resume_step`, if any."""
     draws_by_counters: bool = False
+    """Whether initial weights use counter-based random numbers (`trainer.step.initial_weights`)."""
     first_sample: int | None = None
+    """The global index of the first sample of `resume_step`, or None as long as no step has
+    deferred samples (`elastic.protocol.data_order`)."""
     ep_groups: EpGroups | None = msgspec.field(default=None, name="teams")
+    """The job's EP groups, if any. A CP group then computes its replicas' batches together."""
     snapshots: SnapshotPlan | None = None
+    """The additional fields for Megatron's loop, on which no state moves between workers."""
     full_replicas: int = 0
+    """The job's current size in replicas, or 0 if that is both its initial and its largest size."""
     most_replicas: int = 0
+    """The number of replicas in the grid if the plan `recuts`, and otherwise 0."""
     source_holders: Holders = ()
+    """The `holders` of `source_generation`."""
     keeps_kernels: bool = False
+    """Whether the run keeps the defaults of the version that started it: deterministic kernels and
+    megatron-core's local layers."""
     update: Update | None = None
+    """On everstep's loop, the training stages after all updates (`elastic.controller.updates`)."""
     trial: Update | None = None
+    """On everstep's loop, the training stages that this generation tries instead of `update`."""
 
     def __post_init__(self) -> None:
-        # A job may have a hundred thousand places, so the loops over them are left to C.
+        # A job may have a hundred thousand ranks, so the loops over them run in C.
         members = self.members
         left = [place.slot_ref for place, _ in (*self.donors, *self.movers)]
         leavers = {member for _, member in (*self.donors, *self.movers)}
@@ -221,28 +223,30 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
             "each stage has its moves": len(self.moves_of_stages) == self.stages
             and (set(self.moves_of_stages) == set(range(len(self.moves))) or bool(self.part_moves)),
             "optimizer shards are held by replicas, and differ": all(
-                replicas.keys() >= set(each) and len(set(each)) == len(each) > 0
-                for each in self.holders
+                replicas.keys() >= set(holders) and len(set(holders)) == len(holders) > 0
+                for holders in self.holders
             ),
             "no worker is placed twice": len(members) == len(self.placement) + len(self.donors),
             "newcomers take part": members.issuperset(self.newcomers),
             "movers and donors survive": leavers.isdisjoint(self.newcomers),
             "movers are placed, and donors are not": len(leavers) == len(left)
             and members.issuperset(leavers),
-            "who leaves a place leaves it vacant": not any(
+            "the old slots of movers and donors are vacant": not any(
                 ref.slot in replicas.get(ref.replica, ()) for ref in left
             ),
-            "each replica has a share of the batch": len(self.batch_split) == len(replicas)
+            "each replica has a local batch": len(self.batch_split) == len(replicas)
             and min(self.batch_split) >= (self.ep_groups is None and self.snapshots is None),
-            "state has a source exactly if it is not initialised": (self.source_layout is None)
+            "state has a source if and only if it is not newly initialized": (
+                self.source_layout is None
+            )
             == (self.source_generation == 0),
-            "a checkpoint is named exactly if the state comes from one": (
+            "a checkpoint is named if and only if the state comes from one": (
                 (self.checkpoint is None) == (self.state_source is not StateSource.CHECKPOINT)
             ),
             "steps count from 0 and generations from 1": self.resume_step >= 0
             and self.generation >= 1,
             "kept groups belong to replicas": replicas.keys() >= set(self.kept_replicas),
-            "something is computed": self.throughput > 0,
+            "the throughput is positive": self.throughput > 0,
             "each sample of the resumed step is kept or computed, once": self.kept_gradients is None
             or (
                 self.kept_gradients.is_whole(
@@ -254,19 +258,20 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
             ),
             "replicas keep gradients of earlier generations": self.kept_gradients is None
             or all(
-                each.replica in replicas and 0 < each.generation < self.generation
-                for each in self.kept_gradients.kept
+                kept.replica in replicas and 0 < kept.generation < self.generation
+                for kept in self.kept_gradients.kept
             ),
         }
         broken = [condition for condition, holds in conditions.items() if not holds]
         if broken:
-            raise ValueError(f"plan {self.generation} breaks: {'; '.join(broken)}")
+            rules = "; ".join(broken)
+            raise ValueError(f"Plan {self.generation} violates these rules: {rules}.")
 
     @cached_property
     def digest(self) -> str:
-        """SHA-256 of the plan's canonical encoding.
+        """The SHA-256 of the plan's canonical encoding.
 
-        The keys are the encoded names of the fields, so a renamed field keeps its old name there.
+        The keys are the encoded field names, so a renamed field keeps its old name in the digest.
         """
         encoded = dict(zip(self.__struct_encode_fields__, astuple(self), strict=True))
         del encoded["draws_by_counters"], encoded["keeps_kernels"]
@@ -284,7 +289,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
             del encoded["update"], encoded["trial"]
         encoded["layout"] = _brief(self.layout)
         encoded["source_layout"] = _brief(self.source_layout, self.layout)
-        # The places follow from the layout.
+        # The positions follow from the layout.
         encoded["placement"] = list(map(itemgetter(1), self.placement))
         return hashlib.sha256(msgspec.json.encode(encoded)).hexdigest()
 
@@ -295,55 +300,59 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
 
     @property
     def participants(self) -> tuple[Assignment, ...]:
-        """All workers that take part in the change to this generation, by rank in the meeting."""
+        """The placed workers followed by the donors, in order of rank in the reshard group."""
         return self.placement + self.donors
 
     def part_of(self, replica: int) -> OptimizerShard | None:
-        """The optimizer shard of a replica; None if the optimizer is not sharded."""
+        """Return a replica's optimizer shard, or None without the distributed optimizer."""
         return part_of(self.holders, replica)
 
     @property
     def recuts(self) -> bool:
-        """Whether state moves by `elastic.protocol.shard_moves`, and not by `moves`."""
+        """Whether state moves as `elastic.protocol.shard_moves` derives, instead of by `moves`."""
         return self.state_source is StateSource.PEERS and bool(self.holders or self.source_holders)
 
     def survivors(self, stage: int) -> dict[int, SlotRef]:
-        """By rank in the meeting: the slots of a stage whose state the participants hold. Only for
-        plans that recut or have teams, as others do not know the size of the grid."""
+        """Return the old slot of each survivor of a pipeline stage, by rank in the reshard group.
+
+        The plan must recut or have EP groups, because other plans lack the size of the grid.
+        """
         grid = self.ep_groups.replicas if self.ep_groups else self.most_replicas
         moved, new = {member: old for old, member in self.movers}, set(self.newcomers)
         return {
-            # One whose place is filled by another is named beyond the grid.
+            # An old position that another worker fills has a replica number beyond the grid.
             rank: SlotRef(old.replica % grid, old.slot)
             for rank, (place, member) in enumerate(self.participants)
             if (old := moved.get(member, place)).stage == stage and member not in new
         }
 
     def survives(self, member: Member) -> bool:
-        """Whether the moves count on the state that this participant holds."""
+        """Return whether the plan relies on the state that a participant holds."""
         return self.source_layout is not None and member not in self.newcomers
 
     def came_anew(self, member: Member) -> bool:
-        """Whether this participant has a place that it did not have before."""
+        """Return whether a participant gets a position that it did not have before."""
         return member in self.newcomers or any(member == mover for _, mover in self.movers)
 
     def reads(self, place: Coordinate) -> bool:
-        """Whether the worker at `place` reads its state from a checkpoint: nothing moves to it."""
+        """Return whether the worker at `place` reads a checkpoint instead of receiving shards."""
         moves = self.moves_of(place.stage).moves
         return self.checkpoint is not None and all(m.target != place.slot_ref for m in moves)
 
     def reports_at_once(self, member: Member) -> bool:
-        """Whether this worker reports its steps at once. Two ranks do, which are on two nodes if
-        there are several; their reports suffice for the line of a step."""
+        """Return whether a worker reports its steps immediately, as the first and last rank do.
+
+        These ranks are on two nodes if the job has several, and suffice for a line of steps.jsonl.
+        """
         return member in (self.whole_placement[0].member, self.whole_placement[-1].member)
 
     @property
     def guests(self) -> tuple[Guest, ...]:
-        """The damaged replicas that run beside Megatron's own loop."""
+        """The reduced-TP replicas that run outside Megatron's world."""
         return self.snapshots.guests if self.snapshots else ()
 
     def guest_of(self, replica: int) -> Guest | None:
-        """The guest that a replica belongs to, if it is not in Megatron's world."""
+        """Return the guest that a replica belongs to, or None for a replica in Megatron's world."""
         return next((guest for guest in self.guests if replica in guest.replicas), None)
 
     @cached_property
@@ -354,29 +363,30 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
 
     @cached_property
     def whole_replicas(self) -> tuple[int, ...]:
-        """The replicas that are no guests."""
+        """The replicas that are not guests."""
         guests = {replica for guest in self.guests for replica in guest.replicas}
         return tuple(replica for replica in self.rows if replica not in guests)
 
     @cached_property
     def whole_placement(self) -> tuple[Assignment, ...]:
-        """Their workers, which are Megatron's world. The first and the last have these ranks."""
+        """The workers of Megatron's world. The first and last entries are its first and last
+        rank."""
         if not self.guests:
             return self.placement
-        return tuple(chain.from_iterable(self.rows[each] for each in self.whole_replicas))
+        return tuple(chain.from_iterable(self.rows[replica] for replica in self.whole_replicas))
 
     def megatron_rank(self, place: Coordinate) -> int:
-        """The rank of a place under Megatron's own loop, which numbers ranks in another order.
-        The ranks of guests follow those of Megatron's world."""
+        """Return a position's rank in Megatron's order. Guests come after Megatron's world."""
         guest = self.guest_of(place.replica)
         if guest is None:
             return self.rank_in_world(place)
         before = self.guests[: self.guests.index(guest)]
-        others = sum(len(self.rows[replica]) for each in before for replica in each.replicas)
+        others = sum(len(self.rows[replica]) for earlier in before for replica in earlier.replicas)
         return len(self.whole_placement) + others + self.rank_in_world(place)
 
     def rank_in_world(self, place: Coordinate) -> int:
-        """The rank of a place for torch.distributed: in Megatron's world, or in its guest's."""
+        """Return a position's torch.distributed rank in Megatron's world or in its guest's
+        world."""
         assert self.snapshots is not None
         guest = self.guest_of(place.replica)
         replicas = guest.replicas if guest else self.whole_replicas
@@ -387,13 +397,13 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         return row * len(active) + active.index(place.slot)
 
     def groups_of(self, rank: int) -> tuple[GroupSpec, ...]:
-        """The communicators of rank `rank` of the meeting, in the order of their creation."""
+        """Return the communicators of a rank of the reshard group, in order of creation."""
         return groups_of(
             rank, self.layout, self.stages, len(self.donors), self.ep_groups, self.holders
         )
 
     def meeting_ranks(self, stage: int) -> dict[SlotRef, int]:
-        """Rank in the meeting of every slot of `stage`, those that workers leave included."""
+        """Return the reshard group's rank for each slot of `stage`, including vacated slots."""
         ranks = {
             place.slot_ref: rank
             for rank, (place, _) in enumerate(self.participants)
@@ -402,7 +412,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         for old, member in self.movers:
             if old.stage == stage:
                 ranks[old.slot_ref] = next(
-                    rank for rank, each in enumerate(self.placement) if each.member == member
+                    rank for rank, placed in enumerate(self.placement) if placed.member == member
                 )
         return ranks
 
@@ -419,26 +429,28 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
 
     @property
     def ep_group_size(self) -> int:
-        """Replicas of a team at full strength. In a job without teams each is one."""
+        """The number of replicas in a full EP group, or 1 in a job without EP groups."""
         return self.ep_groups.size if self.ep_groups else 1
 
     def ep_group_of(self, replica: int) -> int:
-        """The number of a replica's team."""
+        """Return the index of a replica's EP group."""
         return replica // self.ep_group_size
 
     @cached_property
     def by_ep_group(self) -> Mapping[int, tuple[ReplicaLayout, ...]]:
-        """The replicas of each team."""
+        """The replicas of each EP group."""
         return together(self.layout.replicas, self.ep_group_size)
 
     def ep_group_row(self, ep_group: int) -> tuple[Assignment, ...]:
-        """The assignments of a team; () if it takes no part."""
+        """Return the assignments of an EP group, or () if the group is not in the plan."""
         return tuple(
-            a for each in self.by_ep_group.get(ep_group, ()) for a in self.rows[each.replica]
+            assignment
+            for layout in self.by_ep_group.get(ep_group, ())
+            for assignment in self.rows[layout.replica]
         )
 
     def context_groups(self, ep_group: int) -> list[tuple[ReplicaLayout, ...]]:
-        """The replicas of a team, those together that share sequences."""
+        """Return the replicas of an EP group, divided into context-parallel groups."""
         return list(
             together(
                 self.by_ep_group[ep_group], self.ep_groups.context if self.ep_groups else 1
@@ -446,21 +458,21 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         )
 
     def ep_group_shares(self, step: int, ep_group: int) -> list[LocalBatch]:
-        """The samples of `step` of each of these groups."""
+        """Return the samples of `step` for each context-parallel group of an EP group."""
         first = self.by_ep_group[ep_group][0].replica
-        shares = dropwhile(lambda each: each[0] < first, self.shares(step))
+        shares = dropwhile(lambda entry: entry[0] < first, self.shares(step))
         own = dict(islice(shares, len(self.by_ep_group[ep_group])))
         groups = self.context_groups(ep_group)
-        return [LocalBatch.of_all([own[each.replica] for each in group]) for group in groups]
+        return [LocalBatch.of_all([own[layout.replica] for layout in group]) for group in groups]
 
     @cached_property
     def experts(self) -> ExpertMap | None:
-        """Where experts are, if teams own them."""
+        """The placement of the experts, in a job with expert parallelism."""
         return self._experts_in(self.layout)
 
     @cached_property
     def source_experts(self) -> ExpertMap | None:
-        """Where they were in the source's layout."""
+        """The placement of the experts in `source_layout`."""
         return self._experts_in(self.source_layout)
 
     def _experts_in(self, layout: ParallelLayout | None) -> ExpertMap | None:
@@ -468,90 +480,95 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         return ExpertMap(ep_groups, layout) if ep_groups and ep_groups.atoms and layout else None
 
     def size_of(self, step: int) -> int:
-        """How many samples a step has."""
+        """Return the number of samples of a step."""
         if self.kept_gradients is not None and step == self.resume_step:
             return self.kept_gradients.samples
         return sum(self.batch_split)
 
     def first_of(self, step: int) -> int | None:
-        """As `first_sample`, of `resume_step` or a later step."""
+        """Return the `first_sample` of `step`, which is `resume_step` or a later step."""
         if self.first_sample is None or step == self.resume_step:
             return self.first_sample
         between = (step - self.resume_step - 1) * sum(self.batch_split)
         return self.first_sample + self.size_of(self.resume_step) + between
 
     def shares(self, step: int) -> Iterator[tuple[int, LocalBatch]]:
-        """Each replica with the samples of `step` that its gradient is summed over."""
+        """Yield each replica's number and its local batch of `step`."""
         numbers = [replica.replica for replica in self.layout.replicas]
         if self.kept_gradients is None or step != self.resume_step:
             stops = accumulate(self.batch_split)
             for number, size, stop in zip(numbers, self.batch_split, stops, strict=True):
                 yield number, LocalBatch((), (Range(stop - size, stop),) if size else ())
             return
-        kept = {each.replica: each.samples for each in self.kept_gradients.kept}
+        kept = {entry.replica: entry.samples for entry in self.kept_gradients.kept}
         fresh = self.kept_gradients.fresh(self.kept_gradients.samples)
         for number, samples in zip(numbers, fresh, strict=True):
             yield number, LocalBatch(kept.get(number, ()), samples)
 
     def is_continued(self, step: int) -> bool:
-        """Whether gradients that were kept of an interrupted attempt are part of `step`."""
+        """Return whether `step` uses gradients that were kept from an interrupted attempt."""
         kept_gradients = self.kept_gradients if step == self.resume_step else None
         return kept_gradients is not None and kept_gradients.kept_samples > 0
 
     def kept_from(self, replica: int) -> int:
-        """The generation whose gradients of `resume_step` a replica keeps; 0: it keeps none."""
+        """Return the generation whose gradients of `resume_step` a replica keeps, or 0 if none."""
         kept = self.kept_gradients.kept if self.kept_gradients else ()
-        return next((each.generation for each in kept if each.replica == replica), 0)
+        return next((entry.generation for entry in kept if entry.replica == replica), 0)
 
     def stage_ranks(self) -> dict[SlotRef, int]:
-        """Rank of every slot within its stage, which is the same in all stages."""
+        """Return each slot's rank within its pipeline stage, which is the same in all stages."""
         return {ref: rank for rank, ref in enumerate(self.layout.slots())}
 
     def degrees(self) -> tuple[tuple[int, ...], ...]:
-        """Active slots per replica and per stage."""
+        """Return the TP degree of each replica in each pipeline stage."""
         return tuple((replica.degree,) * self.stages for replica in self.layout.replicas)
 
 
 Places = Mapping[Coordinate, Member]
-"""Who is in which place."""
+"""The worker at each position."""
 
 
 def changed_places(
     before: Mapping[int, Sequence[Assignment]], after: Mapping[int, Sequence[Assignment]]
 ) -> tuple[Places, Places]:
-    """The places, by their replica's rows, that do not have the same worker before and after: with
-    those who were there, and with those who are there now."""
+    """Return the old and the new workers of the positions whose worker differs in two plans."""
     old: dict[Coordinate, Member] = {}
     new: dict[Coordinate, Member] = {}
     for replica in {**before, **after}:
         row, now = before.get(replica, ()), after.get(replica, ())
         if row != now:
-            # Who stays mostly has the same object in both rows, and identity is compared faster.
+            # An unchanged assignment is usually the same object, and identity is faster to compare.
             after_ids = set(map(id, now))
-            were = dict([each for each in row if id(each) not in after_ids])
+            were = dict([assignment for assignment in row if id(assignment) not in after_ids])
             are: Places = {}
             if len(now) > len(row) - len(were):
                 before_ids = set(map(id, row))
-                are = dict([each for each in now if id(each) not in before_ids])
+                are = dict([assignment for assignment in now if id(assignment) not in before_ids])
             old |= {place: member for place, member in were.items() if are.get(place) != member}
             new |= {place: member for place, member in are.items() if were.get(place) != member}
     return old, new
 
 
 def _brief(layout: ParallelLayout | None, known: ParallelLayout | None = None) -> object:
-    """What identifies a layout: a whole replica owns its homes, so its number suffices; so does
-    that of a replica, in a tuple, which is the same in the `known` layout. Of others it is what
-    their slots own besides their homes."""
+    """Return a short value that identifies a layout, for the plan's digest.
+
+    A full replica owns exactly its base shards, so its number suffices. A replica that is the same
+    in the `known` layout is its number in a tuple. Other replicas also list their adopted atoms.
+    """
     if layout is None:
         return None
     same = {replica.replica: replica for replica in known.replicas} if known else {}
     replicas = [
-        each.replica
-        if each.degree == layout.tp_base
-        else (each.replica,)
-        if same.get(each.replica) == each
-        else (each.replica, each.active, [_adopted(shards) for shards in each.shards.axes])
-        for each in layout.replicas
+        replica_layout.replica
+        if replica_layout.degree == layout.tp_base
+        else (replica_layout.replica,)
+        if same.get(replica_layout.replica) == replica_layout
+        else (
+            replica_layout.replica,
+            replica_layout.active,
+            [_adopted(shards) for shards in replica_layout.shards.axes],
+        )
+        for replica_layout in layout.replicas
     ]
     return layout.tp_base, layout.homes, replicas
 
@@ -562,8 +579,10 @@ def _adopted(shards: AxisShards) -> list[tuple[Range, ...]]:
 
 @dataclass(frozen=True, slots=True)
 class NoPlan:
-    """The job cannot continue; `reason` says why. `lacks_state`: the workers do not hold all of the
-    state together, which a checkpoint may have."""
+    """The planner's answer when the job cannot continue.
+
+    `lacks_state` means that the survivors lack part of the state, which a checkpoint may have.
+    """
 
     reason: str
     lacks_state: bool = False

@@ -1,14 +1,13 @@
-"""A plan as its difference to the one before it.
+"""The encoding of a plan as its difference from the previous plan.
 
-Pure. A plan names every worker of the job, and a failure changes the places of a few. So a plan is
-published as its difference to the newest plan before it, the *base*: its size grows with what
-changed. A reader that has the base rebuilds the whole plan, and compares its digest with the
-author's before any rank acts on it. The first plan of a job is published whole, and so is the rare
-one that cannot be rebuilt from its base; a reader that comes later begins with a whole plan too
-(`elastic.protocol.plan_history`).
+A plan names every worker of the job, but a failure changes the positions of only a few. A plan is
+therefore published as its difference from the previous plan, the *base*, and its size grows only
+with the change. A reader that has the base rebuilds the complete plan, and compares the digest with
+the author's before any rank acts on it. The first plan of a job is published in full, as is the
+rare plan that cannot be rebuilt from its base. A reader that joins later also starts from a
+complete plan (`elastic.protocol.plan_history`).
 
-The fields of the decision, which are about the job as a whole, are copied. Only the fields that
-have a part for each replica are reduced to what differs.
+The fields of `Decision` are copied. Only the per-replica fields are reduced to differences.
 """
 
 from __future__ import annotations
@@ -29,10 +28,11 @@ from everstep.ntp.layout.roles import Holders
 
 
 class KeptGradientsChange(msgspec.Struct, frozen=True, array_like=True):
-    """The salvage of a step, relative to the shares of it that the base gave its replicas.
+    """The kept gradients of a step, relative to the local batches of the base plan.
 
-    A replica keeps its share of the base, computed in the base's generation, unless it keeps
-    `nothing` or `other` samples. `shares` are those of replicas that compute any besides.
+    By default, a replica keeps the gradients of the local batch that it computed under the base.
+    `nothing` lists the replicas that keep none, and `other` those that keep different samples.
+    `shares` has the number of additional samples for each replica that computes any.
     """
 
     nothing: tuple[int, ...]
@@ -41,25 +41,28 @@ class KeptGradientsChange(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PlanChange(Decision, frozen=True, tag="PlanChange", array_like=True, kw_only=True):
-    """Controller: adopt this generation. Key ``plan/<generation>``, created once.
+    """The order to adopt a plan, given as a difference. Key ``plan/<generation>``, created once.
 
-    The decision is the plan's own; the rest is how the plan's replicas differ from the base's.
-
-    `base` is the generation whose plan it starts from, `digest` that of the plan that comes of it.
-    `dropped` are the replicas of the base that take no part any more; `rows`, `layouts` and
-    `shares` have the workers, the layout and the samples of those replicas where they are not as in
-    the base; `rebuilt` are the replicas that are not kept. The layout that the moves start from is
-    named by its generation alone.
+    The fields of `Decision`, and the fields without a docstring, are copied from the plan. The
+    source layout is identified by its generation alone.
     """
 
     base: int
+    """The generation of the plan to which this change applies."""
     digest: str
+    """The digest of the resulting plan."""
     dropped: tuple[int, ...]
+    """The replicas of the base that are not in the new plan."""
     rows: tuple[tuple[int, tuple[Assignment, ...]], ...]
+    """The assignments of each replica whose workers changed."""
     layouts: tuple[ReplicaLayout, ...]
+    """The replica layouts that changed."""
     shares: tuple[tuple[int, int], ...]
+    """The local batch size of each replica for which it changed."""
     rebuilt: tuple[int, ...]
+    """The replicas that do not keep their communicators."""
     kept_gradients: KeptGradientsChange | None
+    """The kept gradients, relative to the base."""
     draws_by_counters: bool = False
     first_sample: int | None = None
     snapshots: SnapshotPlan | None = None
@@ -72,8 +75,10 @@ class PlanChange(Decision, frozen=True, tag="PlanChange", array_like=True, kw_on
 
 
 def difference(base: Plan, plan: Plan) -> PlanChange | None:
-    """What `plan` changes in `base`; None if it cannot be rebuilt from the base."""
-    old, new = ((each.stages, each.layout.tp_base, each.ep_groups) for each in (base, plan))
+    """Return the change from `base` to `plan`, or None if a change cannot express it."""
+    old, new = (
+        (version.stages, version.layout.tp_base, version.ep_groups) for version in (base, plan)
+    )
     if old != new or _source_layout(base, plan.source_generation) != plan.source_layout:
         return None
     rows, old_rows = plan.rows, base.rows
@@ -86,7 +91,9 @@ def difference(base: Plan, plan: Plan) -> PlanChange | None:
         digest=plan.digest,
         dropped=tuple(number for number in layouts if number not in rows),
         rows=tuple((n, row) for n, row in rows.items() if old_rows.get(n) != row),
-        layouts=tuple(each for each in plan.layout.replicas if layouts.get(each.replica) != each),
+        layouts=tuple(
+            layout for layout in plan.layout.replicas if layouts.get(layout.replica) != layout
+        ),
         shares=tuple((n, share) for n, share in shares.items() if old_shares.get(n) != share),
         rebuilt=tuple(number for number in rows if number not in kept),
         kept_gradients=_kept_gradients_change(base, plan),
@@ -103,10 +110,10 @@ def difference(base: Plan, plan: Plan) -> PlanChange | None:
 
 
 def changed(base: Plan, change: PlanChange) -> Plan:
-    """The whole plan, rebuilt. Raises ValueError if its digest is not the author's."""
+    """Apply a change to its base. Raises ValueError if the result has the wrong digest."""
     if change.base != base.generation:
         raise ValueError(
-            f"plan {change.generation} changes plan {change.base}, not plan {base.generation}"
+            f"Plan {change.generation} changes plan {change.base}, not plan {base.generation}."
         )
     layouts = {replica.replica: replica for replica in base.layout.replicas}
     layouts |= {replica.replica: replica for replica in change.layouts}
@@ -136,14 +143,15 @@ def changed(base: Plan, change: PlanChange) -> Plan:
     )
     if plan.digest != change.digest:
         raise ValueError(
-            f"plan {plan.generation}, rebuilt from plan {base.generation}, has digest "
-            f"{plan.digest[:12]}, and its author had {change.digest[:12]}: the bases differ"
+            f"Plan {plan.generation}, rebuilt from plan {base.generation}, has the digest "
+            f"{plan.digest[:12]} instead of {change.digest[:12]}. The controller used a different "
+            "base plan."
         )
     return plan
 
 
 def _source_layout(base: Plan, generation: int) -> ParallelLayout | None:
-    """The layout of `generation`, if `base` holds it."""
+    """Return the layout of `generation`, or None if `base` does not contain it."""
     known = {0: None, base.source_generation: base.source_layout, base.generation: base.layout}
     return known.get(generation)
 
@@ -152,22 +160,22 @@ def _kept_gradients_change(base: Plan, plan: Plan) -> KeptGradientsChange | None
     if plan.kept_gradients is None:
         return None
     usual = _kept_of_base(base, plan.resume_step)
-    kept = {each.replica: each for each in plan.kept_gradients.kept}
+    kept = {entry.replica: entry for entry in plan.kept_gradients.kept}
     numbers = [replica.replica for replica in plan.layout.replicas]
     shares = zip(numbers, plan.kept_gradients.shares, strict=True)
     return KeptGradientsChange(
         nothing=tuple(number for number in numbers if number not in kept),
-        other=tuple(each for number, each in kept.items() if usual.get(number) != each),
+        other=tuple(entry for number, entry in kept.items() if usual.get(number) != entry),
         shares=tuple((number, share) for number, share in shares if share),
     )
 
 
 def _kept_gradients(base: Plan, change: PlanChange, numbers: Sequence[int]) -> KeptGradients | None:
-    """The salvage of the rebuilt plan, whose replicas are `numbers`."""
+    """Return the kept gradients of the rebuilt plan, whose replicas are `numbers`."""
     if change.kept_gradients is None:
         return None
     kept = _kept_of_base(base, change.resume_step)
-    kept |= {each.replica: each for each in change.kept_gradients.other}
+    kept |= {entry.replica: entry for entry in change.kept_gradients.other}
     nothing = set(change.kept_gradients.nothing)
     keeping = [number for number in numbers if number not in nothing]
     shares = dict(change.kept_gradients.shares)
@@ -178,7 +186,7 @@ def _kept_gradients(base: Plan, change: PlanChange, numbers: Sequence[int]) -> K
 
 
 def _kept_of_base(base: Plan, step: int) -> dict[int, Kept]:
-    """What each replica keeps if it computed its share of `step` in the base."""
+    """Return the gradients that each replica keeps if it computed its batch of `step` in `base`."""
     return {
         number: Kept(number, base.generation, merged(share.kept + share.fresh))
         for number, share in base.shares(step)

@@ -1,12 +1,12 @@
-"""The published plans, each rebuilt from the one before it.
+"""The sequence of published plans, each rebuilt from the previous one.
 
-Pure. Readers take them in order of generation. A reader that comes late begins with a whole plan: a
-new worker with the one that its agent sends it, an agent or a controller with the one that the
-leader wrote last (`WholePlan`), and applies the changes after it.
+Readers process plans in order of generation. A reader that joins late starts from a complete plan
+and applies the later changes. A new worker gets that plan from its agent. An agent or a controller
+uses the last `WholePlan` that the leader wrote.
 
-The leader keeps the last `KEPT_PLANS` plans in the store, of which the oldest is whole. They are
-far more than any reader needs: once all workers run a generation they hold its layout, and no
-report is so late that it belongs to the sixteenth before.
+The leader keeps the last `KEPT_PLANS` plans in the store, and the oldest of them is complete. That
+is far more than any reader needs, because all workers hold a generation's layout once they run it,
+and no report is sixteen generations late.
 """
 
 from __future__ import annotations
@@ -19,50 +19,52 @@ from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.plan_delta import PlanChange, changed, difference
 
 KEPT_PLANS = 16
-"""Plans that are left when old ones are deleted, which happens once there are twice as many."""
+"""The number of plans left after old ones are deleted, which happens at twice this number."""
 
 
 def publication(plans: Mapping[int, Plan], plan: Plan) -> Adopt | PlanChange:
-    """How `plan` is published to readers that have `plans`, those before it by generation."""
+    """Return the message that publishes `plan` to readers that have the earlier `plans`."""
     change = difference(plans[max(plans)], plan) if plans else None
     return Adopt(plan) if change is None else change
 
 
 def rebuilt(whole: WholePlan | None, published: Iterable[Adopt | PlanChange]) -> dict[int, Plan]:
-    """All plans that can be rebuilt, by generation.
+    """Return all plans that can be rebuilt, by generation.
 
-    Those before `whole` may lack their base, which is being deleted. Raises ValueError if a later
-    one does, or if its digest is not its author's.
+    Plans older than `whole` may lack their base, which is being deleted. Raises ValueError if a
+    later plan lacks its base or has the wrong digest.
     """
     plans = {} if whole is None else {whole.plan.generation: whole.plan}
     oldest = min(plans, default=0)
-    for each in sorted(published, key=generation_of):
-        if generation_of(each) in plans:
+    for message in sorted(published, key=generation_of):
+        if generation_of(message) in plans:
             continue
-        if isinstance(each, Adopt):
-            plans[each.plan.generation] = each.plan
-        elif each.base in plans:
-            plans[each.generation] = changed(plans[each.base], each)
-        elif each.generation > oldest:
-            raise ValueError(f"plan {each.generation} changes plan {each.base}, which nobody wrote")
+        if isinstance(message, Adopt):
+            plans[message.plan.generation] = message.plan
+        elif message.base in plans:
+            plans[message.generation] = changed(plans[message.base], message)
+        elif message.generation > oldest:
+            raise ValueError(
+                f"Plan {message.generation} changes plan {message.base}, which is not in the store."
+            )
     return dict(sorted(plans.items()))
 
 
 def newest_return(plans: Mapping[int, Plan]) -> int:
-    """The newest generation that went back to a checkpoint; 0: none of `plans` did.
+    """Return the latest generation in `plans` that rolled back, or 0 if none did.
 
-    Steps, shards and reports of earlier generations belong to a history that was given up.
+    The steps, shards and reports of earlier generations belong to a discarded history.
     """
     return max((generation for generation, plan in plans.items() if plan.rolls_back), default=0)
 
 
 def generation_of(published: Adopt | PlanChange) -> int:
-    """The generation of a published plan."""
+    """Return the generation of a published plan."""
     return published.plan.generation if isinstance(published, Adopt) else published.generation
 
 
 class PlanHistory:
-    """One reader's plans, which are rebuilt only when the newest is asked for."""
+    """The plans that one reader has received. Changes are applied only when `newest` is called."""
 
     def __init__(self) -> None:
         self._whole: Plan | None = None
@@ -71,11 +73,11 @@ class PlanHistory:
 
     @property
     def is_empty(self) -> bool:
-        """Whether there was no plan yet."""
+        """Whether no plan has been added yet."""
         return self._generation == 0
 
     def add(self, published: Adopt | PlanChange) -> bool:
-        """Add the next published plan; returns whether it is new."""
+        """Add the next published plan, and return whether it is new."""
         generation = generation_of(published)
         if generation <= self._generation:
             return False
@@ -88,26 +90,29 @@ class PlanHistory:
         return True
 
     def newest(self) -> Plan | None:
-        """The newest plan, whole; None before the first.
+        """Return the latest complete plan, or None before the first.
 
-        Raises ValueError if a base is missing, or the digest of a plan is not its author's.
+        Raises ValueError if a base is missing or a rebuilt plan has the wrong digest.
         """
         while self._changes:
             change = self._changes.popleft()
             if self._whole is None:
-                raise ValueError(f"plan {change.generation} changes plan {change.base}: unknown")
+                raise ValueError(
+                    f"Plan {change.generation} changes plan {change.base}, "
+                    "which this process never received."
+                )
             self._whole = changed(self._whole, change)
         return self._whole
 
 
 def history_of(messages: Iterable[object]) -> PlanHistory:
-    """The plans among `messages`, which come in any order."""
+    """Return the history of the plans among `messages`, which may be in any order."""
     found = list(messages)
     history = PlanHistory()
-    for each in found:
-        if isinstance(each, WholePlan):
-            history.add(Adopt(each.plan))
-    published = (each for each in found if isinstance(each, Adopt | PlanChange))
-    for each in sorted(published, key=generation_of):
-        history.add(each)
+    for message in found:
+        if isinstance(message, WholePlan):
+            history.add(Adopt(message.plan))
+    published = (message for message in found if isinstance(message, Adopt | PlanChange))
+    for message in sorted(published, key=generation_of):
+        history.add(message)
     return history

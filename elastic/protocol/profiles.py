@@ -1,7 +1,7 @@
 """The messages of `everstep profile`.
 
-Agents read the request from the store and pass it to their workers. Each rank that it names reports
-how far it is, and the controller writes that to the journal, which the command follows.
+Agents read the request from the store and pass it to their workers. Each requested rank reports its
+progress. The controller writes these reports to the journal, which the command follows.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ STEPS_PER_PAUSE = 3
 
 
 class ProfileRequested(msgspec.Struct, frozen=True, tag="ProfileRequested", array_like=True):
-    """A user: these `ranks` of `generation` are to trace so many `steps`. Key ``commands/profile``.
+    """A user's request to trace `steps` steps on some `ranks`. Key ``commands/profile``.
 
-    They begin with `first_step`, or with their next step if that is later.
+    Each rank starts at `first_step`, or at its next step if that is later.
     """
 
     id: int
@@ -29,7 +29,7 @@ class ProfileRequested(msgspec.Struct, frozen=True, tag="ProfileRequested", arra
 
 
 class ProfileState(StrEnum):
-    """What a rank does for a profile, in this order. It may fail at any point."""
+    """The phases of profiling a rank, in order. FAILED can follow any phase."""
 
     STARTING = "starting"
     RECORDING = "recording"
@@ -40,10 +40,10 @@ class ProfileState(StrEnum):
 
 
 class ProfileProgress(msgspec.Struct, frozen=True, tag="ProfileProgress", array_like=True):
-    """Worker: it has reached a `state` of the profile `id`, which has `steps` from `first_step` on.
+    """A worker's report that profile `id` has reached a `state`.
 
-    A trace that is written is at `path` on `host`. `problem` says why the profile failed, or what
-    its trace lacks.
+    The profile covers `steps` steps from `first_step`. A finished trace is at `path` on `host`.
+    `problem` says why the profile failed, or what is missing from its trace.
     """
 
     id: int
@@ -59,8 +59,11 @@ class ProfileProgress(msgspec.Struct, frozen=True, tag="ProfileProgress", array_
 
     @property
     def pause(self) -> float:
-        """For how many times `health.progress_initial_seconds` torch may now hold Python's lock, so
-        that the rank neither trains nor answers. The export takes longer with more steps."""
+        """The time for which torch may hold the GIL, in units of health.progress_initial_seconds.
+
+        The rank neither trains nor answers during this time. The export takes longer with more
+        steps.
+        """
         if self.state is ProfileState.STOPPING:
             return max(1.0, self.steps / STEPS_PER_PAUSE)
         return 1.0 if self.state is ProfileState.STARTING else 0.0

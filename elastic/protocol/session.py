@@ -1,29 +1,29 @@
-"""A worker's step as a state machine, and the rule that decides what an interrupted step becomes.
+"""The state machine of a worker's step, and the rule for resuming an interrupted step.
 
-Pure. A step passes through three points. *Prepared*: this rank holds its reduced gradients.
-*Voted*: it holds the result of the commit vote, an all-reduce to which every rank contributes only
-after it is prepared. *Committed*: it has updated its parameters.
+A rank passes three points in each step. It is *prepared* when it holds its reduced gradients. It
+has *voted* when it holds the result of the commit vote, an all-reduce that each rank joins only
+once it is prepared. It has *committed* when it has updated its parameters.
 
 A rank that holds a vote therefore knows that every rank is prepared. If a failure interrupts the
-step, each survivor reports its `StepProgress`: how far it came. `decide_resume` decides from these.
-If any survivor holds the vote of step s or has committed s, all survivors are prepared for s and
-apply it with that vote; if none does, no rank has updated its parameters, and s is redone. No
-committed step is lost either way.
+step, each survivor reports its `StepProgress`, and `decide_resume` evaluates the reports. If any
+survivor holds the vote of step s or has committed s, then all survivors are prepared for s and
+apply it with that vote. Otherwise no rank has updated its parameters, and s is redone. Neither case
+loses a committed step.
 
-Where the result of a vote is not believed, no rank holds it: all go back to computing, or leave the
-step to the controller (`trainer.rerun`), and so it is redone if a failure comes in between.
+If the result of a vote is suspicious, no rank holds it. All ranks then compute the step again or
+leave it to the controller (`trainer.rerun`), so the step is redone if a failure occurs meanwhile.
 
-A change of layout is decided in the same way. A worker that received its new shards keeps the old
-ones until it has passed a barrier after the exchange. A rank that passed it knows that every rank
-received everything; so the newest layout that any survivor passed to is held by all that have a
-place in it, as their current state or as their pending one. A worker that leaves also keeps the old
-layout, the state of the same step, until it has passed, in case the new one is lost
+A layout change is decided in the same way. A worker that has received its new shards keeps the old
+ones until it has passed a barrier after the exchange. A rank that has passed the barrier knows that
+every rank has received everything. So if any survivor has switched to a layout, every worker in
+that layout holds it, as either its current or its pending state. A worker that is leaving also
+keeps its old shards until it has passed the barrier, in case the new layout is lost
 (`elastic.planning.recoverable_state`).
 
-A rank that is stopped after its backward pass, before gradients of another replica were added to
-its own, *keeps* these and reports the generation under whose plan it computed them.
-`elastic.planning.kept_gradients` decides what of them is used; a step that is dropped without
-salvage loses them.
+A rank *keeps* its gradients if it is stopped after its backward pass but before another replica's
+gradients were added to them. It reports the generation in which it computed them.
+`elastic.planning.kept_gradients` decides which of these gradients are used, and the rest are
+discarded.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from everstep.ntp.layout.geometry import SlotRef
 
 
 class StepPoint(StrEnum):
-    """How far the step in flight has come."""
+    """The point that a rank has reached in the current step."""
 
     IDLE = "idle"
     COMPUTING = "computing"
@@ -45,102 +45,101 @@ class StepPoint(StrEnum):
 
 
 class SessionError(RuntimeError):
-    """An event that the session's state does not allow: a bug in the caller."""
+    """An event that the session's state does not allow, which means a bug in the caller."""
 
 
 @dataclass(frozen=True, slots=True)
 class Session:
-    """State of one worker between and within steps.
-
-    `committed` is the last step this rank committed (-1: none). `vote` is the newest vote held and
-    `voted` its step (-1: none); it is kept until the next one, because a peer may still need it.
-    Only the trainer interprets the vote's fields. `kept`: the generation under whose plan the
-    gradients of the step in flight were computed, to the end and unmixed with other replicas' (0:
-    they were not).
-    """
+    """The state of one worker within and between steps."""
 
     committed: int = -1
+    """The last step that this rank committed, or -1."""
     point: StepPoint = StepPoint.IDLE
     voted: int = -1
+    """The step of `vote`, or -1."""
     vote: tuple[float, ...] | None = None
+    """The result of the latest commit vote, which only the trainer interprets. It is kept until the
+    next vote because a peer may still need it."""
     kept: int = 0
+    """The generation that computed the current step's gradients if they are complete and not yet
+    mixed with those of other replicas, and otherwise 0."""
 
     @property
     def step(self) -> int:
-        """The step in flight, or the next one."""
+        """The current step, or the next step if none is running."""
         return self.committed + 1
 
     def start(self) -> Session:
-        """The step in flight begins, and adds to the gradients that were kept of it, if any."""
+        """Begin the step, which adds to any gradients that were kept for it."""
         self._check("start", StepPoint.IDLE)
         return replace(self, point=StepPoint.COMPUTING, kept=0)
 
     def keep(self, generation: int) -> Session:
-        """The step stops after backward: its gradients are those of `generation`'s plan alone."""
+        """Stop after the backward pass, and keep the gradients that `generation` computed."""
         self._check("keep", StepPoint.COMPUTING)
         return replace(self, kept=generation)
 
     def prepare(self) -> Session:
-        """The rank holds its reduced gradients."""
+        """Record that the rank holds its reduced gradients."""
         self._check("prepare", StepPoint.COMPUTING)
         return replace(self, point=StepPoint.PREPARED)
 
     def repeat(self) -> Session:
-        """The step runs again: what it gave is not believed."""
+        """Compute the step again because its result is suspicious."""
         self._check("repeat", StepPoint.PREPARED)
         return replace(self, point=StepPoint.COMPUTING)
 
     def hold_vote(self, vote: tuple[float, ...]) -> Session:
-        """The rank holds the vote's result."""
+        """Record the result of the commit vote."""
         self._check("hold_vote", StepPoint.PREPARED)
         return replace(self, point=StepPoint.VOTED, vote=vote, voted=self.step)
 
     def commit(self) -> Session:
-        """The rank has updated its parameters."""
+        """Record that the rank has updated its parameters."""
         self._check("commit", StepPoint.VOTED)
         return replace(self, point=StepPoint.IDLE, committed=self.step)
 
     def drop(self, salvaged: bool = False) -> Session:
-        """The step in flight is given up, to be redone: all of it, or what is not `salvaged`."""
+        """Abandon the current step so that it is redone. With `salvaged`, keep its gradients."""
         return replace(self, point=StepPoint.IDLE, kept=self.kept if salvaged else 0)
 
     def _check(self, event: str, source: StepPoint) -> None:
         if self.point is not source:
-            raise SessionError(f"{event} in step {self.step}, which is {self.point}, not {source}")
+            raise SessionError(
+                f"Cannot call {event}() in step {self.step}, which is {self.point}, not {source}."
+            )
 
 
 @dataclass(frozen=True, slots=True)
 class StepProgress:
-    """What a survivor reports: how far it came, and which layout its state has.
-
-    `begun` is the newest step it started, `prepared` the newest whose reduced gradients it held,
-    `voted` that of `vote`; -1: none.
-    `layout_generation` is the generation whose layout its state has, and `pending_generation` one
-    whose shards it has received in full without having passed the barrier; 0: none.
-    `kept` is the generation under whose plan the gradients were computed that it holds of the step
-    after `committed`, complete and its replica's alone; 0: it holds none.
-    """
+    """A survivor's report of its progress in the current step and of its state's layout."""
 
     slot: SlotRef
     committed: int
     begun: int
+    """The latest step that the worker started, or -1."""
     prepared: int
+    """The latest step whose reduced gradients the worker held, or -1."""
     voted: int
+    """The step of `vote`, or -1."""
     vote: tuple[float, ...] | None
     layout_generation: int
+    """The generation whose layout the worker's state has, or 0."""
     pending_generation: int
+    """The generation whose shards the worker has received without passing the barrier, or 0."""
     kept: int = 0
+    """The generation that computed the kept gradients of the step after `committed`, or 0."""
 
     @property
     def newest_layout(self) -> int:
-        """The newest generation of whose layout the worker holds state."""
+        """The latest generation in whose layout the worker holds state."""
         return max(self.layout_generation, self.pending_generation)
 
 
 def step_progress(
     slot: SlotRef, session: Session, layout_generation: int, pending_generation: int
 ) -> StepProgress:
-    """The report of a session."""
+    """Return the progress report for a worker's session."""
     holds_gradients = session.point in (StepPoint.PREPARED, StepPoint.VOTED)
     return StepProgress(
         slot=slot,
@@ -157,11 +156,11 @@ def step_progress(
 
 @dataclass(frozen=True, slots=True)
 class Resume:
-    """What becomes of the interrupted step.
+    """The decision on how to resume after an interrupted step.
 
-    Survivors that have not committed `resume_step - 1` apply it with `vote`; then all go on with
-    `resume_step`. `redone`: some survivor had begun `resume_step`, and that work is dropped.
-    `layout_generation` is the generation whose layout the state of all survivors has.
+    Survivors that have not committed `resume_step - 1` apply that step with `vote`. All ranks then
+    continue with `resume_step`. `redone` means that a survivor had begun `resume_step`, and that
+    this work is discarded. All survivors hold state in the layout of `layout_generation`.
     """
 
     resume_step: int
@@ -172,20 +171,20 @@ class Resume:
 
 
 class UnrecoverableStep(ValueError):
-    """The survivors' standings contradict the protocol: no common step or layout exists."""
+    """The survivors have no step or layout in common. The message is a clause."""
 
 
 def decide_resume(step_progresses: Sequence[StepProgress], counts: Sequence[int] = ()) -> Resume:
-    """The rules of the module's docstring; `step_progresses` are those of all survivors (at least
-    one).
+    """Decide how to resume, given the reports of all survivors, of which there must be one or more.
 
-    Standings that differ in the slot alone may be given once; `counts` is how many survivors each
-    stands for. Raises UnrecoverableStep, which only a bug or a lost state can cause.
+    The module's docstring explains the rules. Reports that differ only in the slot may be given
+    once, with the number of survivors for each in `counts`. Raises UnrecoverableStep, which only a
+    bug or lost state can cause.
     """
     survivors = list(zip(step_progresses, counts or [1] * len(step_progresses), strict=True))
     layout = max(s.layout_generation for s, _ in survivors)
     if layout == 0:
-        # Only newcomers are left, none of which switched: what they received is the state.
+        # Only newcomers are left, and none has switched, so their received shards are the state.
         layout = max(s.pending_generation for s, _ in survivors)
     # A newcomer does not count if no survivor switched to the layout of its first shards.
     survivors = [
@@ -195,7 +194,9 @@ def decide_resume(step_progresses: Sequence[StepProgress], counts: Sequence[int]
         s.slot for s, _ in survivors if layout not in (s.layout_generation, s.pending_generation)
     ]
     if elsewhere:
-        raise UnrecoverableStep(f"generation {layout} was adopted, but {elsewhere} hold none of it")
+        raise UnrecoverableStep(
+            f"generation {layout} was adopted, but {elsewhere} hold none of its state"
+        )
     decided = max(max(s.committed, s.voted) for s, _ in survivors)
     redone = max(s.begun for s, _ in survivors) > decided
     behind = [(s, n) for s, n in survivors if s.committed < decided]

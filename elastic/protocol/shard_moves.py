@@ -1,13 +1,13 @@
-"""Which worker sends optimizer state to which, where a plan recuts it (`Plan.recuts`). Pure.
+"""The transfers of optimizer state between workers when a plan reshards it (`Plan.recuts`).
 
-When the number of optimizer shards changes, every holder needs state from others, so a list of all
-moves would grow with the square of the job. The moves follow from the plan instead, and each worker
-finds its own, in a time that is linear in the size of its stage.
+When the number of optimizer shards changes, every holder needs state from other workers, so a list
+of all moves would grow quadratically with the job. Instead, each worker derives its own moves from
+the plan, in time linear in the size of its pipeline stage.
 
-A move names atoms. Its two ends work out which elements of these atoms are in both of their shards
-(`ntp.layout.buckets`); often there are none. A worker takes from itself what it has. The rest comes
-from the surviving holders of each former shard, which take turns. State that was not sharded counts
-as one shard, which all replicas hold.
+A move names atoms. Its sender and receiver work out which elements of these atoms are in both of
+their shards (`ntp.layout.buckets`), and often there are none. A worker copies locally whatever it
+already has. The rest comes from the surviving holders of each old shard, which take turns. State
+that was not sharded counts as one shard that all replicas hold.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ from everstep.ntp.layout.roles import Holders
 from everstep.ntp.reshard.senders import NoHolder
 
 Atoms = Mapping[Axis | None, tuple[Range, ...]]
-"""Ascending atoms by axis. The key None, with (), stands for all replicated tensors."""
+"""Atom ranges in ascending order, by axis. The entry None: () stands for all replicated tensors."""
 
 
 class Holding(NamedTuple):
-    """The state that the worker with this `rank` in the meeting has, or is to have."""
+    """The state that one `rank` of the reshard group holds before or after the moves."""
 
     rank: int
     shards: ShardMap
@@ -39,7 +39,7 @@ class Holding(NamedTuple):
 
 
 class ShardMove(NamedTuple):
-    """`target` takes from `source` the elements that both have within `atoms`."""
+    """A transfer of the elements within `atoms` that belong to both `source` and `target`."""
 
     source: Holding
     target: Holding
@@ -47,35 +47,40 @@ class ShardMove(NamedTuple):
 
 
 def shard_moves(plan: Plan, stage: int, rank: int) -> list[ShardMove]:
-    """The moves of a stage that have `rank` as their source or target.
+    """Return the moves of a pipeline stage in which `rank` is the source or the target.
 
-    There is at most one for each pair of ranks, and both ends find the same. A worker that is to
-    hold what it held is the target of none. Raises NoHolder if state is lost.
+    Each pair of ranks has at most one move, and both ranks derive the same move. A worker whose
+    state does not change is never a target. Raises NoHolder if state is lost.
     """
     return list(Recut(plan, stage).moves_of(rank)) if plan.recuts else []
 
 
 def parts_by_replica(layout: ParallelLayout, holders: Holders) -> dict[int, OptimizerShard | None]:
-    """`ntp.layout.roles.part_of` for all replicas at once."""
+    """Return every replica's optimizer shard, as `ntp.layout.roles.part_of` does for one."""
     count = len(holders)
     parts = {
-        replica: OptimizerShard(n, count) for n, each in enumerate(holders) for replica in each
+        replica: OptimizerShard(n, count)
+        for n, shard_holders in enumerate(holders)
+        for replica in shard_holders
     }
     other = OptimizerShard(count, count) if holders else None
-    return {each.replica: parts.get(each.replica, other) for each in layout.replicas}
+    return {
+        replica_layout.replica: parts.get(replica_layout.replica, other)
+        for replica_layout in layout.replicas
+    }
 
 
 def share_of(part: OptimizerShard | None) -> float:
-    """The share of the optimizer's state that is in a shard: 0 for a guest, and 1 for None."""
+    """Return the fraction of the optimizer state in a shard: 0 for a guest, and 1 for None."""
     return 1 if part is None else (part.number < part.count) / part.count
 
 
 _Kind = tuple[int, int]
-"""The number of a shard map, and a slot: workers of one kind own the same atoms."""
+"""The index of a shard map, and a slot. Workers of the same kind own the same atoms."""
 
 
 class Recut:
-    """What the workers of one stage hold before and after a plan that recuts, by rank."""
+    """The state that each rank of a pipeline stage holds before and after optimizer resharding."""
 
     def __init__(self, plan: Plan, stage: int) -> None:
         assert plan.source_layout is not None
@@ -88,17 +93,17 @@ class Recut:
         self.after = self._holdings(plan.layout, plan.holders, placed)
         self._survivors = list(self.before.values())
         self._count = len(plan.source_holders) or 1
-        # Each copy of a new shard prefers another copy of a former one.
-        order = [replica for each in plan.holders for replica in each]
+        # Each copy of a new shard prefers a different copy of an old shard as its source.
+        order = [replica for holders in plan.holders for replica in holders]
         turns = {replica: turn for turn, replica in enumerate(order)}
         self._turns = {rank: turns.get(ref.replica, ref.replica) for rank, ref in placed.items()}
         self._stock: dict[int, dict[_Kind, list[Holding]]] = defaultdict(dict)
-        for each in sorted(self._survivors, key=self._kind):
-            self._stock[_number(each)].setdefault(self._kind(each), []).append(each)
+        for survivor in sorted(self._survivors, key=self._kind):
+            self._stock[_number(survivor)].setdefault(self._kind(survivor), []).append(survivor)
         self._cover = cache(self._covering)
 
     def moves_of(self, rank: int) -> Iterator[ShardMove]:
-        """The moves to a rank, and then those from it to others."""
+        """Yield the moves to a rank, and then the moves from that rank to others."""
         yield from self.moves_to(rank)
         if (own := self.before.get(rank)) is not None:
             for other in self.after:
@@ -107,7 +112,7 @@ class Recut:
                     yield from (move for move in moves if move.source.rank == rank)
 
     def moves_to(self, rank: int, among: Iterable[int] | None = None) -> Iterator[ShardMove]:
-        """The moves to a rank. With `among`, atoms of other former shards are left out."""
+        """Yield the moves to a rank. With `among`, include only the atoms of these old shards."""
         target, own = self.after.get(rank), self.before.get(rank)
         if target is None or (
             own and (self._kind(own), own.part) == (self._kind(target), target.part)
@@ -122,27 +127,36 @@ class Recut:
         for number in numbers if share_of(target.part) else ():
             for source, atoms in self._sources(target, number, turn):
                 taken[source.rank] = {**taken.get(source.rank, {}), **atoms}
-        yield from (ShardMove(self.before[each], target, atoms) for each, atoms in taken.items())
+        yield from (
+            ShardMove(self.before[sender], target, atoms) for sender, atoms in taken.items()
+        )
 
     def _sources(self, target: Holding, number: int, turn: int) -> Iterator[tuple[Holding, Atoms]]:
-        """Who gives `target` which of its atoms of former shard `number`."""
+        """Yield each sender and the atoms of old shard `number` that it sends to `target`."""
         stock, kind = self._stock[number], self._kind(target)
         is_same_cut = kind in stock and target.part and target.part.count == self._count
         if is_same_cut and number != _number(target):
             return
         own = self.before.get(target.rank)
         first = (self._kind(own),) if own and _number(own) == number else ()
-        for each, atoms in self._cover(kind, (*first, *stock)):
-            yield own if own and each in first else stock[each][turn % len(stock[each])], atoms
+        for sender_kind, atoms in self._cover(kind, (*first, *stock)):
+            yield (
+                own
+                if own and sender_kind in first
+                else stock[sender_kind][turn % len(stock[sender_kind])],
+                atoms,
+            )
 
     def _covering(self, kind: _Kind, offered: tuple[_Kind, ...]) -> list[tuple[_Kind, Atoms]]:
-        """The atoms of `kind`, each with the first of the `offered` kinds that owns it."""
+        """Assign each atom of `kind` to the first of the `offered` kinds that owns it."""
         found: dict[_Kind, dict[Axis | None, tuple[Range, ...]]] = defaultdict(dict)
         for shards in self._maps[kind[0]].axes:
             lacking = shards.owned[kind[1]]
-            for each in offered:
-                if atoms := common(lacking, self._maps[each[0]].owned(shards.axis, each[1])):
-                    found[each][shards.axis] = atoms
+            for sender_kind in offered:
+                if atoms := common(
+                    lacking, self._maps[sender_kind[0]].owned(shards.axis, sender_kind[1])
+                ):
+                    found[sender_kind][shards.axis] = atoms
                     lacking = tuple(rest for run in lacking for rest in subtract(run, atoms))
             if lacking:
                 raise NoHolder(shards.axis, lacking[0])
@@ -152,7 +166,10 @@ class Recut:
         self, layout: ParallelLayout, holders: Holders, slots: Mapping[int, SlotRef]
     ) -> dict[int, Holding]:
         parts = parts_by_replica(layout, holders)
-        maps = {each.replica: self._interned(each.shards) for each in layout.replicas}
+        maps = {
+            replica_layout.replica: self._interned(replica_layout.shards)
+            for replica_layout in layout.replicas
+        }
         return {
             rank: Holding(rank, maps[replica], slot, parts[replica])
             for rank, (replica, slot) in slots.items()

@@ -1,8 +1,9 @@
-"""What agents, controller and workers tell each other about snapshots of the training state.
+"""The values that describe snapshots of the training state in plans and messages.
 
-Pure. Under Megatron's own loop no process survives a failure. Instead, each rank copies its share
-of the state after every step into memory that its agent owns, and the agent copies that to a buddy
-node (`elastic.snapshots`). A plan says which snapshot the new processes load, and where it is.
+On Megatron's loop, no training process survives a failure. Instead, after every step each rank
+copies its shard of the state into memory that its agent owns, and the agent copies the shard to a
+buddy node (`elastic.snapshots`). A plan says which snapshot the new processes load, and where it
+is.
 """
 
 from __future__ import annotations
@@ -15,23 +16,23 @@ from everstep.elastic.protocol.updates import Update
 
 
 class SnapshotId(NamedTuple):
-    """The state after `step`, as the ranks of `generation` divided it. Newer ones are greater."""
+    """The id of the state after `step`, as sharded in `generation`. Newer ids compare greater."""
 
     generation: int
     step: int
 
     @property
     def folder(self) -> str:
-        """The name of its folder, if agents write it to disk."""
+        """The name of the directory to which agents write this snapshot."""
         return f"snapshot-{self.step:09}-g{self.generation}"
 
     def folder_in(self, save: str) -> str:
-        """The path of that folder, in a job with this --save."""
+        """Return the path of the snapshot's directory in a job whose --save directory is `save`."""
         return f"{save.rstrip('/')}/everstep/{self.folder}"
 
 
 class HeldSnapshot(msgspec.Struct, frozen=True, array_like=True):
-    """The `ranks` whose shares of a snapshot a node has whole, of `world_size` in all."""
+    """The `ranks`, out of `world_size`, whose shards of a snapshot are complete on one node."""
 
     snapshot: SnapshotId
     world_size: int
@@ -39,10 +40,10 @@ class HeldSnapshot(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Guest(msgspec.Struct, frozen=True, array_like=True):
-    """What is left of replicas that belong together, such as an expert-parallel group.
+    """The remaining GPUs of replicas that belong together, such as an expert-parallel group.
 
-    Its `replicas` all have the same tensor-parallel degree. They are a Megatron world of their own,
-    without an optimizer, and each runs so many `microbatches` of the job's largest global batch.
+    All `replicas` have the same TP degree, and form a separate Megatron world without an optimizer.
+    Each replica runs `microbatches` microbatches of the job's largest global batch.
     """
 
     replicas: tuple[int, ...]
@@ -50,34 +51,34 @@ class Guest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """What a plan says beyond placement, where the workers run Megatron's own loop."""
+    """The additional fields of a plan for Megatron's loop."""
 
     servers: dict[int, str]
-    """host:port of the snapshot memory of each node that has ranks, or is among the `holders`."""
+    """The host:port of the snapshot server of each node that has ranks or is in `holders`."""
     buddies: dict[int, int]
     """The node that gets the second copy of each node's snapshots. Empty with a single node."""
     restore: SnapshotId | None = None
-    """The snapshot to load. None: the plan's checkpoint, or else what the script's flags say."""
+    """The snapshot to load. If None, the plan's checkpoint or else the script's flags decide."""
     holders: tuple[tuple[int, ...], ...] = ()
-    """For each rank that wrote `restore`, the nodes that have its share."""
+    """For each rank that wrote `restore`, the nodes that have its shard."""
     folder: str = ""
-    """The folder of `restore`, if it is read from disk. Then there are no `holders`."""
+    """The directory of `restore` if it is read from disk, in which case `holders` is empty."""
     saves_first: bool = False
-    """The job is to end: the ranks save a checkpoint of what they loaded, and train nothing."""
+    """Whether the job is ending, so that the ranks only save the loaded state as a checkpoint."""
     adjacent_replicas: int = 0
-    """Megatron numbers a pipeline stage of so many replicas before their next stage; 0: of all."""
+    """The number of replicas whose ranks of one pipeline stage are consecutive, or 0 for all."""
     fallback: SnapshotId | None = None
-    """An older snapshot that the agents keep too, as `restore` lacks some of its second copies."""
+    """An older snapshot that the agents also keep, because `restore` lacks some backup copies."""
     guests: tuple[Guest, ...] = ()
     """The replicas outside Megatron's world. They hold no state, and take no snapshots."""
     why_no_guests: str = ""
-    """Why damaged replicas are dropped and do not run as guests, as a clause; empty: they may."""
+    """A clause that says why replicas that lost a GPU cannot be guests. Empty if they can."""
     guest_slowdown: float = 1.0
-    """The plan takes guests to need so many times their estimated time, as was measured."""
+    """The measured ratio of a guest's actual time to its estimated time."""
     full_step_seconds: float = 0.0
-    """What a step takes at full strength, by the generations before; 0: it was not measured."""
+    """The step time that earlier generations measured with no GPU missing, or 0."""
     update: Update | None = None
-    """The newest update that was applied; None: the job has the command that it started with."""
+    """The latest applied update, or None if the job still has its original command."""
     trial: Update | None = None
     """An update that this generation tries. If it commits no step, the next returns to `update`."""
 
@@ -88,5 +89,5 @@ class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     @property
     def changed_files(self) -> bytes:
-        """How their code differs from the code that the job started with."""
+        """The differences between the code that the ranks run and the job's original code."""
         return self.command.files if self.command else b""

@@ -1,6 +1,7 @@
-"""Worker processes and the places in the model's grid that they are assigned to.
+"""The identities of worker processes, and their positions in the parallel layout.
 
-Pure. Named tuples, as tens of thousands are hashed and compared in every plan of a large job.
+These types are named tuples because each plan of a large job hashes and compares tens of thousands
+of them.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from everstep.health.events import DeviceId
 from everstep.ntp.layout.groups import Coordinate
 
 INCARNATIONS_PER_LIFE = 1_000_000
-"""Each life of an agent numbers its workers in a range of its own, so no number is used twice."""
+"""The size of the range of incarnation numbers that each life of an agent has to itself."""
 
 
 class Member(NamedTuple):
@@ -22,12 +23,12 @@ class Member(NamedTuple):
 
     @property
     def life(self) -> int:
-        """The life of its node's agent that started it, from 1."""
+        """The number of the agent life that started this worker, counted from 1."""
         return (self.incarnation - 1) // INCARNATIONS_PER_LIFE + 1
 
     @property
     def log_name(self) -> str:
-        """The name of its log, among the logs of its node."""
+        """The name of the worker's log file in its node's log directory."""
         return f"node{self.device.node}-{self.device.index}.{self.incarnation}.log"
 
     def __str__(self) -> str:
@@ -35,7 +36,7 @@ class Member(NamedTuple):
 
 
 class Assignment(NamedTuple):
-    """A worker process in a place; its rank is the position in the plan's placement."""
+    """A worker process and its position. The worker's rank is its index in `Plan.placement`."""
 
     coordinate: Coordinate
     member: Member

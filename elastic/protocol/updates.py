@@ -1,9 +1,9 @@
-"""The messages that change a running job: its arguments or its code on Megatron's loop, and its
-training stages on everstep's.
+"""The messages of `everstep update`, which changes a running job.
 
-Pure. A user asks (`UpdateRequested`), one worker checks the new command while the job trains
-(`CheckUpdate`, `UpdateChecked`), and the resulting `Update` reaches the ranks in a plan.
-`elastic.controller.updates` decides.
+An update changes the arguments or the code on Megatron's loop, and the training stages on
+everstep's loop. A user sends `UpdateRequested`, and one worker checks the new command while the job
+trains (`CheckUpdate`, `UpdateChecked`). The resulting `Update` reaches the ranks in a plan.
+`elastic.controller.updates` makes the decisions.
 """
 
 from __future__ import annotations
@@ -16,60 +16,62 @@ from everstep.elastic.protocol.topology import Member
 from everstep.ntp.layout.ranges import Range
 
 TRIAL_STEPS: Final = 3
-"""The ranks take their first snapshot with a new command after so many steps. Until then the newest
-snapshot is the one of the old command, so the job can return to it and lose no committed step."""
+"""The number of steps after which the ranks take their first snapshot with a new command. Until
+then, the job can return to the old command's last snapshot without losing a committed step."""
 
 
 class Update(msgspec.Struct, frozen=True, array_like=True):
-    """How a command differs from the one that the job was started with."""
+    """The differences between a command and the command that the job was started with."""
 
     id: str
     settings: str
-    """JSON: the settings that differ, by their dotted names."""
+    """The changed settings by their dotted names, as JSON."""
     shape: bytes = b""
-    """What the planner of Megatron's loop needs of these (`elastic.planning.command_shape`)."""
+    """The values that the planner of Megatron's loop needs (`elastic.planning.command_shape`)."""
     files: bytes = b""
-    """The user's files that differ (`trainer.script.code_changes`); empty if none does."""
+    """The user's changed source files, if any (`trainer.script.code_changes`)."""
 
 
 class UpdateRequested(msgspec.Struct, frozen=True, tag="UpdateRequested", array_like=True):
-    """A user: change the job's command. Key ``requests/update/<id>``."""
+    """A user's request to change the job's command. Key ``requests/update/<id>``."""
 
     id: str
     arguments: tuple[str, ...] = ()
-    """Flags of the script, each of which is added or takes the place of the flag of its name."""
+    """Script flags to add. Each replaces an existing flag of the same name."""
     replaces_all: bool = False
-    """Whether `arguments` are the script's whole command line instead. On everstep's loop: whether
+    """Whether `arguments` replace the script's whole command line. On everstep's loop, whether
     `overrides` come from a job file, and so describe the whole run and not only its future."""
     overrides: tuple[str, ...] = ()
-    """Settings, as --set takes them."""
+    """Settings in the syntax of --set."""
     keeps_code: bool = False
-    """Whether the job keeps its code. Otherwise it takes the files as they are on the disk."""
+    """Whether the job keeps its code. Otherwise it loads the current files from disk."""
     is_dry_run: bool = False
 
 
 class CheckUpdate(msgspec.Struct, frozen=True, tag="CheckUpdate", array_like=True):
-    """Controller: `member` is to check a request against the `current` command. Key
-    ``commands/check-update``."""
+    """The controller's order that `member` check a request against the `current` command.
+
+    Key ``commands/check-update``.
+    """
 
     member: Member
     request: UpdateRequested
     current: Update | None
     step: int = 0
-    """The earliest step from which the update can hold."""
+    """The earliest step from which the update can apply."""
     left_out: tuple[Range, ...] = ()
-    """As in a plan."""
+    """The skipped data steps."""
     has_deferred: bool = False
     """Whether the run has deferred samples to later steps, so that its plans count them."""
 
 
 class UpdateChecked(msgspec.Struct, frozen=True, tag="UpdateChecked", array_like=True):
-    """Worker: request `id` amounts to this `update`, or else has a `problem`."""
+    """A worker's answer to `CheckUpdate`: either the resulting `update` or a `problem`."""
 
     id: str
     update: Update | None = None
     changes: tuple[str, ...] = ()
     """A line for each flag, setting and file that differs from the current command."""
     diff: str = ""
-    """The beginning of the unified diff of these files."""
+    """The beginning of the unified diff of the changed files."""
     problem: str = ""

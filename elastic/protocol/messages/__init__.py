@@ -1,18 +1,18 @@
-"""The messages between controller, agents and workers, as frozen msgspec structs.
+"""The messages between the controller, the agents and the workers, as frozen msgspec structs.
 
-Workers and their agent exchange messages over a socket of the node, a worker's in lists
-(`elastic.worker.link`). Agents and the controller exchange them through the store: each struct
-names the key that it is written under. Reports of steps and phases that only the journal needs
-travel the same way as all others; nobody waits for them.
+Workers exchange messages with their agent over a local socket (`elastic.worker.link`). Agents and
+the controller exchange messages through the store, and the docstring of each such message names its
+key. Step and phase reports that only the journal needs take the same route, but nobody waits for
+them.
 
-Most keys belong to the author or the subject of a message, and the next message of the kind
-replaces the last, so a long job leaves no more keys than a short one. Plans are deleted when nobody
-can need them any more (`elastic.protocol.plan_history`); failures and the counts of agents' lives,
-which are few, stay.
+Most keys belong to the author or the subject of a message, and the next message of the same type
+replaces the previous one. A long job therefore leaves no more keys than a short one. Plans are
+deleted once no reader can need them (`elastic.protocol.plan_history`). Failures and the counters of
+agent lives are few, and are never deleted.
 
-Every message that could be late carries the generation it belongs to.
-
-Messages are encoded as arrays, as the names of their fields would be most of their bytes.
+Every message that could arrive late carries its generation. A field named `at` is a time on the
+job's clock (`elastic.store.job_clock`). Messages are encoded as arrays, because field names would
+take up most of their bytes.
 """
 
 from __future__ import annotations
@@ -153,8 +153,9 @@ __all__ = [
 ]
 
 PROTOCOL = 5
-"""Rises with a release whose processes cannot work with those of the one before: for a new kind of
-message, or where workers exchange anything else (`elastic.launch.upgrade`)."""
+"""The protocol version. It rises with each release whose processes cannot work with those of the
+previous release, for example because of a new message type or a change in the data that workers
+exchange (`elastic.launch.upgrade`)."""
 
 
 WorkerMessage = (
@@ -199,11 +200,11 @@ Order = (
     | ScaleState
     | Stop
 )
-"""What the controller writes."""
+"""The messages that the controller writes."""
 Reported = AgentRecord | Failed | ComponentFault | NodeAlive | NodeReport | NodeProgress
-"""What the controller reads, and the run's files are made of."""
+"""The reports that the controller reads, and from which the run's files are written."""
 Requested = StopRequested | DrainRequested | ScaleRequested | UpdateRequested | HealRequested
-"""What others ask of the controller."""
+"""The requests that users and other processes send to the controller."""
 HandedIn = Requested | ProfileRequested
-"""What a command may leave in the run's directory, for the leader to put into the store."""
+"""The requests that a command may leave in the run directory for the leader to put in the store."""
 StoreMessage = Order | FaultFiredNotice | NewFault | HandedIn | Reported

@@ -32,9 +32,9 @@ from everstep.health.liveness import Stalled
 
 
 class ForkServerLost(msgspec.Struct, frozen=True, tag="ForkServerLost", array_like=True):
-    """Agent: the process from which its workers are forked ended; the `number`-th in this `life`.
+    """A report that an agent's fork server exited, for the `number`-th time in this `life`.
 
-    None of them is concerned, but no other is started before a ForkServerReady.
+    Running workers are not affected, but no new worker starts until `ForkServerReady`.
     """
 
     node: int
@@ -44,14 +44,13 @@ class ForkServerLost(msgspec.Struct, frozen=True, tag="ForkServerLost", array_li
 
 
 class ForkServerReady(msgspec.Struct, frozen=True, tag="ForkServerReady", array_like=True):
-    """Agent: workers can be started again."""
+    """A report that an agent has a fork server again, and can start workers."""
 
     node: int
 
 
 class DeviceNotice(msgspec.Struct, frozen=True, tag="DeviceNotice", array_like=True):
-    """Agent: something is wrong with its hardware, and no worker ends for it. The other fields are
-    those of `Failed`."""
+    """A report of a hardware problem that kills no worker. The fields are those of `Failed`."""
 
     failure: FailureEvent
     fault: int | None = None
@@ -61,12 +60,12 @@ class DeviceNotice(msgspec.Struct, frozen=True, tag="DeviceNotice", array_like=T
 
     @property
     def member(self) -> Member:
-        """The device, without a worker."""
+        """The affected device as a `Member`, although no worker failed."""
         return Member(self.failure.device, self.failure.incarnation)
 
 
 class ProbeChanged(msgspec.Struct, frozen=True, tag="ProbeChanged", array_like=True):
-    """Agent: a `probe` of its hardware works, fails, or has nothing to read here."""
+    """A report that a hardware probe works, fails, or has nothing to read on this node."""
 
     node: int
     probe: str
@@ -76,20 +75,20 @@ class ProbeChanged(msgspec.Struct, frozen=True, tag="ProbeChanged", array_like=T
 
 
 class SignsDropped(msgspec.Struct, frozen=True, tag="SignsDropped", array_like=True):
-    """Agent: `count` signs of hardware trouble were not reported, as they are too many."""
+    """A report that `count` hardware events were dropped because the node had too many."""
 
     node: int
     count: int
 
 
 class Hung(msgspec.Struct, frozen=True, tag="Hung", array_like=True):
-    """Agent: one of its workers hangs, and is about to be killed."""
+    """A report that a worker hangs, and that its agent is about to kill it."""
 
     hang: Hang
 
 
 class SnapshotDamaged(msgspec.Struct, frozen=True, tag="SnapshotDamaged", array_like=True):
-    """Agent: its copy of a rank's share does not match its checksums, and is dropped."""
+    """A report that a node dropped its copy of a rank's snapshot shard after a checksum error."""
 
     node: int
     snapshot: SnapshotId
@@ -97,7 +96,7 @@ class SnapshotDamaged(msgspec.Struct, frozen=True, tag="SnapshotDamaged", array_
 
 
 class SnapshotWritten(msgspec.Struct, frozen=True, tag="SnapshotWritten", array_like=True):
-    """Agent: it did its part of a WriteSnapshot, unless there is a `problem`."""
+    """A report that a node has carried out a `WriteSnapshot`, or has failed with a `problem`."""
 
     node: int
     snapshot: SnapshotId
@@ -114,42 +113,41 @@ NodeNotice = (
     | SnapshotDamaged
     | SnapshotWritten
 )
-"""What an agent reports that no worker does."""
+"""The reports that come from an agent itself rather than from one of its workers."""
 
 
 class AgentRecord(msgspec.Struct, frozen=True, tag="AgentRecord", array_like=True):
-    """Agent: it is alive, and these workers are ready. Key ``agents/<node>``, under its lease.
-
-    `life` counts the agents that the node has had: an agent whose record was gone begins a new
-    life, with new workers. `rendezvous` is host:port of the node's store for communicators.
-    `draining`: the node is about to leave, so place nothing on it; true for the rest of the life.
-    `starting`: at least one more worker is being started. Something is wrong with `degraded`
-    devices, so others are to be used if there are any.
-    `parts` are what the node's disk has of checkpoints, which the agent serves at the address
-    `files` (`elastic.checkpoint.served_files`). `kube_node` is the Kubernetes node on which it
-    runs, if that is known. `snapshots` is host:port of its snapshot memory, if the job has
-    snapshots, and `rack` names the nodes that may fail with it, if that is known.
-    """
+    """The record of a live agent and its ready workers. Key ``agents/<node>``, under its lease."""
 
     node: int
     life: int
+    """The number of the agent's life. An agent that lost its record starts a new life."""
     devices: tuple[DeviceId, ...]
     ready: tuple[Member, ...]
     rendezvous: str
+    """The host:port of the node's rendezvous store, through which ranks build communicators."""
     draining: bool = False
+    """Whether the node is leaving and must get no work. It stays true for the rest of the life."""
     starting: bool = False
+    """Whether at least one more worker is starting."""
     files: str = ""
+    """The address at which the agent serves `parts` (`elastic.checkpoint.served_files`)."""
     parts: tuple[LocalCheckpoint, ...] = ()
+    """The node-local checkpoints on the node's disk."""
     degraded: tuple[DeviceId, ...] = ()
+    """The devices with hardware problems, which plans avoid if other devices are available."""
     kube_node: str = ""
+    """The name of the Kubernetes node, if it is known."""
     snapshots: str = ""
+    """The host:port of the agent's snapshot server, if the job takes snapshots."""
     rack: str = ""
+    """The name of the group of nodes that may fail together with this node, if it is known."""
 
 
 class Failed(msgspec.Struct, frozen=True, tag="Failed", array_like=True):
-    """Agent: a worker failed and is fenced (its process group is dead). Key ``events/<id>``.
+    """A report that a worker failed and that its processes are dead. Key ``events/<id>``.
 
-    The other fields describe the injected fault that caused it, if one did.
+    The `fault` fields describe the injected fault that caused the failure, if there is one.
     """
 
     failure: FailureEvent
@@ -165,10 +163,10 @@ class Failed(msgspec.Struct, frozen=True, tag="Failed", array_like=True):
 
 
 class ComponentFault(msgspec.Struct, frozen=True, tag="ComponentFault", array_like=True):
-    """Launcher: an injected fault strikes a part of the runtime. Key ``events/fault<number>``.
+    """The launcher's report of a fault injected into an agent, a controller or the store.
 
-    `node` is that of an agent, and `life` the number of the life that it strikes; both are None for
-    a controller and the store.
+    `node` and `life` identify the agent, and are None for a controller or the store. Key
+    ``events/fault<number>``.
     """
 
     fault: int
@@ -180,15 +178,18 @@ class ComponentFault(msgspec.Struct, frozen=True, tag="ComponentFault", array_li
 
 
 class NodeAlive(msgspec.Struct, frozen=True, tag="NodeAlive", array_like=True):
-    """Agent: it received the Quiesce of `generation`. Key ``alive/<node>``."""
+    """An agent's acknowledgment of the `Quiesce` of `generation`. Key ``alive/<node>``."""
 
     generation: int
     node: int
 
 
 class NodeReport(msgspec.Struct, frozen=True, tag="NodeReport", array_like=True):
-    """Agent: its workers' answers to a quiesce, and the `snapshots` in its memory, to which no
-    earlier generation can add any more. Key ``reports/<node>``."""
+    """The answers of a node's workers to a `Quiesce`. Key ``reports/<node>``.
+
+    `snapshots` lists the snapshots in the agent's memory. Earlier generations cannot add to them
+    after this report.
+    """
 
     generation: int
     node: int
@@ -197,37 +198,34 @@ class NodeReport(msgspec.Struct, frozen=True, tag="NodeReport", array_like=True)
 
 
 class WorkerStatus(msgspec.Struct, frozen=True, array_like=True):
-    """How far a worker has come in the generation that it adopts or runs.
-
-    `phases` are the parts of the recovery into `generation` that it finished. `broken`: it has lost
-    a connection in that generation. `committed` is the last step that it reported (-1: none), of
-    generation `committed_in`; `written` its newest share in each tier of checkpoints, `refused` the
-    checkpoint that it could not go on from last, and `anomaly` what it gave a step up for last.
-    Under Megatron's loop, `script` is how its script ended last, and `finalized` its last
-    checkpoint.
-    """
+    """A summary of a worker's reports, for the generation that the worker is adopting or
+    running."""
 
     member: Member
     generation: int
     phases: tuple[RecoveryPhase, ...]
+    """The phases of the recovery into `generation` that the worker has finished."""
     broken: bool
+    """Whether the worker has lost a connection in `generation`."""
     committed: int
+    """The last step that the worker reported, or -1."""
     committed_in: int = 0
+    """The generation of that step."""
     written: tuple[ShardWritten, ...] = ()
+    """The worker's latest shard in each checkpoint tier."""
     refused: CheckpointRefused | None = None
+    """The latest checkpoint from which the worker could not resume."""
     anomaly: Anomaly | None = None
+    """The latest anomaly because of which the worker abandoned a step."""
     script: ScriptEnded | ScriptRaised | None = None
+    """On Megatron's loop, the most recent end of the worker's script."""
     finalized: Finalized | None = None
+    """On Megatron's loop, the worker's latest checkpoint."""
     guests_refused: GuestsRefused | None = None
 
 
 class NodeProgress(msgspec.Struct, frozen=True, tag="NodeProgress", array_like=True):
-    """Agent: its workers' reports, and its own, since its last message of this kind. Key
-    ``progress/<node>``.
-
-    `statuses` sum up all reports, also for a controller that missed some. `stall`: no worker of the
-    node can continue; None: at least one can. `throttle_reasons` are why its devices may be slow.
-    """
+    """The reports of a node since its previous `NodeProgress`. Key ``progress/<node>``."""
 
     node: int
     reports: tuple[
@@ -244,5 +242,8 @@ class NodeProgress(msgspec.Struct, frozen=True, tag="NodeProgress", array_like=T
         ...,
     ]
     statuses: tuple[WorkerStatus, ...] = ()
+    """A summary of all reports so far, for a controller that missed some."""
     stall: Stalled | None = None
+    """The node's stall if none of its workers can continue, and otherwise None."""
     throttle_reasons: tuple[tuple[DeviceId, str], ...] = ()
+    """The reasons why the node's devices may be slow."""

@@ -1,4 +1,7 @@
-"""The messages that tell agents and workers what to do. The controller writes most of them."""
+"""The messages that tell agents and workers what to do.
+
+The controller writes these messages, unless a docstring names another author.
+"""
 
 from __future__ import annotations
 
@@ -13,43 +16,41 @@ from everstep.ntp.layout.ranges import Range
 
 
 class Quiesce(msgspec.Struct, frozen=True, tag="Quiesce", array_like=True):
-    """Controller: stop, as `generation` is about to be planned. Key ``commands/quiesce``.
-
-    `urgent`: a member is lost, so abort the step in flight; otherwise finish it first. `lost` are
-    the members that are gone, so that a survivor knows which of its groups cannot complete.
-    `ask_agents`: each agent answers at once with NodeAlive. `abort_all`: keep no group, as each may
-    be the one in which all wait.
-    """
+    """The order to stop, because `generation` is about to be planned. Key ``commands/quiesce``."""
 
     generation: int
     urgent: bool
+    """Whether to abort the current step because a worker is lost. Otherwise the step finishes."""
     lost: tuple[Member, ...]
+    """The lost workers, which tell a survivor which of its process groups cannot complete."""
     reason: str
     ask_agents: bool = False
+    """Whether each agent must answer immediately with `NodeAlive`."""
     abort_all: bool = False
+    """Whether to abort all process groups, because any group may be the one that hangs."""
 
 
 class Adopt(msgspec.Struct, frozen=True, tag="Adopt", array_like=True):
-    """Controller: adopt this generation. Key ``plan/<generation>``, created once.
+    """The order to adopt a generation's plan. Key ``plan/<generation>``, created once.
 
-    Most plans are published as a PlanChange instead.
+    Most plans are published as a `PlanChange` instead.
     """
 
     plan: Plan
 
 
 class WholePlan(msgspec.Struct, frozen=True, tag="WholePlan", array_like=True):
-    """Controller: the plan that later changes start from. Key ``whole``."""
+    """The complete plan to which later plan changes are applied. Key ``whole``."""
 
     plan: Plan
 
 
 class Fence(msgspec.Struct, frozen=True, tag="Fence", array_like=True):
-    """Controller: kill this process; what is wrong with it is a failure of this `kind`, and the
-    `evidence` says what it did. Key ``commands/fence/<device>``.
+    """The order to kill a worker. Key ``commands/fence/<device>``.
 
-    A worker that is fenced as hung is spared if it has answered the last announcement, unless the
-    hang `is_certain`.
+    `kind` is the type of the failure, and `evidence` describes what the worker did. A worker that
+    is fenced as hung is spared if it has answered the latest `Quiesce`, unless the hang
+    `is_certain`.
     """
 
     member: Member
@@ -59,9 +60,10 @@ class Fence(msgspec.Struct, frozen=True, tag="Fence", array_like=True):
 
 
 class Leave(msgspec.Struct, frozen=True, tag="Leave", array_like=True):
-    """Controller: no plan uses this node any more, so its agent, which drains, may end.
+    """The permission for a draining agent to exit, because no plan uses its node any more.
 
-    For the agent of that `life` only. Key ``commands/leave/<node>``.
+    The message applies only to the agent life with the number `life`. Key
+    ``commands/leave/<node>``.
     """
 
     node: int
@@ -69,59 +71,66 @@ class Leave(msgspec.Struct, frozen=True, tag="Leave", array_like=True):
 
 
 class Stop(msgspec.Struct, frozen=True, tag="Stop", array_like=True):
-    """Controller: the job is over. Key ``commands/stop``. `outcome` as in summary.json."""
+    """The notice that the job is over, with the `outcome` of summary.json. Key
+    ``commands/stop``."""
 
     reason: str
     outcome: str
 
 
 class SaveRequested(msgspec.Struct, frozen=True, tag="SaveRequested", array_like=True):
-    """Controller: save a checkpoint after the next step that ends. Key ``commands/save/<tier>``.
+    """The order to save a checkpoint after the next committed step. Key ``commands/save/<tier>``.
 
-    For workers of `generation` whose newest save is that of step `after` or an earlier one. `last`:
-    the job ends with it, so all workers stop after the step that is saved, and only write. Where no
-    step follows, as the job's last one is committed, they save that one at once, without a vote.
-    `at` is a time of the job's clock. `outcome` is for the next leader of a job on Megatron's own
-    loop: the job ends so, unless it ends as saved.
+    The order applies to workers of `generation` whose latest save is of step `after` or earlier.
     """
 
     generation: int
     after: int
     reason: str
     last: bool = False
+    """Whether the job ends with this checkpoint, so that all workers stop after the saved step. If
+    the job's last step is already committed, they save that step at once, without a vote."""
     at: float = 0.0
     tier: Tier = Tier.SHARED
     outcome: str = "interrupted"
+    """On Megatron's loop, tells the next leader the job's outcome, unless the job ends as saved."""
 
 
 class Finalize(msgspec.Struct, frozen=True, tag="Seal", array_like=True):
-    """Controller: all shares of `checkpoint` are written, so the first rank writes its manifest; on
-    the nodes' disks, the first one of each node. Key ``commands/seal/<tier>``.
+    """The order to write the manifest of a checkpoint whose shards are all written.
 
-    `weights_digest` is the sum of those of the shares, modulo 2**64. `left_out` are the data steps
-    that no step takes; `unsettled` is why the job ends with this checkpoint, if a step is in doubt.
-    `next_sample` is the first one of the next step, as a plan has it.
+    The first rank writes the manifest. For a node-local checkpoint, the first rank of each node
+    writes one. Key ``commands/seal/<tier>``.
     """
 
     checkpoint: CheckpointId
     weights_digest: int
+    """The sum of the weights digests of all shards, modulo 2**64."""
     tier: Tier = Tier.SHARED
     left_out: tuple[Range, ...] = ()
+    """The skipped data steps."""
     unsettled: PendingRerunRecord | None = None
+    """The pending rerun because of which the job ends with this checkpoint, if there is one."""
     next_sample: int | None = None
+    """The first sample of the next step, as in `Plan.first_sample`."""
 
 
 class RemoveOld(msgspec.Struct, frozen=True, tag="RemoveOld", array_like=True):
-    """Controller: remove from the nodes' disks all that was saved before `before`, but for the
-    checkpoints in `kept`. Key ``commands/remove``."""
+    """The order to remove the node-local checkpoints older than `before`, except those in `kept`.
+
+    Key ``commands/remove``.
+    """
 
     kept: tuple[CheckpointId, ...]
     before: CheckpointId
 
 
 class WriteSnapshot(msgspec.Struct, frozen=True, tag="WriteSnapshot", array_like=True):
-    """Controller: write a snapshot into `folder`, as too few GPUs are left for Megatron to save a
-    checkpoint. `writers` has a node for each rank. Key ``commands/write-snapshot``."""
+    """The order to write a snapshot from the agents' memory to the directory `folder`.
+
+    The controller sends this order when too few GPUs are left for Megatron to save a checkpoint.
+    `writers` names the node that writes each rank's shard. Key ``commands/write-snapshot``.
+    """
 
     snapshot: SnapshotId
     writers: tuple[int, ...]
@@ -129,29 +138,31 @@ class WriteSnapshot(msgspec.Struct, frozen=True, tag="WriteSnapshot", array_like
 
 
 class ScaleState(msgspec.Struct, frozen=True, tag="ScaleState", array_like=True):
-    """Controller: the size that is `wanted`, for this `reason`. Key ``scale``.
-
-    `request` is the newest one, and `refused` says why it changed nothing, if so. `replicas` is the
-    size that the job reached last: in `generation`, or before it was asked if that is 0. It did not
-    need the nodes `free` then. `returns_in` is the generation that returns to that size, if the job
-    could not train at another one.
-    """
+    """The requested and the reached number of replicas of the job. Key ``scale``."""
 
     request: str = ""
+    """The id of the latest `ScaleRequested`."""
     wanted: int = 0
+    """The number of replicas that was requested for `reason`."""
     reason: str = ""
     replicas: int = 0
+    """The number of replicas that the job reached most recently."""
     generation: int = 0
+    """The generation in which the job reached `replicas`, or 0 if that was before the request."""
     free: tuple[int, ...] = ()
+    """The nodes that the job did not need at that size."""
     refused: str = ""
+    """The reason why the latest request was rejected, if it was."""
     returns_in: int = 0
+    """The generation that returns to `replicas`, if the job could not train at another size."""
 
 
 class FaultFiredNotice(msgspec.Struct, frozen=True, tag="Struck", array_like=True):
-    """Agent, to all agents and workers: an injected fault struck. Key ``commands/struck/<fault>``.
+    """An agent's notice to all agents and workers that an injected fault has fired.
 
-    Sent before the failure that the fault causes, so all know of it before the next plan comes.
-    `everywhere`: in an earlier run, from which the job goes on, so it is to strike nobody again.
+    The notice precedes the failure that the fault causes, so every process has it before the next
+    plan arrives. `everywhere` means that the fault fired in an earlier run from which the job
+    resumes, and must not fire again on any worker. Key ``commands/struck/<fault>``.
     """
 
     fault: int
@@ -159,12 +170,14 @@ class FaultFiredNotice(msgspec.Struct, frozen=True, tag="Struck", array_like=Tru
 
 
 FIRST_INJECTED = 10_001
-"""The number of the first fault that is injected into a job that runs."""
+"""The id of the first fault that is injected into a running job."""
 
 
 class NewFault(msgspec.Struct, frozen=True, tag="NewFault", array_like=True):
-    """Leader, to all agents and workers: one more fault, which is the `entry` of a faults file. Key
-    ``commands/inject/<fault>``."""
+    """A fault to inject into the running job, given as an `entry` of a faults file.
+
+    All agents and workers receive this message. Key ``commands/inject/<fault>``.
+    """
 
     fault: int
     entry: str

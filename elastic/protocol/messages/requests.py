@@ -6,9 +6,9 @@ import msgspec
 
 
 class StopRequested(msgspec.Struct, frozen=True, tag="StopRequested", array_like=True):
-    """A user or a process: the controller is to end the job. Key ``requests/stop``.
+    """A request from a user or a process to end the job. Key ``requests/stop``.
 
-    `save`: with a checkpoint, if one can be written within ``checkpoint.grace_seconds``.
+    With `save`, the job first saves a checkpoint if it can within ``checkpoint.grace_seconds``.
     """
 
     reason: str
@@ -17,9 +17,10 @@ class StopRequested(msgspec.Struct, frozen=True, tag="StopRequested", array_like
 
 
 class DrainRequested(msgspec.Struct, frozen=True, tag="DrainRequested", array_like=True):
-    """A user, or a watcher of machines: others are to take over the work of `node`, if the job can
-    do without it. Its agent stays. Without a `reason`, the node may work again. Key
-    ``requests/drain/<node>``.
+    """A request from a user or a node watcher to drain a node. Key ``requests/drain/<node>``.
+
+    Other nodes take over the work if the job can run without the node. The node's agent keeps
+    running. A request with an empty `reason` returns the node to service.
     """
 
     node: int
@@ -27,8 +28,11 @@ class DrainRequested(msgspec.Struct, frozen=True, tag="DrainRequested", array_li
 
 
 class ScaleRequested(msgspec.Struct, frozen=True, tag="ScaleRequested", array_like=True):
-    """A user or a scheduler: the job is to have so many `replicas`; 0: as many as its nodes hold.
-    The answer repeats the `id`. Key ``requests/scale``."""
+    """A request from a user or a scheduler to resize the job. Key ``requests/scale``.
+
+    If `replicas` is 0, the job uses as many replicas as fit on its nodes. The answer, a
+    `ScaleState`, repeats the `id`.
+    """
 
     id: str
     replicas: int
@@ -36,7 +40,9 @@ class ScaleRequested(msgspec.Struct, frozen=True, tag="ScaleRequested", array_li
 
 
 class HealRequested(msgspec.Struct, frozen=True, tag="HealRequested", array_like=True):
-    """A user, to all agents and workers: an injected fault that has struck is over, and the devices
-    that it took may be used again. Key ``commands/heal/<fault>``."""
+    """A user's request to end an injected fault that has fired, and to use its devices again.
+
+    All agents and workers receive this message. Key ``commands/heal/<fault>``.
+    """
 
     fault: int

@@ -17,7 +17,7 @@ from everstep.health.heartbeat import Activity, Heartbeat
 
 
 class RecoveryPhase(StrEnum):
-    """The parts of a recovery that workers time; the controller times what comes before them."""
+    """The recovery phases that workers time. The controller times the earlier phases."""
 
     REBUILD = "rebuild"
     RESHARD = "reshard"
@@ -25,9 +25,10 @@ class RecoveryPhase(StrEnum):
 
 
 class Ready(msgspec.Struct, frozen=True, tag="Ready", array_like=True):
-    """Worker: imports are done, and it waits for a plan. `accelerator` is the UUID of the one that
-    it uses, empty on a CPU. `defect`: its device failed the checks before that, and is not to be
-    used.
+    """A report that a worker has finished its imports and is waiting for a plan.
+
+    `accelerator` is the UUID of the worker's GPU, and is empty on a CPU. `defect` is set if the
+    device failed its burn-in and must not be used.
     """
 
     member: Member
@@ -36,10 +37,10 @@ class Ready(msgspec.Struct, frozen=True, tag="Ready", array_like=True):
 
 
 class Quiesced(msgspec.Struct, frozen=True, tag="Quiesced", array_like=True):
-    """Worker: stopped for `generation`; `step_progress` is None where it holds no state.
+    """A worker's answer to the `Quiesce` of `generation`, sent once the worker has stopped.
 
-    `replica_groups_intact`: it severed none of the groups inside its replica. `at` is a time of the
-    job's clock, as in all messages (`elastic.store.job_clock`).
+    `step_progress` is None if the worker holds no training state. `replica_groups_intact` is true
+    if the worker aborted none of the process groups inside its replica.
     """
 
     generation: int
@@ -50,7 +51,7 @@ class Quiesced(msgspec.Struct, frozen=True, tag="Quiesced", array_like=True):
 
 
 class PhaseDone(msgspec.Struct, frozen=True, tag="PhaseDone", array_like=True):
-    """Worker: it finished one part of the recovery into `generation`."""
+    """A report that a worker has finished one phase of the recovery into `generation`."""
 
     generation: int
     member: Member
@@ -59,7 +60,7 @@ class PhaseDone(msgspec.Struct, frozen=True, tag="PhaseDone", array_like=True):
 
 
 class ConnectionLost(msgspec.Struct, frozen=True, tag="ConnectionLost", array_like=True):
-    """Worker: a peer's connection broke, or a rebuild failed, in `generation`."""
+    """A report that a connection to a peer broke, or that building communicators failed."""
 
     generation: int
     member: Member
@@ -67,7 +68,7 @@ class ConnectionLost(msgspec.Struct, frozen=True, tag="ConnectionLost", array_li
 
 
 class FaultFired(msgspec.Struct, frozen=True, tag="FaultFired", array_like=True):
-    """Worker: an injected fault strikes it now. Sent before the process fails."""
+    """A report that an injected fault is firing in a worker, sent before the process fails."""
 
     fault: int
     member: Member
@@ -77,58 +78,48 @@ class FaultFired(msgspec.Struct, frozen=True, tag="FaultFired", array_like=True)
 
 
 class StepMetrics(msgspec.Struct, frozen=True, array_like=True):
-    """Figures of a committed step that follow from its vote, and so are equal on all ranks.
+    """The metrics of a committed step. They derive from the commit vote, so all ranks agree.
 
-    Every field becomes a field of steps.jsonl, in this order. A new figure is one field here,
-    computed where the trainer describes a step. `loss` is the mean over the `tokens` of the batch,
-    `grad_norm` the norm of its gradient before clipping; either may be infinite or nan.
-    `sample_digest` names the samples of the batch. `valid_loss` is the mean loss on validation data
-    with the weights that the step began with; None where it was not measured. `loss_scale` is that
-    of the next step, where there is one. `learning_rate` is None from workers of earlier versions.
-    A line has `first_sample` once steps leave samples to the next one, `samples` then and where
-    batches grow, and `metrics` where a script has some. It has `stage` in a job with train.stages.
-    `flops` are the model FLOPs of the step, `gpus` those of the job with none missing, and
-    `peak_flops` the FLOP/s of one of them (`elastic.run_files.speed`); each is None if unknown.
+    Each field becomes a field of steps.jsonl, in this order. To add a metric, add a field here and
+    compute it where the trainer describes a step.
     """
 
     loss: float
+    """The mean loss over the `tokens` of the global batch. It may be infinite or NaN."""
     grad_norm: float
+    """The gradient norm before clipping. It may be infinite or NaN."""
     tokens: int
     sample_digest: str
+    """A digest that identifies the samples of the global batch."""
     valid_loss: float | None = None
+    """The mean validation loss with the weights from before the step, if it was measured."""
     loss_scale: float | None = None
+    """The loss scale of the next step, if the job uses loss scaling."""
     learning_rate: float | None = None
+    """The learning rate, which workers of earlier versions do not report."""
     samples: int | None = None
+    """The global batch size, if the batch size grows or once steps have deferred samples."""
     metrics: tuple[tuple[str, float], ...] = ()
+    """The script's own metrics, by name."""
     first_sample: int | None = None
+    """The index of the step's first sample, once steps have deferred samples."""
     stage: int | None = None
+    """The training stage, in a job with train.stages."""
     flops: float | None = None
+    """The model FLOPs of the step, if they are known (`elastic.run_files.speed`)."""
     gpus: int | None = None
+    """The number of GPUs of the job when none is missing, if it is known."""
     peak_flops: float | None = None
+    """The peak FLOP/s of one GPU, if it is known."""
 
     @property
     def update_skipped(self) -> bool:
-        """Whether the step had no update, as loss or gradients were not finite."""
+        """Whether the optimizer update was skipped because loss or gradients were not finite."""
         return not math.isfinite(self.grad_norm)
 
 
 class StepDone(msgspec.Struct, frozen=True, tag="StepDone", array_like=True):
-    """Worker: it committed `step`.
-
-    `sharded_digest` and `replicated_digest` are this rank's parts of its replica's weights digest,
-    modulo 2**64; None where none is computed in this step. `started_at` is when this attempt began,
-    and `compute_seconds` how long it then took to the boundary before gradient sync. `awaited`: the
-    report is sent at once; all others may come later (`elastic.agent.progress`). `difference`: the
-    relative one between two runs of the step, where each step runs twice. Training waited for data
-    for `data_seconds`. With a sharded optimizer, the first digest is that of its own shard, and 0
-    for a guest. Nothing reads `mirror_digests`, which keeps its place in the message.
-    `valid_seconds` went into validation. `own_seconds` of forward and backward were no waits.
-    Where teams own the experts, `expert_digests` are those of its own, and of each mirror.
-    `printed` is what a script's callback wrote to stdout and stderr. Under Megatron's loop,
-    training stood still for `save_seconds` before the step, to save a checkpoint. `is_saved`: what
-    commits the step is its own checkpoint, which is complete, though Sealed has yet to come.
-    `peak_memory_bytes` is the most GPU memory that the rank has had allocated; None on a CPU.
-    """
+    """A report that a worker has committed `step`."""
 
     generation: int
     member: Member
@@ -136,32 +127,48 @@ class StepDone(msgspec.Struct, frozen=True, tag="StepDone", array_like=True):
     step: int
     figures: StepMetrics
     sharded_digest: int | None
+    """The rank's term of its replica's weights digest, modulo 2**64, or None in a step without
+    digests. With the distributed optimizer it covers the rank's own shard, and is 0 for a guest."""
     replicated_digest: int | None
+    """The corresponding term for the replicated weights."""
     started_at: float
+    """The time at which this attempt at the step began."""
     compute_seconds: float
+    """The duration of the forward and backward passes, up to gradient sync."""
     at: float
     awaited: bool = False
+    """Whether the report is sent at once. Others may be delayed (`elastic.agent.progress`)."""
     difference: float | None = None
+    """The relative difference between the two runs of the step, if every step runs twice."""
     data_seconds: float = 0.0
+    """The time that training waited for data."""
     mirror_digests: tuple[int, ...] = ()
+    """An unused field that keeps its position in the encoding."""
     valid_seconds: float = 0.0
+    """The time spent on validation."""
     own_seconds: float = 0.0
+    """The time in the forward and backward passes that was not spent waiting for other ranks."""
     expert_digests: tuple[int, ...] = ()
+    """With expert parallelism, the digests of the rank's own experts and of each mirror."""
     printed: str = ""
+    """The text that a script's callback wrote to stdout and stderr."""
     save_seconds: float = 0.0
+    """On Megatron's loop, the time that training paused before the step to save a checkpoint."""
     is_saved: bool = False
+    """Whether the step is committed by its own complete checkpoint, ahead of `Finalized`."""
     peak_memory_bytes: int | None = None
+    """The rank's peak allocated GPU memory, or None on a CPU."""
 
     @property
     def finalized(self) -> Finalized | None:
-        """What stands for the report of its checkpoint, if a failure keeps that from coming."""
+        """A substitute for the checkpoint's `Finalized` report, which a failure may prevent."""
         checkpoint = CheckpointId(self.step, self.generation)
         return Finalized(checkpoint, self.member, 0) if self.is_saved and self.awaited else None
 
     def is_of_guest(self, plan: Plan | None) -> bool:
-        """Whether a guest of `plan` sent it. Its times are then not those of the step.
+        """Return whether a guest of `plan` sent this report. A guest's times are not the step's.
 
-        A step that came with a snapshot is reported by a new member under the old replica.
+        If a step was restored from a snapshot, a new worker reports it under the old replica.
         """
         if plan is None or self.awaited or self.member not in plan.guest_members:
             return False
@@ -169,8 +176,10 @@ class StepDone(msgspec.Struct, frozen=True, tag="StepDone", array_like=True):
 
 
 class UserCodeSlow(msgspec.Struct, frozen=True, tag="UserCodeSlow", array_like=True):
-    """Worker: at `at`, it has been waiting for data or running a callback for `seconds`. It repeats
-    this with every heartbeat for as long as that lasts."""
+    """A report that a worker has been waiting for data or running a callback for `seconds`.
+
+    The worker repeats the report with every heartbeat until the wait ends.
+    """
 
     member: Member
     step: int
@@ -180,9 +189,11 @@ class UserCodeSlow(msgspec.Struct, frozen=True, tag="UserCodeSlow", array_like=T
 
 
 class ScriptEnded(msgspec.Struct, frozen=True, tag="ScriptEnded", array_like=True):
-    """Worker of Megatron's loop: the script has ended well on all ranks, after `step`. The first
-    and the last rank report it. `is_early`: Megatron exited before its last step, as it does for
-    --exit-interval."""
+    """A report that the script on Megatron's loop has finished on all ranks, after `step`.
+
+    The first and the last rank send this report. `is_early` means that Megatron exited before its
+    last step, as it does for --exit-interval.
+    """
 
     generation: int
     member: Member
@@ -191,8 +202,11 @@ class ScriptEnded(msgspec.Struct, frozen=True, tag="ScriptEnded", array_like=Tru
 
 
 class ScriptRaised(msgspec.Struct, frozen=True, tag="ScriptRaised", array_like=True):
-    """Worker of Megatron's loop: the script raised `error`, or exited with a code, in `step`, and
-    nothing suggests the GPU or a lost peer. The worker is ready for another plan."""
+    """A report that the script on Megatron's loop raised `error` or exited with an error code.
+
+    The worker sends this report only if nothing points to the GPU or to a lost peer. The worker is
+    then ready for another plan.
+    """
 
     generation: int
     member: Member
@@ -202,10 +216,11 @@ class ScriptRaised(msgspec.Struct, frozen=True, tag="ScriptRaised", array_like=T
 
 
 class SnapshotInterval(msgspec.Struct, frozen=True, tag="SnapshotInterval", array_like=True):
-    """First rank of Megatron's loop: as of `step`, a snapshot is taken every so many `steps` on
-    average. Above 1, the copies to the buddy nodes do not keep up. Sent when that changes.
+    """A report of the average number of `steps` between snapshots, as of `step`.
 
-    Any rank sends it with `why_none`, a clause, if the job takes no snapshots at all.
+    The first rank of Megatron's loop sends the report when the interval changes. An interval above
+    1 means that the copies to the buddy nodes cannot keep up. If the job takes no snapshots at all,
+    any rank sends the report with the reason in `why_none`, as a clause.
     """
 
     generation: int
@@ -216,11 +231,11 @@ class SnapshotInterval(msgspec.Struct, frozen=True, tag="SnapshotInterval", arra
 
 
 class GuestsRefused(msgspec.Struct, frozen=True, tag="GuestsRefused", array_like=True):
-    """Worker of Megatron's loop: this job's model cannot run as a guest, for this `reason`.
+    """A report that the model on Megatron's loop cannot run as a guest, for this `reason`.
 
-    A rank of a whole replica says so when it has built the model, and continues. A guest says so
-    if it raises before its first gradient, or runs out of memory; its worker is then ready for
-    another plan, as after ScriptRaised.
+    A rank of a full replica sends the report after building the model, and continues. A guest sends
+    the report if it raises an exception before its first gradient or runs out of memory. The
+    guest's worker is then ready for another plan, as after `ScriptRaised`.
     """
 
     generation: int
@@ -229,15 +244,15 @@ class GuestsRefused(msgspec.Struct, frozen=True, tag="GuestsRefused", array_like
 
 
 ScriptReport = ScriptEnded | ScriptRaised | SnapshotInterval | GuestsRefused | UpdateChecked
-"""What only workers of Megatron's loop report."""
+"""The reports that only workers on Megatron's loop send."""
 
 
 class ShardWritten(msgspec.Struct, frozen=True, tag="ShareWritten", array_like=True):
-    """Worker: its share of `checkpoint` is on the disk.
+    """A report that a worker has written its shard of `checkpoint`, with `size` bytes.
 
-    `size` in bytes; `weights_digest` is that of the master parameters in the share, such that the
-    sum over all shares is the digest of the model. Training stood still for `stall_seconds`, and
-    the share was written `seconds` after that.
+    `weights_digest` covers the master parameters in the shard, and the digests of all shards add up
+    to the model's digest. Training paused for `stall_seconds`, and the write finished `seconds`
+    after that.
     """
 
     checkpoint: CheckpointId
@@ -250,8 +265,11 @@ class ShardWritten(msgspec.Struct, frozen=True, tag="ShareWritten", array_like=T
 
 
 class Finalized(msgspec.Struct, frozen=True, tag="Sealed", array_like=True):
-    """Worker: the manifest is on the disk, so `checkpoint` is complete; on the nodes' disks, what
-    this node has of it. `size` is that of all files there, in bytes."""
+    """A report that a worker has written the manifest, which makes `checkpoint` complete.
+
+    For a node-local checkpoint, the report covers only this node's files. `size` is the total size
+    of the files in bytes.
+    """
 
     checkpoint: CheckpointId
     member: Member
@@ -260,7 +278,7 @@ class Finalized(msgspec.Struct, frozen=True, tag="Sealed", array_like=True):
 
 
 class SaveFailed(msgspec.Struct, frozen=True, tag="SaveFailed", array_like=True):
-    """Worker: it could not write its share of `checkpoint`, or the manifest."""
+    """A report that a worker could not write its shard of `checkpoint`, or the manifest."""
 
     checkpoint: CheckpointId
     member: Member
@@ -269,8 +287,10 @@ class SaveFailed(msgspec.Struct, frozen=True, tag="SaveFailed", array_like=True)
 
 
 class SaveSkipped(msgspec.Struct, frozen=True, tag="SaveSkipped", array_like=True):
-    """Worker of the first rank: a save was due, and was left out, as `writing` workers still wrote
-    their shares of the one before."""
+    """The first rank's report that a save was skipped because the previous save is still running.
+
+    `writing` is the number of workers that were still writing their shards.
+    """
 
     checkpoint: CheckpointId
     member: Member
@@ -279,7 +299,7 @@ class SaveSkipped(msgspec.Struct, frozen=True, tag="SaveSkipped", array_like=Tru
 
 
 class CheckpointRefused(msgspec.Struct, frozen=True, tag="CheckpointRefused", array_like=True):
-    """Worker: it cannot go on from `checkpoint`, as the plan of `generation` wants it to."""
+    """A report that a worker cannot resume from the checkpoint in the plan of `generation`."""
 
     generation: int
     member: Member
@@ -292,51 +312,52 @@ _BY_CONTROLLER = (Remedy.FENCE, Remedy.ROLLBACK, Remedy.REPAIR, Remedy.HALT)
 
 
 class Anomaly(msgspec.Struct, frozen=True, tag="Anomaly", array_like=True):
-    """Worker: the numbers of `step` were wrong, and all ranks agreed on what that means.
+    """A report of a numerical fault in `step`, with the diagnosis on which all ranks agreed.
 
-    The first and the last rank report it; `number` counts the anomalies of a step within a
-    generation. `suspects` computed wrongly, or one of them did: nobody, if no device is at fault.
-    `began_at` is when the step began, `at` when the diagnosis was there. Where the `remedy` is the
-    controller's business, all workers wait for its plan; one that goes back does so to a checkpoint
-    of a step before `sound_before`.
+    The first and the last rank send this report. If the controller has to carry out the `remedy`,
+    all workers wait for its plan.
     """
 
     generation: int
     member: Member
     step: int
     number: int
+    """The number of this anomaly among those of the same step and generation."""
     kind: AnomalyKind
     diagnosis: Diagnosis
     remedy: Remedy
     suspects: tuple[Member, ...]
+    """The workers of which at least one computed a wrong result. Empty if no device is at fault."""
     reason: str
     began_at: float
+    """The time at which the step began. `at` is the time of the diagnosis."""
     at: float
     sound_before: int = 0
+    """A rollback must use the checkpoint of a step before this one."""
     has_stopped: bool = False
-    """Under Megatron's loop: the ranks wait to be ended, whatever the remedy is."""
+    """On Megatron's loop, whether the ranks are waiting to be killed, whatever the remedy is."""
 
     @property
     def id(self) -> str:
-        """What both reports of an anomaly have in common, and no other one has."""
+        """The unique id of the anomaly, which is the same in both of its reports."""
         return f"{self.generation}.{self.step}.{self.number}"
 
     @property
     def needs_controller(self) -> bool:
-        """Whether the controller has to do something about it."""
+        """Whether the controller has to act on the anomaly."""
         return self.has_stopped or self.is_open or self.remedy in _BY_CONTROLLER
 
     @property
     def is_open(self) -> bool:
-        """Whether others are to repeat the step, as it cannot be told who is at fault."""
+        """Whether other workers must rerun the step to find out which device is at fault."""
         return self.diagnosis is Diagnosis.UNDECIDED and self.remedy is Remedy.REDO
 
 
 SaveReport = ShardWritten | Finalized | SaveFailed | SaveSkipped | CheckpointRefused
-"""What workers report of checkpoints."""
+"""The reports that workers send about checkpoints."""
 
 
 class WorkerHeartbeat(msgspec.Struct, frozen=True, tag="WorkerHeartbeat", array_like=True):
-    """Worker: it is alive, and this is what its training thread does."""
+    """A report that a worker is alive, with the current activity of its training thread."""
 
     heartbeat: Heartbeat
