@@ -1,4 +1,16 @@
-"""The devices."""
+"""The agent's decisions about the devices of its node: when to start, kill and replace workers.
+
+This module is pure, like `elastic.agent.machine`, which passes it the events that concern devices.
+
+- **Failures** are reported only after the process is gone, so a reported worker is already fenced.
+  A worker that failed by itself leaves a healthy device, which gets a new worker at once, long
+  before a plan needs it. A device that computes wrong results gets no new worker in this life of
+  the agent.
+- **Hardware** is assessed by `health.hardware`. The worker of a failed device is killed, and the
+  device gets no new worker until the driver reports it healthy. The agent's record lists the
+  degraded devices.
+- **Injected faults** define the step at which their device heals, unless a user heals it sooner.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +42,11 @@ from everstep.health.signals import HardwareSignal
 
 @dataclass(slots=True)
 class WorkerEntry:
-    """A process. `fault` made it fail; `killed_for` is why the agent killed it."""
+    """The agent's state for one worker process.
+
+    `fault` is the injected fault that made the worker fail, and `killed_for` is the reason why the
+    agent killed the worker.
+    """
 
     member: Member
     ready: bool = False
@@ -40,26 +56,28 @@ class WorkerEntry:
 
 @dataclass(slots=True)
 class DeviceEntry:
-    """A device's processes so far. `heals_at` is the step from which a lost one may be used.
-
-    `is_due`: a process is to be started once a fork server is ready. `is_on_trial`: it has to pass
-    all checks first. `is_out`: it gets no more processes in this life. `injected` is what its
-    hardware is made to report, and `held_by` the last injected fault that may keep it out.
-    """
+    """The agent's state for one device."""
 
     incarnations: int
+    """The incarnation number of the device's latest worker."""
     is_due: bool = True
+    """Whether a worker must be started once a fork server is ready."""
     failed_spawns: int = 0
     worker: WorkerEntry | None = None
     heals_at: int | None = None
+    """The step from which a lost device may be used again."""
     is_on_trial: bool = False
+    """Whether the device must pass all burn-in checks before it is used."""
     is_out: bool = False
+    """Whether the device gets no more workers in this life of the agent."""
     injected: FaultFired | None = None
+    """The injected hardware fault that the probes report for the device."""
     held_by: int | None = None
+    """The latest injected fault that may keep the device out of the job."""
 
     @property
     def is_starting(self) -> bool:
-        """Whether a process of it is to be ready soon."""
+        """Whether a worker will soon be ready on the device."""
         return self.is_due if self.worker is None else not self.worker.ready
 
 
@@ -102,7 +120,7 @@ class NodeDevices:
         self._hardware = hardware
         self._failures = failures
         self._faults = {fault.id: fault for fault in faults}
-        # Each life numbers its processes in a range of its own.
+        # Each life of the agent has its own range of incarnation numbers.
         first = (life - 1) * INCARNATIONS_PER_LIFE
         self.by_id = {device: DeviceEntry(first) for device in devices}
         self._may_fire = frozenset(self._faults)
@@ -124,12 +142,12 @@ class NodeDevices:
 
     @property
     def needs_progress(self) -> bool:
-        """Whether it has to see the NodeProgress of all nodes: a device may heal at a step."""
+        """Whether the agent must watch all nodes' progress, because a fault may heal at a step."""
         return any(fault.heal_at_step for fault in self._faults.values())
 
     @property
     def awaits_healing(self) -> bool:
-        """Whether one of its devices is to heal at a step."""
+        """Whether a device is waiting for the step at which it heals."""
         return any(device.heals_at is not None for device in self.by_id.values())
 
     # Workers.
@@ -147,13 +165,14 @@ class NodeDevices:
         return self._spawn(member.device)
 
     def mark_ready(self, member: Member) -> None:
+        """Record that a worker has started successfully, which clears its device's trial."""
         device = self.by_id[member.device]
         assert device.worker is not None
         device.worker.ready = True
         device.failed_spawns, device.is_on_trial, device.held_by = 0, False, None
 
     def kill(self, member: Member, signal: Signal) -> list[Effect]:
-        """Kill a worker because of `signal`. Its failure is reported once it is gone."""
+        """Kill a worker because of `signal`. The failure is reported once the process is gone."""
         worker = self.worker(member)
         if worker is None:
             return []
@@ -168,7 +187,7 @@ class NodeDevices:
         device.worker = None
         fired = worker.fault
         is_broken = member.device in self._hardware.failed
-        # A device that computes wrongly does so with another process too.
+        # A device that computes wrong results would do so for a new worker too.
         is_wrong = isinstance(worker.killed_for, Fenced) and worker.killed_for.kind is FaultKind.SDC
         heal = None if is_broken or is_wrong else 0
         if is_broken:
@@ -190,18 +209,18 @@ class NodeDevices:
             fired.phase if fired else None,
             fired.step if fired else None,
         )
-        next_one: list[Effect] = []
+        replacement: list[Effect] = []
         if not worker.ready:
             device.failed_spawns += 1
         if heal == 0 and is_broken:
-            next_one = self._readmit(member.device)
+            replacement = self._readmit(member.device)
         elif heal == 0 and device.failed_spawns < self._health.spawn_attempts:
-            next_one = self._spawn(member.device)
+            replacement = self._spawn(member.device)
         elif heal:
             device.heals_at = heal
         elif heal is None and not is_broken:
             device.is_out = True
-        return failed, next_one
+        return failed, replacement
 
     def _spawn(self, id: DeviceId) -> list[Effect]:
         device = self.by_id[id]
@@ -214,7 +233,7 @@ class NodeDevices:
         return [events.Spawn(device.worker.member, self._may_fire, device.is_on_trial)]
 
     def worker(self, member: Member) -> WorkerEntry | None:
-        """The worker, unless it ended."""
+        """Return the entry of a worker, or None if the worker has ended."""
         device = self.by_id.get(member.device)
         worker = device.worker if device is not None else None
         return worker if worker is not None and worker.member == member else None
@@ -225,6 +244,7 @@ class NodeDevices:
     # Hardware.
 
     def see_hardware(self, signals: tuple[HardwareSignal, ...], at: float) -> list[Effect]:
+        """Act on new readings of the hardware probes."""
         effects: list[Effect] = []
         before = self._hardware.degraded
         for outcome in self._hardware.observe(signals, at):
@@ -241,10 +261,10 @@ class NodeDevices:
 
     def _hardware_failed(self, failure: FailureEvent) -> list[Effect]:
         self._count(failure)
-        hurt = tuple(self.by_id) if failure.scope.has_all_devices else (failure.device,)
+        affected = tuple(self.by_id) if failure.scope.has_all_devices else (failure.device,)
         effects: list[Effect] = []
         if failure.severity is Severity.FATAL:
-            for id in hurt:
+            for id in affected:
                 device = self.by_id[id]
                 device.is_due = False
                 if device.worker is not None:
@@ -268,12 +288,12 @@ class NodeDevices:
         )
 
     def _count(self, failure: FailureEvent) -> None:
-        """Count a failure, unless an earlier one turned out to be the same."""
+        """Count a failure, unless it is the same as an earlier failure."""
         if not failure.same_as:
             self._failures[failure.device, failure.kind] += 1
 
     def _readmit(self, id: DeviceId) -> list[Effect]:
-        """The hardware of a device is well again."""
+        """Return a device whose hardware is healthy again to service."""
         device = self.by_id[id]
         effects: list[Effect] = []
         if device.injected is not None:
@@ -308,13 +328,14 @@ class NodeDevices:
             device.heals_at = fault.heal_at_step
         return [events.Inject(member.device, fault.id)]
 
-    def exclude_fault(self, struck: FaultFiredNotice) -> None:
-        """The fault struck somewhere: it is not to strike here, if it strikes one worker only."""
-        known = self._faults.get(struck.fault)
-        if struck.everywhere or (known is not None and known.strikes_one):
-            self._may_fire -= {struck.fault}
+    def exclude_fault(self, notice: FaultFiredNotice) -> None:
+        """Keep a fault that fired somewhere from firing here too, if it targets only one worker."""
+        known = self._faults.get(notice.fault)
+        if notice.everywhere or (known is not None and known.strikes_one):
+            self._may_fire -= {notice.fault}
 
     def heal(self, progress: NodeProgress) -> list[Effect]:
+        """Readmit the devices whose healing step some node has committed."""
         lost = {id: d.heals_at for id, d in self.by_id.items() if d.heals_at is not None}
         steps = (
             report.step for report in progress.reports if lost and isinstance(report, StepDone)
@@ -328,12 +349,12 @@ class NodeDevices:
         return effects
 
     def heal_now(self, fault: int) -> list[Effect]:
-        """Return the devices that this injected fault took, unless they are really broken."""
+        """Readmit the devices that an injected fault took out, unless they have a real fault."""
         if not any(device.held_by == fault for device in self.by_id.values()):
             return []
-        # A worker that it struck may not have ended yet.
+        # A worker in which the fault fired may not have ended yet.
         known = self._faults[fault] = replace(self._faults[fault], heal_at_step=0)
-        # An error of an NVSwitch also takes the devices whose workers it did not strike.
+        # An NVSwitch error also takes out the devices in whose workers the fault did not fire.
         has_node = known.is_of_hardware and not known.strikes_one
         effects: list[Effect] = []
         for id, device in self.by_id.items():

@@ -1,6 +1,6 @@
-"""What happens to an agent, and what its machine decides to do: values between shell and machine.
+"""The events that an agent's state machine receives, and the effects that it returns.
 
-Pure. Messages that others write to the store are events as they are.
+Messages that other processes write to the store are also events, without a wrapper.
 """
 
 from __future__ import annotations
@@ -31,17 +31,20 @@ from everstep.health.signals import HardwareSignal, ProbeChange
 
 
 class Departure(StrEnum):
-    """Why an agent ended. `SAVED`: the job is over, and may go on from its last checkpoint.
-    `UNDRAINED`: it was asked to leave, and its node's work is not handed over."""
+    """The reason why an agent exited.
+
+    SAVED means that the job can resume from its last checkpoint. UNDRAINED means that the agent was
+    asked to leave, and left before its node's work was handed over.
+    """
 
     JOB_OVER = "the job is over"
-    SAVED = "the job was saved, and is over"
+    SAVED = "the job saved a checkpoint and ended"
     DRAINED = "its work was handed over"
     UNDRAINED = "its work was not handed over in time"
 
 
 class Timer(StrEnum):
-    """Timers of a life; each runs at most once at a time."""
+    """The timers of an agent's life. Each runs at most once at a time."""
 
     REPORT = "report"
     DRAIN = "drain"
@@ -49,60 +52,60 @@ class Timer(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class InjectedFault:
-    """What an agent needs of an entry of the faults file.
-
-    `strikes_one`: it strikes one worker of the job, and no other afterwards. `fails_worker`: the
-    worker fails because of it. `heal_at_step`: the step at which the device may be used again; 0:
-    at once, None: never. `is_of_hardware`: the node's probes report it. `may_hold_device`: see
-    `elastic.faults.schema.Fault`.
-    """
+    """The properties of an entry of the faults file that an agent needs."""
 
     id: int
     strikes_one: bool
+    """Whether the fault fires in only one worker of the job."""
     fails_worker: bool
+    """Whether the fault makes its worker fail."""
     heal_at_step: int | None
+    """The step at which the device may be used again. 0 means at once, and None means never."""
     is_of_hardware: bool = False
+    """Whether the node's hardware probes report the fault."""
     may_hold_device: bool = False
+    """Whether the fault may keep its device out of the job (`elastic.faults.schema.Fault`)."""
 
 
-# Events, beside the messages that others write to the store.
+# Events, in addition to the messages that other processes write to the store.
 
 
 class Notice(Enum):
-    """Events without further content."""
+    """The events that carry no data."""
 
     FORK_SERVER_READY = auto()
     """Processes can be started."""
     RECORD_GONE = auto()
-    """The agent's record was deleted, or its lease ended: others go on without this node."""
+    """The agent's record was deleted or its lease expired, so the job continues without the node.
+    """
     DRAIN_REQUESTED = auto()
-    """The agent is asked to hand its node's work over, and to leave."""
+    """The agent is asked to hand over its node's work and exit."""
 
 
 @dataclass(frozen=True, slots=True)
 class Recorded:
-    """What the store held when the life began: the commands and the plans."""
+    """The commands and plans that were in the store when the agent's life began."""
 
     messages: tuple[StoreMessage, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class ForkServerEnded:
-    """No process can be started until the next fork server is ready."""
+    """The fork server exited. No worker can be started until the next server is ready."""
 
     how: str
 
 
 @dataclass(frozen=True, slots=True)
 class NotForked:
-    """A process that was to be started does not exist: its fork server ended before."""
+    """A requested worker does not exist, because the fork server exited before forking it."""
 
     member: Member
 
 
 @dataclass(frozen=True, slots=True)
 class WorkerWrote:
-    """A message of a worker arrived."""
+    """A message from a worker arrived."""
 
     member: Member
     message: WorkerMessage
@@ -118,7 +121,11 @@ class WorkerHangs:
 
 @dataclass(frozen=True, slots=True)
 class FaultAdded:
-    """The `fault` of an `order`. `waits`: it is for a later step, and so for later workers too."""
+    """A fault was added to the running job by `order`.
+
+    `waits` means that the fault is for a later step, so it also applies to workers that start
+    later.
+    """
 
     fault: InjectedFault
     order: NewFault
@@ -127,8 +134,10 @@ class FaultAdded:
 
 @dataclass(frozen=True, slots=True)
 class WorkerEnded:
-    """A worker's process group is gone, and its messages were delivered. `at`: by the job's
-    clock."""
+    """A worker's process group is dead, and all of its messages have been delivered.
+
+    `at` is a time on the job's clock.
+    """
 
     member: Member
     exited: ProcessExited
@@ -137,14 +146,14 @@ class WorkerEnded:
 
 @dataclass(frozen=True, slots=True)
 class DiskListed:
-    """What the node's disk has of checkpoints now."""
+    """The current list of node-local checkpoints on the node's disk."""
 
     parts: tuple[LocalCheckpoint, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class HardwareSeen:
-    """What the probes of the node's hardware read, if anything, until `at`, by the job's clock."""
+    """The signals, if any, that the hardware probes have read up to `at` on the job's clock."""
 
     signals: tuple[HardwareSignal, ...]
     at: float
@@ -152,7 +161,7 @@ class HardwareSeen:
 
 @dataclass(frozen=True, slots=True)
 class ProbeNews:
-    """A probe of the node's hardware came into another state."""
+    """A hardware probe of the node changed its state."""
 
     change: ProbeChange
     at: float
@@ -160,14 +169,14 @@ class ProbeNews:
 
 @dataclass(frozen=True, slots=True)
 class StallChecked:
-    """The workers were looked at: no worker that takes part can go on, or one can (None)."""
+    """The result of a stall check. `stall` is None if any active worker can continue."""
 
     stall: Stalled | None
 
 
 @dataclass(frozen=True, slots=True)
 class TimerExpired:
-    """A timer that was started, and not cancelled, is over."""
+    """A timer expired without being canceled."""
 
     timer: Timer
 
@@ -197,19 +206,20 @@ Event: TypeAlias = (
 
 @dataclass(frozen=True, slots=True)
 class Write:
-    """Write a message to the store, after those before it; an AgentRecord under the lease."""
+    """Write a message to the store after all earlier ones. An `AgentRecord` goes under the
+    lease."""
 
     message: StoreMessage
 
 
 @dataclass(frozen=True, slots=True)
 class WriteProgress:
-    """Write what `AgentMachine.flush_progress` returns once it is this write's turn."""
+    """Write the result of `AgentMachine.flush_progress`, called when this write's turn comes."""
 
 
 @dataclass(frozen=True, slots=True)
 class SendToWorkers:
-    """Send a message to these workers. One that ended meanwhile is reported as such."""
+    """Send a message to these workers. A worker that has died meanwhile is reported separately."""
 
     message: AgentMessage
     members: tuple[Member, ...]
@@ -217,8 +227,10 @@ class SendToWorkers:
 
 @dataclass(frozen=True, slots=True)
 class Spawn:
-    """Start a process, in which the injected faults with these ids may strike. `thorough`: its
-    device failed before, and has to pass all checks."""
+    """Start a worker, in which the injected faults with these ids may fire.
+
+    `thorough` means that the device has failed before, and must pass all burn-in checks.
+    """
 
     member: Member
     faults: frozenset[int]
@@ -227,7 +239,7 @@ class Spawn:
 
 @dataclass(frozen=True, slots=True)
 class Inject:
-    """Have the node's probes report the injected `fault` of a device; None: it is well again."""
+    """Make the node's probes report an injected `fault` of a device. None clears the fault."""
 
     device: DeviceId
     fault: int | None
@@ -235,7 +247,7 @@ class Inject:
 
 @dataclass(frozen=True, slots=True)
 class Identify:
-    """Tell the node's probes which accelerator a device is."""
+    """Tell the node's probes the UUID of a device's GPU."""
 
     device: DeviceId
     accelerator: str
@@ -243,29 +255,31 @@ class Identify:
 
 @dataclass(frozen=True, slots=True)
 class Kill:
-    """Kill the worker's process group. Its end is an event of its own."""
+    """Kill a worker's process group. `WorkerEnded` follows."""
 
     member: Member
 
 
 @dataclass(frozen=True, slots=True)
 class LookAtDisk:
-    """Deliver DiskListed, after what an order names was removed."""
+    """Remove the checkpoints that `removes` describes, if any, and then deliver `DiskListed`."""
 
     removes: RemoveOld | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class ReportWithSnapshots:
-    """Fence the snapshots of the generations before the report's, and Write it with those that the
-    node holds (`elastic.snapshots.held_shards`)."""
+    """Write a report together with the snapshots that the node holds.
+
+    The snapshots of earlier generations are fenced first (`elastic.snapshots.held_shards`).
+    """
 
     report: NodeReport
 
 
 @dataclass(frozen=True, slots=True)
 class KeepSnapshot:
-    """Drop the snapshots of the generations before this one, except those that its plan names."""
+    """Drop the snapshots of earlier generations, except `restore` and `fallback`."""
 
     generation: int
     restore: SnapshotId | None
@@ -274,7 +288,7 @@ class KeepSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class WriteShards:
-    """Write the node's shares of a snapshot to disk, and deliver SnapshotWritten."""
+    """Write the node's shards of a snapshot to disk, and deliver `SnapshotWritten`."""
 
     order: WriteSnapshot
 
@@ -289,16 +303,17 @@ class StartTimer:
 
 @dataclass(frozen=True, slots=True)
 class CancelTimer:
-    """Do not deliver TimerExpired."""
+    """Cancel a timer, so that it does not deliver TimerExpired."""
 
     timer: Timer
 
 
 @dataclass(frozen=True, slots=True)
 class EndLife:
-    """Kill what is left of the workers and give the record up; with a departure, the agent ends.
+    """Kill the remaining workers and delete the agent's record.
 
-    None: the node was given up by the others, and a new life begins.
+    With a `departure`, the agent exits. With None, the job has continued without the node, and the
+    agent starts a new life.
     """
 
     departure: Departure | None

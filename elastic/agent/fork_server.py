@@ -1,18 +1,18 @@
-"""The fork server of an agent: the process from which its workers are forked.
+"""The fork server, the process from which an agent's workers are forked.
 
-It imports what they need, which takes seconds, and then forks one for each connection that it is
-sent. Nothing in it has started a thread or touched an accelerator.
+The server imports the modules that workers need, which takes seconds. It then forks one worker for
+each connection that it receives. It never starts a thread or touches a GPU.
 
-A worker must outlive the server, and must end with its agent, at once, even if it is stopped or
-stuck in a collective. Only the kernel can do that, and it does it for children (PR_SET_PDEATHSIG).
-So a worker becomes a child of the agent: the server forks a process that forks the worker and ends,
-and the kernel gives an orphan to the nearest ancestor that asks for orphans, which the agent does
-(PR_SET_CHILD_SUBREAPER). An agent thus learns the exit codes of its own children, whatever became
-of the server.
+A worker must outlive the server, but must die at once with its agent, even if it is stopped or
+stuck in a collective. Only the kernel can guarantee that, and only for child processes
+(PR_SET_PDEATHSIG). Each worker therefore becomes a child of the agent. The server forks an
+intermediate process, which forks the worker and exits. The kernel then reparents the worker to the
+agent, which is a subreaper (PR_SET_CHILD_SUBREAPER). The agent thus gets its workers' exit codes
+even if the server has died.
 
-Then the worker writes its process id to the connection, and reads from there what it is to run: it
-does nothing before the agent knows it. If the connection closes before that, there is no worker,
-and there will be none.
+The new worker writes its process id to the connection, and then reads the function to run from it.
+A worker therefore does nothing before the agent knows about it. If the connection closes before the
+id arrives, no worker exists or will exist for that connection.
 """
 
 from __future__ import annotations
@@ -34,31 +34,32 @@ from everstep.elastic.linux.system_calls import end_with, pidfd_open
 from everstep.elastic.run_files.output import open_log, survive_lost_output
 
 MANAGERS_SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
-"""With these a cluster manager asks a job to end, often in all of its processes at once."""
+"""The signals with which cluster managers ask a job to end, often sent to all of its processes."""
 
 
 def leave_signals_to_parent() -> None:
-    """Ignore them, here and in all that is started from here: the job is still to be saved."""
+    """Ignore `MANAGERS_SIGNALS` in this process and its children, so that the job can still
+    save."""
     for number in MANAGERS_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
 
 
 def main(control: int, agent: int, preload: Sequence[str]) -> NoReturn:
-    """Import the modules `preload`, send a byte over the socket `control`, and fork from then on.
+    """Import the `preload` modules, send a byte over the socket `control`, and then fork workers.
 
-    Ends with the process `agent`, also while it imports, and when `control` is closed.
+    The server exits when `control` is closed or the process `agent` dies, even during the imports.
     """
     leave_signals_to_parent()
     if not end_with(agent):
         os._exit(1)
-    # What is imported stays. Searching it for garbage takes a quarter of the imports' time; in a
-    # worker it would hold a step up for a third of a second, and copy every page.
+    # Imported objects are never garbage. Scanning them takes a quarter of the import time. In a
+    # worker, a scan would delay a step by a third of a second and copy every page.
     gc.disable()
     for name in preload:
         try:
             importlib.import_module(name)
         except Exception:
-            # A worker that needs it fails in the same way, and its own log has the reason.
+            # A worker that needs the module fails in the same way, and logs the reason itself.
             traceback.print_exc()
     gc.freeze()
     gc.enable()
@@ -72,16 +73,19 @@ def main(control: int, agent: int, preload: Sequence[str]) -> NoReturn:
     except SystemExit:
         pass
     except BaseException:
-        # Somebody waits for a process, and the next server may be able to fork it.
+        # An agent is waiting for a worker, and the next server may be able to fork it.
         traceback.print_exc()
     finally:
-        # Python takes seconds for its own way out once torch is imported.
+        # Python's normal shutdown takes seconds once torch is imported.
         os._exit(status)
 
 
 def _fork(requests: socket.socket, descriptor: int, agent: int) -> None:
-    """Fork a worker for a connection. Raises OSError if that is not possible, and SystemExit if the
-    process in between has said why it is not."""
+    """Fork a worker for a connection.
+
+    Raises OSError if the fork fails, or SystemExit if the intermediate process has already printed
+    the error.
+    """
     between = os.fork()
     if between == 0:
         requests.close()
@@ -89,13 +93,13 @@ def _fork(requests: socket.socket, descriptor: int, agent: int) -> None:
     os.close(descriptor)
     _, status = os.waitpid(between, 0)
     if os.WIFSIGNALED(status):
-        raise ChildProcessError("a process was killed before it had forked the worker")
+        raise ChildProcessError("The intermediate process was killed before it forked the worker.")
     if status != 0:
         raise SystemExit
 
 
 def _fork_worker(descriptor: int, agent: int) -> NoReturn:
-    """In the process in between: fork the worker, and end."""
+    """Fork the worker from the intermediate process, and exit."""
     status = 1
     try:
         os.set_inheritable(descriptor, False)
@@ -110,7 +114,7 @@ def _fork_worker(descriptor: int, agent: int) -> NoReturn:
 
 
 def _be_worker(connection: Connection, between: int, agent: int) -> NoReturn:
-    """Become a child of the agent, and run what it sends."""
+    """Become a child of the agent, and run the function that the agent sends."""
     status = 1
     try:
         select.select([between], [], [])
@@ -125,7 +129,7 @@ def _be_worker(connection: Connection, between: int, agent: int) -> NoReturn:
             survive_lost_output()
             status = _run(connection)
     except (EOFError, ConnectionError):
-        # The agent lost its interest, and closed the connection.
+        # The agent closed the connection because it does not need this worker any more.
         pass
     except BaseException:
         traceback.print_exc()
@@ -134,7 +138,9 @@ def _be_worker(connection: Connection, between: int, agent: int) -> NoReturn:
 
 
 def _run(connection: Connection) -> int:
-    """Run ``main(connection, *arguments)``, as received; returns the exit code."""
+    """Receive `main` and its arguments, run ``main(connection, *arguments)``, and return the exit
+    code.
+    """
     # The terminal's Ctrl-C is for the launcher, which stops its workers itself.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     try:

@@ -1,4 +1,4 @@
-"""The probes of a node's hardware, between their monitor and the agent's machine."""
+"""The hardware probes of a node, whose readings become events for the agent's state machine."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ from everstep.health.signals import ProbeChange, ProbeState
 
 ROOT = Path("/")
 LOOK_SECONDS = 0.25
-"""Between two looks at the monitor."""
+"""The interval at which the agent checks the probe monitor."""
 
 
 class NodeHardware:
-    """The probes of one life of a node's agent. `deliver` takes the events, in the event loop."""
+    """The hardware probes of one life of an agent. `deliver` receives events in the event loop."""
 
     def __init__(
         self,
@@ -53,20 +53,20 @@ class NodeHardware:
         self._claim: socket.socket | None = None
 
     async def watch(self) -> None:
-        """Read until cancelled, unless another process does so for this node of this run."""
+        """Run the probes until canceled, unless another process of this run watches the node."""
         self._begin()
         while True:
             await asyncio.sleep(LOOK_SECONDS)
             if self._monitor is not None:
                 self._monitor.check()
-            # Some signs mean something by what does not follow them.
+            # Some signals are interpreted only once no other signal has followed them in time.
             self._deliver(events.HardwareSeen((), self._spec.clock.now()))
 
     def _begin(self) -> None:
         self._claim = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         place = xxh3_64_hexdigest(f"{self._spec.logs} {self._spec.node}".encode())
         try:
-            # A name without a file, which is free again when this process ends.
+            # An abstract socket name has no file, and is released when this process exits.
             self._claim.bind(f"\0everstep health {place}")
         except OSError as error:
             if error.errno != errno.EADDRINUSE:
@@ -79,7 +79,7 @@ class NodeHardware:
         self._monitor.start()
 
     def inject(self, device: DeviceId, fault: int | None) -> None:
-        """Report an injected fault of a device; None: it is well again."""
+        """Make the probes report an injected fault of a device. None clears the fault."""
         if self._scripted is None:
             probe = Scripted()
             self._scripted = probe, Monitor([probe], math.inf, self._hear)
@@ -90,15 +90,15 @@ class NodeHardware:
             self._scripted[0].tell(signs_of(self._faults[fault], device))
 
     def add_fault(self, fault: Fault) -> None:
-        """One more may be injected."""
+        """Register a fault that was added to the running job, so that `inject` can report it."""
         self._faults[fault.id] = fault
 
     def identify(self, device: DeviceId, accelerator: str) -> None:
-        """The worker of `device` says which accelerator that is."""
+        """Record the UUID of a device's GPU, as reported by its worker."""
         self._names.assign(device, accelerator)
 
     def close(self) -> None:
-        """End the monitor, which does not keep anybody waiting."""
+        """Stop the probe monitors without blocking."""
         if self._monitor is not None:
             self._monitor.close()
         if self._scripted is not None:
@@ -121,11 +121,11 @@ class NodeHardware:
                 NetworkCards(names, root, seconds),
                 Host(names, root, seconds, disks, spec.clock.wall_ahead),
             ]
-        probes += [UserCheck(each, health.extra_check_seconds) for each in health.extra_checks]
+        probes += [UserCheck(check, health.extra_check_seconds) for check in health.extra_checks]
         return tuple(probes)
 
     def _hear(self, news: News) -> None:
-        """Called in the monitor's thread."""
+        """Pass a reading or a probe's state change from the monitor's thread to the event loop."""
         at = self._spec.clock.now()
         event: Event
         if isinstance(news, ProbeChange):

@@ -1,7 +1,7 @@
-"""What the processes of a job know each other by at the ports of its agents.
+"""The token with which a job's processes authenticate at the ports of its agents.
 
-It is no key of the job's own prefix, so that a user of the store who may see how the job is doing
-does not see this.
+The token is stored outside the job's key prefix, so store users who may watch the job cannot read
+it.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ RANDOM_BYTES = 16
 
 
 async def join_token(store: Store, job: str) -> str:
-    """The token of `job`, which its first agent chooses."""
+    """Return the job's token, and create it if this agent is the first."""
     while (chosen := await store.get(token_key(job))) is None:
         with suppress(AlreadyExists):
             await store.create(token_key(job), secrets.token_hex(RANDOM_BYTES).encode())

@@ -1,32 +1,28 @@
-"""The decisions of an agent during one life, from its registration to the end of its record.
+"""The decisions of an agent during one *life*, which lasts as long as its record in the store.
 
-Pure: events in, effects out, in order. The shell (`elastic.agent.agent`, `elastic.agent.processes`)
-delivers what happens in the store and to the processes, and performs the effects.
+This pure state machine turns events into ordered effects. `elastic.agent.agent` and
+`elastic.agent.processes` deliver the events and perform the effects. `elastic.agent.devices` makes
+the decisions about failures, hardware and injected faults.
 
-A life registers, catches up on what the store holds, waits for a fork server, and serves. If the
-server ends, the processes go on, and those that are due then are started when the next one is
-ready. When the life drains, its processes go on and none is started (`_NEXT`). It ends in any
-state: with its record, with the job, when the leader dismisses the node, or when the drain timeout
-is over.
+In each life, the agent registers, catches up on the store, waits for a fork server, and then
+serves. If the fork server exits, workers keep running, and new workers start once the next fork
+server is ready. While the agent drains, workers keep running and no new ones start. A life can end
+in any state: when the record is lost, the job ends, the leader dismisses the node, or the drain
+times out.
 
-- **Announcements.** Each is answered with one report of all workers that were ready when it came,
-  once each of them answered or died. A fence of a worker that answered only waits for the rest of
-  its node: it is not killed, and the report is written as it is.
-- **Plans** are watched apart from announcements and may arrive before theirs; they are held until
-  then. A worker that becomes ready gets the newest plan whole, as the next one is a change to it.
-- **Failures** are reported when the process is gone, so a reported failure is a fenced one. A
-  device gets a replacement at once, long before a plan wants it: a process that failed by itself
-  leaves a healthy device. One that computes wrongly gets none in this life. An injected fault
-  defines the step at which the device heals, unless a user heals it sooner.
-- **Hardware** is judged by `health.hardware`. The workers of a device that failed are killed, and
-  it gets none until the driver says that it is well. What is degraded is in the node's record.
-- **Checkpoints** on the node's disk are in its record, which is written anew once a worker has
-  sealed what the node has of one, and when some are removed.
-- **Snapshots** of a job on Megatron's own loop are listed in each answer to an announcement. They
-  are fenced only then, as ranks that are asked to pause still commit their step. A plan drops
-  those that it does not restore.
-- **Progress** that somebody waits for is written at once, other reports together after
-  `report_seconds`. All reports are written before the answers to an announcement.
+- **Announcements** (`Quiesce`) are answered with one report, once every worker that was ready at
+  the time has answered or died. If the controller fences a worker as hung that has answered and is
+  only waiting for the rest of its node, the agent spares it and writes the report as it is.
+- **Plans** have their own watch and may arrive before their announcement, so the agent holds them
+  until it arrives. A worker that becomes ready gets the latest complete plan, because the next plan
+  is a change to it.
+- **Node-local checkpoints** are listed in the agent's record. The agent rewrites the record when a
+  worker has finalized such a checkpoint, and when checkpoints are removed.
+- **Snapshots** of a job on Megatron's loop are listed in each answer to an announcement. They are
+  fenced only at that point, because ranks that are asked to pause still commit their step. A plan
+  drops the snapshots that it does not restore.
+- **Progress** is written at once if somebody waits for it, and otherwise in batches after
+  `report_seconds`. All progress is written before the answer to an announcement.
 """
 
 from __future__ import annotations
@@ -109,7 +105,7 @@ from everstep.health.rules import NO_RULES, Rules
 
 
 class State(StrEnum):
-    """Where a life is."""
+    """The phase of an agent's life."""
 
     CATCHING_UP = "catching up"
     WAITING = "waiting for a fork server"
@@ -119,15 +115,15 @@ class State(StrEnum):
 
 
 class DeviceState(StrEnum):
-    """What a node's device does."""
+    """The state of a device, as its agent sees it."""
 
     READY = "ready"
     DEGRADED = "degraded"
-    """Its worker is ready, and another device would be better."""
+    """The device's worker is ready, but plans prefer other devices."""
     STARTING = "starting"
     FAILED = "failed"
     EMPTY = "empty"
-    """It has no worker, and none is starting."""
+    """The device has no worker, and none is starting."""
 
 
 _NEXT: Mapping[tuple[State, object], State] = {
@@ -145,7 +141,7 @@ _STEPS = {kind for _, kind in _NEXT}
 
 @dataclass(slots=True)
 class _Answers:
-    """Answers to the newest announcement, until all of this node's workers gave one."""
+    """The workers' answers to the latest announcement, collected until all have answered."""
 
     generation: int = 0
     awaited: set[Member] = field(default_factory=set)
@@ -153,15 +149,14 @@ class _Answers:
 
 
 class AgentMachine:
-    """Life number `life` (from 1) of the agent of `node`.
+    """The state machine for one life of a node's agent. Lives are counted from 1.
 
-    `rendezvous` is the address of its rendezvous store, `faults` are all that a worker of the job
-    may be struck by. `files` is where others can read the checkpoints on the node's disk, of which
-    it has these `parts`. `kube_node` is the Kubernetes node on which it runs. `rules` are those
-    about hardware trouble, and `hardware` has what an earlier life of this process knew of it;
-    `failures` counts those of all lives by device and kind. `was_struck`: an injected fault has
-    struck on the node. `snapshots` is the address of its snapshot memory, if the job has snapshots,
-    and `rack` is the node's rack.
+    The arguments `rendezvous`, `files`, `kube_node`, `parts`, `snapshots` and `rack` go into the
+    `AgentRecord`. `faults` are the injected faults that may fire in any worker of the job. `rules`
+    classify hardware problems. `hardware` carries over what an earlier life of this process knew,
+    and `failures` counts the failures of all lives by device and kind.
+
+    The attribute `was_struck` says whether an injected fault has fired on the node.
     """
 
     def __init__(
@@ -207,7 +202,7 @@ class AgentMachine:
 
     @property
     def record(self) -> AgentRecord:
-        """The record as it has to be in the store now."""
+        """The agent's record as it should currently be in the store."""
         return AgentRecord(
             self._node,
             self._life,
@@ -225,7 +220,7 @@ class AgentMachine:
         )
 
     def device_states(self) -> dict[DeviceId, DeviceState]:
-        """What each device of the node does."""
+        """Return the state of each device of the node."""
         return {id: self._device_state(id, device) for id, device in self.devices.by_id.items()}
 
     def _device_state(self, id: DeviceId, device: DeviceEntry) -> DeviceState:
@@ -247,15 +242,15 @@ class AgentMachine:
 
     @property
     def committed(self) -> int:
-        """The last step that a worker of this life committed; -1 if none did."""
+        """The last step that a worker of this life committed, or -1."""
         return self._progress.committed
 
     def flush_progress(self) -> NodeProgress | None:
-        """The progress that was not written yet; None if there is none."""
+        """Return the progress that has not been written yet, or None if there is none."""
         return self._progress.flush()
 
     def handle(self, event: Event) -> list[Effect]:
-        """What is to be done about an event, in order. After the end of the life: nothing."""
+        """Return the effects of an event, in order. Once the life has ended, there are none."""
         if self.state is State.ENDED:
             return []
         kind = event if isinstance(event, Notice) else type(event)
@@ -282,7 +277,7 @@ class AgentMachine:
                 return self._fence(event)
             case FaultFiredNotice():
                 self.devices.exclude_fault(event)
-                # Processes that are about to be ready were started with it too.
+                # Workers that are still starting were also given this fault.
                 return [events.SendToWorkers(event, self.devices.members)]
             case SaveRequested() | Finalize() | CheckUpdate() | ProfileRequested():
                 return [self._send_to_ready(event)]
@@ -357,7 +352,7 @@ class AgentMachine:
                     # Earlier orders were for an earlier life.
                     continue
         if self._snapshots and self._announced:
-            # The controller may wait to hear what this node holds, which in a new life is nothing.
+            # The controller may be waiting for this node's snapshots, and a new life has none.
             return [events.ReportWithSnapshots(NodeReport(self._announced, self._node, ()))]
         return []
 
@@ -395,7 +390,7 @@ class AgentMachine:
 
     def _pass_plans_on(self) -> list[Effect]:
         effects: list[Effect] = []
-        # The first plan of a job, which nobody has to stop for, is not announced.
+        # The first plan of a job is not announced, because no worker has to stop for it.
         while self._held and (
             self._plans.is_empty or generation_of(self._held[0]) <= self._announced
         ):
@@ -432,7 +427,7 @@ class AgentMachine:
     def _fence(self, fence: Fence) -> list[Effect]:
         member = fence.member
         if fence.kind is FaultKind.HANG and not fence.is_certain and self._has_answered(member):
-            # Its answer only waits for another worker of the node, which is fenced too.
+            # The worker's answer is only held up by another worker, which is fenced too.
             return self._report_answers()
         signal = Fenced(member.device, member.incarnation, fence.kind, fence.evidence)
         return self.devices.kill(member, signal)
@@ -440,6 +435,7 @@ class AgentMachine:
     # Progress.
 
     def notify(self, notice: NodeNotice) -> list[Effect]:
+        """Report a notice to the controller at once."""
         self._progress.add_notice(notice)
         return self._report_progress()
 
@@ -498,7 +494,7 @@ class AgentMachine:
         assert_never(message)
 
     def _send_newest_plan(self, member: Member) -> list[Effect]:
-        # It does not place this worker, but the next one is a change to it.
+        # The latest plan does not include this worker, but the next plan is a change to it.
         plan = self._plans.newest()
         return [events.SendToWorkers(Adopt(plan), (member,))] if plan is not None else []
 

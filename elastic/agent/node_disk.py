@@ -1,8 +1,8 @@
-"""The checkpoints on a node's disk, as its agent keeps and serves them.
+"""The agent's access to the node-local checkpoints, which it lists, removes and serves.
 
-A disk may be slow, hang or fail. Nobody waits for it but for a moment when a life begins: what the
-disk has must be known before the node's workers can be, as a job may go on from there. A disk that
-fails later is taken to have what it had.
+A disk may be slow, hang or fail. The agent waits for the disk only briefly, at the start of a life.
+The job may resume from the disk, so its checkpoints must be known before the node's workers are. If
+the disk fails later, the agent assumes that it still has the same checkpoints.
 """
 
 from __future__ import annotations
@@ -20,15 +20,14 @@ from everstep.elastic.run_files.threads import Threads
 from everstep.health.formatting import duration
 
 LIST_SECONDS = 10.0
-"""How long an agent waits for its disk to list checkpoints, or to remove some."""
+"""The time that an agent waits for its disk to list or remove checkpoints."""
 Result = TypeVar("Result")
 
 _log = logging.getLogger(__name__)
 
 
 class NodeDisk:
-    """The directory of a node for checkpoints; None: it has none. Those who have the `token` may
-    read there."""
+    """A node's checkpoint `directory`, if it has one. Clients need the `token` to read from it."""
 
     def __init__(self, directory: str | None, token: str) -> None:
         self._directory = directory
@@ -40,15 +39,16 @@ class NodeDisk:
 
     @property
     def refused(self) -> int:
-        """How many clients were refused."""
+        """The number of clients that the file server rejected."""
         return self._server.refused if self._server is not None else 0
 
     async def serve(self, host: str) -> str:
-        """Let others read from it; returns the address, or "" if it has no checkpoints."""
+        """Start the file server and return its address, or "" if there is no directory."""
         return await self._server.start(host) if self._server is not None else ""
 
     async def list(self) -> tuple[LocalCheckpoint, ...]:
-        """What it has; what it had when it last said so, if it does not say in time."""
+        """Return the checkpoints on the disk, or the previous listing if the disk does not
+        answer."""
         directory = self._directory
         if directory is not None:
             listing = await self._done(lambda: list_parts(directory))
@@ -59,18 +59,18 @@ class NodeDisk:
         return self._parts
 
     async def remove(self, order: RemoveOld) -> None:
-        """Remove what an order names, as far as the disk allows it."""
+        """Remove the old checkpoints that `order` describes, as far as the disk allows."""
         directory = self._directory
         if directory is not None:
             await self._done(lambda: remove_parts(directory, order.kept, order.before))
 
     async def close(self) -> None:
-        """Let nobody read any more."""
+        """Stop the file server."""
         if self._server is not None:
             await self._server.close()
 
     async def _done(self, work: Callable[[], Result]) -> Result | None:
-        """What `work` returns, in a thread; None if the disk fails or takes too long."""
+        """Run `work` in a thread and return its result, or None if the disk fails or times out."""
         loop = asyncio.get_running_loop()
         try:
             return await asyncio.wait_for(loop.run_in_executor(Threads(), work), LIST_SECONDS)
@@ -81,7 +81,7 @@ class NodeDisk:
         return None
 
     def _report(self, problem: str) -> None:
-        """Log a problem, unless that was done before."""
+        """Log a problem the first time that it occurs."""
         if problem not in self._reported:
             self._reported.add(problem)
-            _log.warning("%s; checkpoints there may be of no use: check the disk", problem)
+            _log.warning("Node-local checkpoints may be unusable: %s. Check the disk.", problem)

@@ -1,8 +1,8 @@
-"""The worker processes of a node: how they are started, read, watched and killed.
+"""Starting, reading from, watching and killing the worker processes of a node.
 
-One event loop, no policy but that of `health.liveness`: `elastic.agent.machine` decides. Workers
-live in their own processes and process groups. Whatever is left of a group is killed before its end
-is delivered as an event, so that a reported failure is a fenced one.
+This module runs in one event loop. `elastic.agent.machine` makes all decisions except those of
+`health.liveness`. Each worker has its own Unix process group. The whole group is killed before the
+worker's exit is delivered as an event, so a worker that is reported as failed is already fenced.
 """
 
 from __future__ import annotations
@@ -39,17 +39,12 @@ from everstep.health.probes.process import ProcessProbe, error_file, read_exit
 from everstep.health.rules import NO_RULES, Rules
 
 PRINT_STACKS, STACKS_SECONDS = SIGURG, 0.1
-"""A worker that holds Python's lock writes its stacks to its log on this signal, in this time."""
+"""The signal on which a worker logs its stacks even if the GIL is held, and the time allowed."""
 
 
 @dataclass(frozen=True, slots=True)
 class WorkerSpec:
-    """What a worker process is started with.
-
-    `started_at` is when its agent was started, by `clock`. `payload` is the trainer's own; in
-    `error_file` the worker records what it raised. `thorough`: its device failed before, and has to
-    pass all checks. `token` is that of the job, for the agents' ports.
-    """
+    """The arguments with which a worker process is started."""
 
     member: Member
     host: str
@@ -57,10 +52,15 @@ class WorkerSpec:
     faults: tuple[Fault, ...]
     clock: JobClock
     started_at: float
+    """The time on `clock` at which the worker's agent was started."""
     payload: str
+    """Data that only the trainer interprets."""
     error_file: Path
+    """The file in which the worker records an exception."""
     thorough: bool = False
+    """Whether the device has failed before, and must pass all burn-in checks."""
     token: str = field(default="", repr=False)
+    """The job's token, which authenticates the worker at the agents' ports."""
 
 
 WorkerMain: TypeAlias = Callable[[Connection, WorkerSpec], None]
@@ -68,19 +68,14 @@ WorkerMain: TypeAlias = Callable[[Connection, WorkerSpec], None]
 
 @dataclass(frozen=True, slots=True)
 class NodeSpec:
-    """What an agent is started with. `devices` are those that have places; `host` is the address
-    under which other nodes reach this one, `started_at` a time of `clock`. `checkpoints` is the
-    directory for those on the node's disk; None: there are none. `rules` are those about hardware
-    trouble. `kube_node` is the Kubernetes node on which it runs, if that is known; `token` is what
-    the job's processes know each other by in this life (`elastic.wire.server`).
-    `has_snapshots`: the job runs Megatron's own loop, and the agent holds its snapshots. `rack`
-    names the nodes that may fail together with this one, if that is known.
-    """
+    """The arguments with which an agent is started."""
 
     job: str
     node: int
     host: str
+    """The address at which other nodes reach this node."""
     devices: tuple[DeviceId, ...]
+    """The devices of the node that the job uses."""
     health: HealthConfig
     faults: tuple[Fault, ...]
     logs: Path
@@ -88,19 +83,26 @@ class NodeSpec:
     payload: str
     clock: JobClock
     started_at: float
+    """The time on `clock` at which the agent was started."""
     checkpoints: str | None = None
+    """The directory for node-local checkpoints, or None if the job has none."""
     rules: Rules = NO_RULES
+    """The rules that classify hardware problems."""
     kube_node: str = ""
+    """The name of the Kubernetes node, if it is known."""
     token: str = field(default="", repr=False)
+    """The token that authenticates the job's processes in this life (`elastic.wire.server`)."""
     has_snapshots: bool = False
+    """Whether the job runs Megatron's loop, so that the agent holds its snapshots."""
     rack: str = ""
+    """The name of the group of nodes that may fail together with this node, if it is known."""
 
 
 @dataclass(slots=True)
 class _Process:
-    """A worker process that was asked for, and whose end was not delivered yet.
+    """A requested worker process whose exit has not been delivered yet.
 
-    `child` is None until it was forked; `early` are the messages that wait for that.
+    `child` is None until the process is forked, and `early` holds the messages sent before then.
     """
 
     member: Member
@@ -113,10 +115,10 @@ class _Process:
 
 
 class NodeProcesses:
-    """The processes of one life of a node's agent.
+    """The worker processes of one life of a node's agent.
 
-    `deliver` takes the events. `call` makes each call from the event loop, and ends the agent if it
-    raises.
+    `deliver` receives the events. `call` wraps each callback from the event loop, and ends the
+    agent if the callback raises an exception.
     """
 
     def __init__(
@@ -139,7 +141,7 @@ class NodeProcesses:
         self._decoder = msgspec.msgpack.Decoder(list[WorkerMessage])
 
     async def watch(self) -> None:
-        """Deliver which workers hang, and whether any can go on, until cancelled."""
+        """Check for hung workers and for a stall of the whole node, until canceled."""
         seconds = look_seconds(self._spec.health)
         while True:
             await asyncio.sleep(seconds)
@@ -148,7 +150,7 @@ class NodeProcesses:
             for signal in signals:
                 child = self._processes[Member(signal.device, signal.incarnation)].child
                 if child is None:
-                    # It was not even forked in time.
+                    # The fork server did not even fork the worker in time.
                     self._spawner.replace_server()
                 elif isinstance(signal, HeartbeatLost):
                     with suppress(ProcessLookupError):
@@ -160,8 +162,7 @@ class NodeProcesses:
             self._deliver(events.StallChecked(self._liveness.stalled()))
 
     def spawn(self, member: Member, faults: Collection[int], *, thorough: bool) -> None:
-        """Ask for the process of `member`, in which the injected `faults` may strike; see
-        `WorkerSpec`."""
+        """Request the process of `member`, in which the injected `faults` may fire."""
         device, spec = member.device, self._spec
         log = spec.logs / member.log_name
         worker = WorkerSpec(
@@ -178,7 +179,7 @@ class NodeProcesses:
         )
         connection = self._spawner.fork()
         self._liveness.started(device, member.incarnation, time.monotonic())
-        # The connection's own poll makes such an object each time, for half the cost of a message.
+        # Connection.poll creates a selector on every call, which costs half as much as a message.
         readable = select.poll()
         readable.register(connection.fileno(), select.POLLIN)
         process = self._processes[member] = _Process(member, connection, log, readable)
@@ -198,22 +199,22 @@ class NodeProcesses:
                 process.connection.send_bytes(encoded)
 
     def kill(self, member: Member) -> None:
-        """Kill the process group of a worker, as soon as there is one."""
+        """Kill the process group of a worker, now or as soon as the worker is forked."""
         process = self._processes[member]
         process.is_unwanted = True
         if process.child is not None:
             process.child.kill()
 
     def kill_all(self) -> None:
-        """End every process, and deliver nothing."""
+        """Kill all workers without delivering any events."""
         loop = asyncio.get_running_loop()
-        children = [each.child for each in self._processes.values() if each.child is not None]
+        children = [known.child for known in self._processes.values() if known.child is not None]
         for process in self._processes.values():
             loop.remove_reader(process.connection.fileno())
             if process.child is not None:
                 loop.remove_reader(process.child.sentinel)
                 process.child.kill()
-            # A process that is forked from now on ends by itself.
+            # A process that is forked after this exits by itself.
             process.connection.close()
         for child in children:
             child.join()
@@ -225,7 +226,7 @@ class NodeProcesses:
                 yield member.device, process.child.pid
 
     def _begin(self, process: _Process, worker: WorkerSpec) -> None:
-        """The process was forked, or cannot be."""
+        """Start the worker in its newly forked process, or report that the fork failed."""
         member, connection = process.member, process.connection
         loop = asyncio.get_running_loop()
         loop.remove_reader(connection.fileno())
@@ -248,7 +249,7 @@ class NodeProcesses:
             process.child.kill()
 
     def _read(self, process: _Process) -> None:
-        """Deliver what the worker wrote; called when its connection is readable."""
+        """Deliver the messages that are waiting on a worker's connection."""
         try:
             while process.readable.poll(0):
                 for message in self._decoder.decode(process.connection.recv_bytes()):
@@ -262,7 +263,7 @@ class NodeProcesses:
             asyncio.get_running_loop().remove_reader(process.connection.fileno())
 
     def _ended(self, process: _Process) -> None:
-        """The process is gone: kill what is left of its group, and deliver its end."""
+        """Kill the rest of a dead worker's process group, and deliver the worker's exit."""
         member, child = process.member, process.child
         assert child is not None, f"{member} was not forked"
         loop = asyncio.get_running_loop()

@@ -1,9 +1,8 @@
-"""What an agent reports of its workers' progress, collected between two reports.
+"""The progress of a node's workers, which the agent collects between two writes to the store.
 
-Pure. Each report of a node replaces the one before it in the store, so it also holds a status of
-each worker, which sums up all earlier reports for a controller that did not read them. A stall of
-the node is part of every report while it lasts, and a reason to report when it begins and when it
-ends.
+Each `NodeProgress` overwrites the previous one in the store. It therefore includes a status for
+each worker, which summarizes all earlier reports for a controller that missed them. While the node
+is stalled, every write includes the stall. The start and the end of a stall each cause a write.
 """
 
 from __future__ import annotations
@@ -52,7 +51,7 @@ WorkerReport: TypeAlias = (
 
 
 class PendingProgress:
-    """What `node` has to report since its last NodeProgress."""
+    """The reports that a node has collected since its last `NodeProgress`."""
 
     def __init__(self, node: int) -> None:
         self._node = node
@@ -64,7 +63,7 @@ class PendingProgress:
 
     @property
     def committed(self) -> int:
-        """The last step that one of the workers committed; -1 if none did."""
+        """The last step that any of the workers committed, or -1."""
         return max((status.committed for status in self._statuses.values()), default=-1)
 
     @property
@@ -73,13 +72,13 @@ class PendingProgress:
         return not self._reports and self._stall_is_reported
 
     def add_report(self, member: Member, report: WorkerReport) -> None:
-        """Add a message of a worker."""
+        """Add a worker's report, and update the worker's status."""
         self._reports.append(report)
         known = self._statuses.get(member, fresh_status(member))
         self._statuses[member] = updated_status(known, report)
 
     def add_notice(self, notice: NodeNotice) -> None:
-        """Add what no worker reports."""
+        """Add a report from the agent itself."""
         self._reports.append(notice)
 
     def remove_worker(self, member: Member) -> None:
@@ -87,14 +86,15 @@ class PendingProgress:
         self._statuses.pop(member, None)
 
     def record_stall(self, stall: Stalled | None) -> bool:
-        """Record whether the node is stalled; returns whether that is to be reported at once."""
+        """Record the node's stall or its absence, and return whether to report at once."""
         if _generation(stall) != _generation(self._stall):
             self._stall_is_reported = False
         self._stall = stall
         return not self._stall_is_reported
 
     def flush(self) -> NodeProgress | None:
-        """Everything that was not reported yet, as one report; None if there is nothing."""
+        """Return all pending reports as one message and clear them. Return None if there are
+        none."""
         if self.is_empty:
             return None
         reports, self._reports, self._stall_is_reported = tuple(self._reports), [], True
@@ -109,12 +109,12 @@ def _generation(stall: Stalled | None) -> int:
 
 
 def fresh_status(member: Member) -> WorkerStatus:
-    """The status of a worker that sent no report yet."""
+    """Return the status of a worker that has not sent a report yet."""
     return WorkerStatus(member, 0, (), False, -1)
 
 
 def updated_status(status: WorkerStatus, report: WorkerReport) -> WorkerStatus:
-    """The status after one more report of the worker."""
+    """Return a worker's status after one more report."""
     match report:
         case PhaseDone():
             phases = (*_phases(status, report.generation), report.phase)
@@ -126,7 +126,7 @@ def updated_status(status: WorkerStatus, report: WorkerReport) -> WorkerStatus:
             status = replace(status, committed=report.step, committed_in=report.generation)
             return replace(status, finalized=report.finalized) if report.finalized else status
         case ShardWritten(tier=tier):
-            others = (each for each in status.written if each.tier is not tier)
+            others = (shard for shard in status.written if shard.tier is not tier)
             return replace(status, written=(*others, report))
         case CheckpointRefused():
             return replace(status, refused=report)
@@ -143,12 +143,13 @@ def updated_status(status: WorkerStatus, report: WorkerReport) -> WorkerStatus:
 
 
 def is_awaited(report: WorkerReport) -> bool:
-    """Whether the report is to be written at once, and not together with later ones.
+    """Return whether a report must be written at once instead of being batched with later ones.
 
-    A worker marks a step as awaited if it is the first or the last rank, whose reports stand for
-    all (see `elastic.run_files.steps`), if the step is the job's last, or if its weights were
-    digested. A controller reads what others committed in the reports that come with the answers to
-    its next announcement; of a worker that died, these steps may be missing.
+    A worker marks a step as awaited if the step is the job's last or has a weights digest. The
+    first and the last rank mark every step, because their reports stand for all ranks
+    (`elastic.run_files.steps`). The controller learns what other ranks committed from the reports
+    that accompany the answers to its next announcement. These steps may be missing for a worker
+    that died.
     """
     return report.awaited if isinstance(report, StepDone) else not isinstance(report, UserCodeSlow)
 

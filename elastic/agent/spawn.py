@@ -1,16 +1,16 @@
-"""Processes that start in milliseconds, outlive their fork server, and cannot outlive their agent.
+"""Worker processes that start in milliseconds, survive their fork server, and die with the agent.
 
 torch and megatron-core take seconds to import. A fork server (`elastic.agent.fork_server`) imports
-them once per launcher and forks every worker from there, so that eight workers cost one import, and
-a replacement is running before its generation is planned. Every worker is a child of the agent, as
-that module explains, and leads its own process group, so that a signal reaches all that it started.
+them once per launcher and forks every worker. Eight workers therefore cost one import, and a
+replacement worker is running before its generation is planned. Every worker is a child of the agent
+and leads its own Unix process group, so a signal reaches all of its descendants.
 
-A fork server may be killed, by the system's out-of-memory killer for example. Workers do not notice
-that. `Spawner` makes another one at once, and tells all agents of this process: until the new one
-has done its imports, which takes this process no time, nothing is forked.
+A fork server may be killed, for example by the out-of-memory killer. Workers are not affected.
+`Spawner` starts a new server at once and notifies all agents in this process. No worker is forked
+until the new server has finished its imports, which do not block this process.
 
-With multiprocessing's fork server, exit codes and children would be lost with the server. torch
-elastic's contexts end all processes of a node when one fails, and start each from scratch.
+The fork server of multiprocessing would lose exit codes and children when it dies. The process
+contexts of torch elastic kill all processes of a node when one fails, and start each from scratch.
 """
 
 from __future__ import annotations
@@ -35,20 +35,20 @@ from everstep.elastic.run_files.output import last_line, open_log
 from everstep.health.classify import describe_exit
 
 SHORT_LIFE_SECONDS = 60.0
-"""A fork server that ends sooner is followed by the next one only after a pause."""
+"""A fork server that exits sooner than this is restarted only after a pause."""
 FIRST_PAUSE_SECONDS = 1.0
 LONGEST_PAUSE_SECONDS = 60.0
-"""Pauses double up to this."""
+"""The limit up to which the pause between fork server restarts doubles."""
 
 ServerEvent: TypeAlias = Notice | ForkServerEnded
 
 
 class Child:
-    """A process that was forked for `connection`, which begins to run ``main(connection,
-    *arguments)`` and writes its output to `log`.
+    """A forked process that runs ``main(connection, *arguments)`` and writes its output to `log`.
 
-    `sentinel` is a descriptor that becomes readable when the process ends. Waits for the process to
-    exist; raises EOFError or OSError if there is none, as the fork server ended before.
+    `sentinel` is a file descriptor that becomes readable when the process exits. The constructor
+    waits until the process exists, and raises EOFError or OSError if the fork server died before
+    forking it.
     """
 
     def __init__(
@@ -57,29 +57,30 @@ class Child:
         self.connection = connection
         self.pid: int = connection.recv()
         self.sentinel = pidfd_open(self.pid)
-        # One that ended already is noticed by its sentinel.
+        # If the process has already exited, its sentinel reveals that.
         with contextlib.suppress(OSError):
             connection.send(str(log))
             connection.send((main, arguments))
 
     def kill(self) -> None:
-        """SIGKILL to the process, and to its group, which a new one may not lead yet."""
+        """Send SIGKILL to the process and to its group, which a new process may not lead yet."""
         with contextlib.suppress(ProcessLookupError):
             os.kill(self.pid, signal.SIGKILL)
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self.pid, signal.SIGKILL)
 
     def join(self) -> int:
-        """Wait for its end, once; returns its exit code, or minus the number of a signal."""
+        """Wait for the process, and return its exit code or negated signal number. Call only
+        once."""
         _, status = os.waitpid(self.pid, 0)
         os.close(self.sentinel)
         return os.waitstatus_to_exitcode(status)
 
 
 def reap_orphans(group: int) -> bool:
-    """Reap those that a former child left behind in its process group; returns whether any is left.
+    """Reap the orphans in a dead child's process group, and return whether any are still running.
 
-    The kernel made them children of this process when their parent ended.
+    The kernel made the orphans children of this process when their parent exited.
     """
     with contextlib.suppress(ChildProcessError):
         while os.waitpid(-group, os.WNOHANG)[0]:
@@ -89,14 +90,14 @@ def reap_orphans(group: int) -> bool:
 
 
 class ForkServer:
-    """A fork server that imports the modules `preload`, and writes its output to `log`.
+    """A fork server that imports the `preload` modules and writes its output to `log`.
 
-    It ends with the thread that made it, which is to be the main one. Raises OSError if it cannot
-    be started.
+    The server dies with the thread that created it, which must be the main thread. The constructor
+    raises OSError if the server cannot be started.
     """
 
     def __init__(self, preload: tuple[str, ...], log: Path) -> None:
-        # Workers lose their parent, and are to get this process instead.
+        # Workers are orphaned when they start, and this process must become their parent.
         adopt_orphans()
         self.control, theirs = socket.socketpair()
         output = open_log(log)
@@ -112,7 +113,7 @@ class ForkServer:
                 stdout=output,
                 stderr=output,
                 pass_fds=[theirs.fileno()],
-                # The terminal's Ctrl-C must not reach its imports.
+                # The terminal's Ctrl-C must not interrupt the server's imports.
                 start_new_session=True,
             )
         except OSError:
@@ -124,34 +125,35 @@ class ForkServer:
 
     @property
     def pid(self) -> int:
-        """Its process id."""
+        """The process id of the fork server."""
         return self._process.pid
 
     def fork(self) -> Connection:
-        """Ask for a process; returns this end of its connection, for a `Child`."""
+        """Request a process, and return this end of its connection, from which to create a
+        `Child`."""
         ours, theirs = Pipe()
-        # If the server is gone, the connection closes, as if it had ended a moment later.
+        # If the server is dead, the connection closes, as if the server had died a moment later.
         with theirs, contextlib.suppress(OSError):
             socket.send_fds(self.control, [b"\0"], [theirs.fileno()])
         return ours
 
     def start(self, main: Callable[..., None], log: Path, *arguments: Any) -> Child:
-        """Fork a process and wait for it; at first that takes as long as the imports."""
+        """Fork a process and wait until it exists. The first call also waits for the imports."""
         return Child(self.fork(), main, log, *arguments)
 
     def kill(self) -> None:
-        """Kill it, unless it ended before."""
+        """Kill the fork server if it is still running."""
         self._process.kill()
 
     def close(self) -> int:
-        """Kill it and wait for its end; returns its exit code, as `Child.join` does."""
+        """Kill the fork server, wait for it, and return its exit code as `Child.join` does."""
         self.kill()
         self.control.close()
         return self._process.wait()
 
 
 class Spawner:
-    """Keeps a fork server running within ``async with``, for all agents of this process."""
+    """An async context manager that keeps a fork server running for all agents of this process."""
 
     def __init__(self, preload: tuple[str, ...], log: Path) -> None:
         self._preload = preload
@@ -170,29 +172,30 @@ class Spawner:
         await asyncio.gather(self._keeping, return_exceptions=True)
 
     def add_listener(self, listener: Callable[[ServerEvent], None]) -> None:
-        """Call `listener` when processes can be forked, at once if they can, and when no more."""
+        """Call `listener` whenever a fork server becomes ready or exits, and now if one is
+        ready."""
         self._listeners.append(listener)
         if self._is_ready:
             listener(Notice.FORK_SERVER_READY)
 
     def remove_listener(self, listener: Callable[[ServerEvent], None]) -> None:
-        """Do not call `listener` any more, if it was added."""
+        """Remove `listener` if it was added."""
         with contextlib.suppress(ValueError):
             self._listeners.remove(listener)
 
     def fork(self) -> Connection:
-        """`ForkServer.fork`, of the present one. To be called only while it is ready."""
+        """Request a process from the current fork server, which must be ready."""
         assert self._server is not None, "no fork server was ever ready"
         return self._server.fork()
 
     def begin(
         self, connection: Connection, main: Callable[..., None], log: Path, *arguments: Any
     ) -> Child:
-        """The process that `fork` asked for, once its connection is readable; see `Child`."""
+        """Start `main` in the process that `fork` requested, once its connection is readable."""
         return Child(connection, main, log, *arguments)
 
     def replace_server(self) -> None:
-        """Kill the fork server, as it does not do what it is asked to; another one follows."""
+        """Kill an unresponsive fork server, so that a new one is started."""
         if self._server is not None:
             self._server.kill()
 
@@ -209,11 +212,11 @@ class Spawner:
             pause = min(max(FIRST_PAUSE_SECONDS, 2 * pause), LONGEST_PAUSE_SECONDS)
 
     async def _serve(self) -> str:
-        """Keep one fork server until it ends; returns how it did."""
+        """Run one fork server until it exits, and return a clause that describes the exit."""
         try:
             self._server = server = ForkServer(self._preload, self._log)
         except OSError as error:
-            return f"it cannot be started: {error}"
+            return f"the fork server could not be started: {error}"
         server.control.setblocking(False)
         loop = asyncio.get_running_loop()
         try:
@@ -223,11 +226,11 @@ class Spawner:
                     listener(Notice.FORK_SERVER_READY)
                 await loop.sock_recv(server.control, 1)
         except OSError:
-            # It ended with requests that it had not read.
+            # The server exited with unread requests.
             pass
         finally:
             self._is_ready = False
             status = server.close()
-        # One that was killed wrote nothing of that.
+        # A server that was killed by a signal has not logged a reason.
         reason = f": {last_line(self._log)}" if status > 0 else ""
         return describe_exit(status) + reason

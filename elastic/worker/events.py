@@ -1,7 +1,7 @@
-"""What goes into a worker's machine and what comes out of it, as values.
+"""The events that a worker's state machine receives, and the effects that it returns.
 
-Events are messages from the agent and what the runtime has finished. Effects are what the runtime
-must do next. Of the effects of one event only the last may lead to another event.
+An event is a message from the agent, or a notice that the runtime has finished something. An effect
+tells the runtime what to do next. Only the last effect of an event may lead to another event.
 """
 
 from __future__ import annotations
@@ -25,27 +25,28 @@ from everstep.ntp.layout.groups import Coordinate, GroupKey
 
 
 class Progress(Enum):
-    """Events without further content: how far the training thread has come."""
+    """The events without data, which mark the progress of the training thread."""
 
     GROUPS_BUILT = auto()
     """The communicators of the plan exist on this rank, and all ranks hold the same plan."""
     SHARDS_EXCHANGED = auto()
-    """This rank has sent and received what the plan moves."""
+    """This rank has sent and received all shards that the plan moves."""
     BARRIER_PASSED = auto()
-    """All ranks have."""
+    """All ranks have exchanged their shards."""
     STEP_BEGUN = auto()
     """A step starts."""
     GRADIENTS_REDUCED = auto()
     """This rank holds its reduced gradients."""
     STEP_REPEATED = auto()
-    """The vote gave a result that is not believed, and the step runs again on all ranks."""
+    """The commit vote gave a suspicious result, so all ranks run the step again."""
 
 
 @dataclass(frozen=True, slots=True)
 class BoundaryReached:
-    """Forward and backward are done, after `compute_seconds`; None: they are only queued.
+    """The forward and backward passes are done, and gradient sync is next.
 
-    `unmixed`: no other replica's gradients may have come into this rank's.
+    `unmixed` means that no other replica's gradients can have been added to this rank's.
+    `compute_seconds` is the duration of the passes, or None if they are only queued on the GPU.
     """
 
     unmixed: bool
@@ -54,29 +55,30 @@ class BoundaryReached:
 
 @dataclass(frozen=True, slots=True)
 class VoteHeld:
-    """This rank holds the result of the vote. `pause`: all ranks are to stop after this step.
+    """This rank holds the result of the commit vote.
 
-    `save`: the tiers for which some rank was asked for a checkpoint that it has not saved.
-    `writing`: so many ranks still write their shares of the last one. All ranks see the same, so
-    they decide alike.
+    All ranks see the same values, so they make the same decisions.
     """
 
     vote: tuple[float, ...]
     pause: bool
+    """Whether all ranks must stop after this step."""
     save: frozenset[Tier] = frozenset()
+    """The tiers for which some rank has an open request for a checkpoint."""
     writing: int = 0
+    """The number of ranks that are still writing their shards of the last checkpoint."""
 
 
 @dataclass(frozen=True, slots=True)
 class StepGivenUp:
-    """All ranks leave the step in flight to the controller, because of this `anomaly`."""
+    """All ranks abandon the current step because of `anomaly`, and wait for the controller."""
 
     anomaly: Anomaly
 
 
 @dataclass(frozen=True, slots=True)
 class StepApplied:
-    """The step in flight has updated the parameters."""
+    """The current step has updated the parameters."""
 
     outcome: StepOutcome
     valid_seconds: float = 0.0
@@ -85,14 +87,14 @@ class StepApplied:
 
 @dataclass(frozen=True, slots=True)
 class Interrupted:
-    """The step or the adoption ended with an error of a connection, or was aborted."""
+    """A step or the adoption of a plan was aborted, or ended with a connection error."""
 
     detail: str
 
 
 @dataclass(frozen=True, slots=True)
 class CheckpointUnusable:
-    """The state of the plan cannot be read from its checkpoint, for this reason."""
+    """The checkpoint that the plan names cannot be loaded, for this `reason`."""
 
     reason: str
 
@@ -111,18 +113,18 @@ Event = (
 
 
 class Order(Enum):
-    """Effects that need no further content."""
+    """The effects that carry no data."""
 
     CLOSE_GROUPS = auto()
-    """Let all communicators go."""
+    """Close all communicators."""
     PROMOTE = auto()
-    """Use the shards received last."""
+    """Switch to the most recently received shards."""
     DISCARD = auto()
-    """Forget the shards received last, if any."""
+    """Discard the most recently received shards, if any."""
     RELEASE = auto()
-    """Forget all shards."""
+    """Free all shards."""
     DROP_SAVE = auto()
-    """Give up the checkpoint that is saved, if any. Comes before anything that changes shards."""
+    """Abandon the running checkpoint save, if any. This precedes every change to the shards."""
     PASS_BARRIER = auto()
     """Wait until all ranks have exchanged their shards. Leads to BARRIER_PASSED."""
 
@@ -136,28 +138,28 @@ class Send:
 
 @dataclass(frozen=True, slots=True)
 class SendLater:
-    """Send a message together with the next one, a heartbeat at the latest."""
+    """Send a message together with the next one, at the latest with the next heartbeat."""
 
     message: WorkerMessage
 
 
 @dataclass(frozen=True, slots=True)
 class AbortGroups:
-    """End every operation on the groups that are not in `keep`, and a rebuild under way."""
+    """Abort all process groups except those in `keep`, and any rebuild that is in progress."""
 
     keep: frozenset[GroupKey]
 
 
 @dataclass(frozen=True, slots=True)
 class Abort:
-    """Give up the step: raise StepAborted."""
+    """Abandon the step by raising StepAborted."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class BuildGroups:
-    """Build the communicators of `plan` on `rank` of the meeting; those in `kept` go on.
+    """Build the communicators of `plan` for `rank` of the reshard group, reusing those in `kept`.
 
     Leads to GROUPS_BUILT.
     """
@@ -169,10 +171,10 @@ class BuildGroups:
 
 @dataclass(frozen=True, slots=True)
 class Exchange:
-    """Send and receive the shards that `plan` moves, at `place`. Leads to SHARDS_EXCHANGED, or
-    to CheckpointUnusable.
+    """Send and receive the shards that `plan` moves for the worker at `place`.
 
-    `donates`: the place is not filled any more; this rank only sends.
+    With `donates`, the worker has lost its position and only sends. Leads to SHARDS_EXCHANGED or
+    CheckpointUnusable.
     """
 
     plan: Plan
@@ -190,10 +192,10 @@ class Apply:
 
 @dataclass(frozen=True, slots=True)
 class Save:
-    """Write this rank's share of `checkpoint`: of the shards as they are now, behind the commit of
-    its step and before the next one. The training thread does not wait for more than a copy.
+    """Write this rank's shard of `checkpoint` to the `tiers` for which it is due.
 
-    `tiers` are those for which it is due.
+    The state is captured between the commit of the checkpoint's step and the next commit. The
+    training thread waits only for a copy.
     """
 
     checkpoint: CheckpointId
@@ -202,7 +204,7 @@ class Save:
 
 @dataclass(frozen=True, slots=True)
 class WriteManifest:
-    """Seal a checkpoint that was saved under `plan`: all of its shares are written."""
+    """Finalize a checkpoint that was saved under `plan`, and whose shards are all written."""
 
     plan: Plan
     finalize: Finalize
@@ -210,4 +212,4 @@ class WriteManifest:
 
 Effect = Order | Send | SendLater | AbortGroups | Abort | BuildGroups | Exchange | Apply | Save
 EffectAtOnce = AbortGroups | WriteManifest
-"""What follows from a message when it arrives, whatever the training thread does then."""
+"""The effects that happen as soon as a message arrives, whatever the training thread is doing."""

@@ -1,18 +1,17 @@
-"""A worker's heartbeats: what its training thread does, sent to the agent at short intervals.
+"""A worker's heartbeats, which tell the agent at short intervals what the training thread is doing.
 
-The training thread records where it is and when it waits for others; a thread of its own sends
-that, so heartbeats also arrive while the training thread is blocked. Once they cease, or show no
-progress, the agent judges (see `health.liveness`).
+The training thread records its activity and its waits for other ranks. A separate thread sends that
+record, so heartbeats also arrive while the training thread is blocked. The agent acts when
+heartbeats stop or show no progress (`health.liveness`).
 
-Heartbeats are sent at multiples of their interval of the host's monotonic clock, which all of its
-processes share. So those of a host are sent together: their agent wakes once for all of them, and
-the time that they cost the training threads is spent at the same moment, not by one after the other
-while the rest wait in a collective (as Petrini et al. 2003, "The Case of the Missing Supercomputer
-Performance", found for the daemons of compute nodes).
+Heartbeats are sent at multiples of their interval on the host's monotonic clock, so all workers of
+a host send at the same moment. The agent then wakes only once, and the training threads lose their
+time simultaneously instead of delaying each other's collectives in turn. Petrini et al. (2003),
+"The Case of the Missing Supercomputer Performance", found this effect for system daemons.
 
-Reports that nobody waits for go out with them, as most of what an agent costs is to be woken. The
-first and the last rank report each step at once: a step that one alone had committed when it died
-is redone, and its line would be written already.
+Reports that nobody waits for are sent with the heartbeats, because waking up is most of an agent's
+cost. The first and the last rank report each step at once. One report would not suffice for the
+step's line: a step that only one rank committed before it died is redone.
 """
 
 from __future__ import annotations
@@ -35,10 +34,10 @@ from everstep.health.heartbeat import USER_CODE, Activity, ActivityLog
 
 
 class HeartbeatSender:
-    """Sends the heartbeats of one worker process, from `start` on until the process ends.
+    """The sender of one worker's heartbeats, from `start` until the process exits.
 
-    `log` is for the training thread, to say what it does and when it waits for others. Once it has
-    waited for data or run a callback for `slow_seconds`, each heartbeat reports that as well.
+    The training thread records its activity and its waits in `log`. Once it has waited for data or
+    run a callback for `slow_seconds`, each heartbeat also carries a `UserCodeSlow`.
     """
 
     def __init__(
@@ -55,7 +54,7 @@ class HeartbeatSender:
         self._slow_seconds = slow_seconds
 
     def start(self, locate: Callable[[], StackSnapshot], clock: JobClock) -> None:
-        """Begin to send."""
+        """Start the heartbeat thread, which calls `locate` for stack snapshots."""
         threading.Thread(None, self._send, "heartbeat", (locate, clock), daemon=True).start()
 
     def _send(self, locate: Callable[[], StackSnapshot], clock: JobClock) -> None:
@@ -70,14 +69,14 @@ class HeartbeatSender:
                     )
                 )
             if not heartbeat.finished and span.activity is not Activity.AWAITING_PLAN:
-                with suppress(Exception):  # It must not cost the worker its life.
+                with suppress(Exception):  # A failed stack snapshot must not kill the worker.
                     heartbeat = replace(heartbeat, stack_snapshot=locate())
             self._link.send(WorkerHeartbeat(heartbeat))
             try:
                 os.close(os.dup(1))
                 had_descriptor = True
             except OSError:
-                # Without any, the process ends here with its reason, and not in the next recovery.
+                # A worker that is out of file descriptors fails here, not in the next recovery.
                 if not had_descriptor:
                     raise
                 had_descriptor = False

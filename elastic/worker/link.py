@@ -1,15 +1,15 @@
-"""A worker's connection to its agent: a socket, a thread that reads it, and a queue.
+"""A worker's connection to its agent: a socket, a reader thread and a queue.
 
-The training thread may be blocked inside a collective for as long as a dead peer's connection
-lives, so another thread must learn that it should stop. The reader passes every message to
-`on_message` first, in its own thread, and then queues it for the training thread. A plan arrives as
-a change to the one before, which this worker has; the reader makes it whole.
+The training thread may be blocked in a collective for as long as the connection to a dead peer
+stays open, so another thread has to receive the order to stop. The reader thread passes each
+message to `on_message`, and then queues it for the training thread. A plan arrives as a change to
+the previous plan, and the reader rebuilds the complete plan.
 
-Messages of the worker are sent in lists. One that is not awaited is kept until the next that is
-sent, a heartbeat at the latest: it costs the training thread no system call, and does not wake the
-agent. Messages keep their order.
+The worker sends its messages in lists, in order. A message that nobody waits for is buffered until
+the next send, at the latest until the next heartbeat. Such a message costs the training thread no
+system call and does not wake the agent.
 
-A worker must not outlive its agent: end of file ends the process.
+A worker must not outlive its agent, so the process exits when the socket reaches end of file.
 """
 
 from __future__ import annotations
@@ -44,14 +44,14 @@ from everstep.elastic.protocol.updates import CheckUpdate
 Received = (
     Quiesce | Adopt | SaveRequested | Finalize | Stop | FaultFiredNotice | NewFault | HealRequested
 )
-"""What the agent sends, with changes of plans made whole."""
+"""The messages from the agent, after plan changes have been turned into complete plans."""
 
 
 class AgentLink:
-    """Both directions of the line. `send` and `send_later` may be called from any thread.
+    """A worker's connection to its agent. Any thread may call `send` and `send_later`.
 
-    The reader passes a `CheckUpdate` to `on_check` alone, and a `ProfileRequested` to
-    `on_profile`. Both must return at once.
+    The reader thread passes a `CheckUpdate` only to `on_check`, and a `ProfileRequested` only to
+    `on_profile`. Both callbacks must return at once.
     """
 
     def __init__(self, connection: Connection) -> None:
@@ -65,27 +65,27 @@ class AgentLink:
         self.on_profile: Callable[[ProfileRequested], None] = lambda _: None
 
     def start(self, on_message: Callable[[Received], None]) -> None:
-        """Begin to read."""
+        """Start the reader thread."""
         reader = threading.Thread(
             target=self._read, args=(on_message,), name="agent-link", daemon=True
         )
         reader.start()
 
     def send(self, message: WorkerMessage) -> None:
-        """Send `message` behind those that were kept.
+        """Send all buffered messages, followed by `message`.
 
-        Returns once the kernel has the bytes, so they survive this process.
+        The call returns once the kernel has the bytes, so they arrive even if this process dies.
         """
         with self._sending:
             kept = [self._kept.popleft() for _ in range(len(self._kept))]
             self._connection.send_bytes(msgspec.msgpack.encode([*kept, message]))
 
     def send_later(self, message: WorkerMessage) -> None:
-        """Keep this for the next `send`. It is lost if the process ends before, however it ends."""
+        """Buffer a message for the next `send`. The message is lost if the process exits first."""
         self._kept.append(message)
 
     def receive(self) -> Received:
-        """The next message, waiting for it."""
+        """Wait for the next message and return it."""
         return self._inbox.get()
 
     def _read(self, on_message: Callable[[Received], None]) -> None:
@@ -104,13 +104,13 @@ class AgentLink:
                 received = self._whole(message)
                 on_message(received)
             except BaseException:
-                # A worker that no longer reads from its agent must end.
+                # A worker that cannot read from its agent must exit.
                 traceback.print_exc()
                 os._exit(1)
             self._inbox.put(received)
 
     def _whole(self, message: Received | PlanChange) -> Received:
-        """Raises ValueError for a plan that cannot be what its author had."""
+        """Turn a plan change into a complete plan. Raises ValueError if it cannot be rebuilt."""
         if not isinstance(message, Adopt | PlanChange):
             return message
         self._plans.add(message)

@@ -1,47 +1,45 @@
-"""What a worker decides, as a pure state machine: events in, effects out.
+"""The decisions of a worker on everstep's loop, as a pure state machine from events to effects.
 
-The machine's states are the activities of the training thread (`health.heartbeat.Activity`), which
-heartbeats report. The table at the end of this file says which event is allowed in which state; any
-other is a bug, and the error names event and state. The runtime (`elastic.worker.runtime`) performs
-the effects in their order, and so does the simulation.
+The states are the activities of the training thread (`health.heartbeat.Activity`), which heartbeats
+report. The table at the end of this file lists the events that each state allows. Any other event
+is a bug. The runtime (`elastic.worker.runtime`) and the simulation perform the effects in order.
 
-    AWAITING_PLAN  answers announcements; adopts the first plan that no announcement has overtaken
-    REBUILD        the interrupted step is settled; communicators are built, plans compared
-    RESHARD        shards are exchanged; a barrier; then the new shards are used
-    COMPUTING      forward and backward, up to the boundary before gradient sync
-    GRADIENT_SYNC  gradients are reduced; over NCCL the vote is queued after them, and read here
-    VOTE           the commit vote is under way, or over NCCL its receipt; a result that is not
-                   believed leads back to COMPUTING, or to AWAITING_PLAN
-    OPTIMIZER      the vote is held and applied; also: between two steps
+    AWAITING_PLAN  answer announcements, and adopt the first plan that none has superseded
+    REBUILD        resolve the interrupted step, build communicators, and compare plan digests
+    RESHARD        exchange shards, pass a barrier, and switch to the new shards
+    COMPUTING      run forward and backward, up to the *boundary* before gradient sync
+    GRADIENT_SYNC  reduce the gradients; with NCCL, also queue and read the commit vote
+    VOTE           run the commit vote, or with NCCL its ack; a suspicious result leads back to
+                   COMPUTING or to AWAITING_PLAN
+    OPTIMIZER      apply the step with its vote; also the state between two steps
 
-A failure during any of these ends in AWAITING_PLAN, with the state that the worker had;
-`elastic.protocol.session` says why that state is always enough.
+A failure in any state leads to AWAITING_PLAN, and the worker keeps its training state.
+`elastic.protocol.session` explains why that state always suffices.
 
-*Which groups are kept.* A healthy replica keeps its tensor-parallel and pipeline groups. Its ranks
-therefore stop only at the boundary before gradient sync, where all of them arrive. A rank that
-cannot know where its mates are severs the groups and reports them as not intact: one that is
-stopped in the model, where a group itself broke; and one that is stopped inside the vote or the
-barrier of an adoption, behind which mates may compute already and wait for it. Where everybody
-waits for everybody, nobody knows in which group a message was lost, and none is kept. Where
-replicas work in teams, all of this holds for a team and its groups.
+*Kept groups.* A healthy replica keeps its tensor-parallel and pipeline groups, so its ranks stop
+only at the boundary, which all of them reach. A rank that cannot know where the other ranks of its
+replica are aborts the groups and reports them as not intact. That happens if the rank is stopped
+inside the model, where one of these groups broke. It also happens in the vote or in the barrier of
+an adoption, because other ranks may already be computing and waiting for this rank. If all ranks
+wait for each other, any group may have lost a message, so none is kept. With expert parallelism,
+all of this applies to the EP group instead of the replica.
 
-Over gloo, the other ranks of the replica notice that one has severed their groups. Over NCCL they
-do not, and would wait for it until they are killed as hung. So a rank keeps its groups only for as
-long as it can need to reach the boundary (`seconds_to_stop`), and then severs them too.
+With gloo, the other ranks of a replica notice when one rank aborts their groups. With NCCL they do
+not, and would wait until they are killed as hung. A rank therefore keeps its groups only for as
+long as it can need to reach the boundary (`seconds_to_stop`), and then aborts them too.
 
-*Which gradients are kept.* At the boundary such a rank holds its replica's gradients. If a stop was
-announced before other replicas' gradients came into them, it keeps them, and the plan may let the
-replica go on from there (`elastic.planning.kept_gradients`). Any other plan drops them.
+*Kept gradients.* At the boundary, a rank of a healthy replica holds that replica's gradients. It
+keeps them if a stop was announced before other replicas' gradients were added. The next plan may
+continue from these gradients (`elastic.planning.kept_gradients`), and otherwise discards them.
 
-*When a checkpoint is saved.* After each `save_every` steps, and after the next step once the
-controller has asked for one, for each tier by itself. Ranks may hear of that before and after the
-same vote, so the vote tells whether any of them did, and then all save the same step. If a rank
-still writes its share of the last checkpoint, none is saved: one that was asked for follows later,
-and an interval is left out. The next plan gives up what is not complete.
+*Checkpoints.* Each tier is saved every `save_every` steps, and after the next step when the
+controller requests it. A request may reach some ranks before a vote and others after it, so the
+vote tells all ranks whether any has a request, and all save the same step. Nothing is saved while a
+rank is still writing the last checkpoint. A requested save then follows later, and a periodic save
+is skipped. The next plan abandons any incomplete save.
 
-`receive` is called by the thread that reads from the agent, `handle` by the training thread. They
-share `announcement` and `save_requests`, which the former writes and the latter reads, and `plan`,
-the other way round.
+*Threads.* The link's reader thread calls `receive`, which writes `announcement` and `save_requests`
+and reads `plan`. The training thread calls `handle`, which does the opposite.
 """
 
 from __future__ import annotations
@@ -75,30 +73,25 @@ from everstep.health.heartbeat import Activity
 from everstep.ntp.layout.groups import Coordinate, GroupAxis, GroupKey
 
 LEAST_SECONDS_TO_STOP = 3.0
-"""Short steps vary by more than their own length."""
+"""The minimum time that a rank gets to stop, because short steps vary by more than their length."""
 
 
 class WorkerProtocolError(RuntimeError):
-    """An event that the worker's state does not allow: a bug in the caller."""
+    """An event that the worker's state does not allow, which means a bug in the caller."""
 
 
 class GroupView(Protocol):
-    """What the machine asks about the communicators of its worker."""
+    """The state machine's view of its worker's communicators."""
 
     def intact(self, key: GroupKey, members: tuple[str, ...]) -> bool:
-        """Whether `key` is served by an unsevered communicator of exactly `members`."""
+        """Return whether `key` has a communicator of exactly `members` that was not aborted."""
 
 
 class WorkerMachine:
-    """The decisions of one worker process, which runs `steps` steps.
+    """The state machine of one worker process, in a job of `steps` steps.
 
-    `save_every`: steps between two checkpoints of a tier. One that is not named has only those that
-    the controller asks for.
-
-    `struck` are the injected faults that struck anywhere. `cold`: nothing is known yet of how long
-    a step takes in this generation. `layout_generation` is the generation whose layout the state
-    has, and `pending_generation` one whose shards are received and not yet used; 0: none.
-    `compute_seconds` are those of the newest forward and backward passes that were measured.
+    `save_every` is the checkpoint interval of each tier, in steps. Other tiers are saved only when
+    the controller requests it.
     """
 
     def __init__(
@@ -116,9 +109,13 @@ class WorkerMachine:
         self.announcement: Quiesce | None = None
         self.save_requests: dict[Tier, SaveRequested] = {}
         self.struck: set[int] = set()
+        """The injected faults that have fired anywhere in the job."""
         self.cold = True
+        """Whether the step time of this generation is still unknown."""
         self.layout_generation = 0
+        """The generation whose layout the worker's state has, or 0."""
         self.pending_generation = 0
+        """The generation whose shards are received but not yet in use, or 0."""
         self._groups = groups
         self._steps = steps
         self._save_every = save_every or {}
@@ -126,23 +123,24 @@ class WorkerMachine:
         self._answered = 0
         self._adopting = False
         self._pausing = False
-        # Of this generation: the newest step that was saved for each tier, what the last vote said
-        # of saves, and for which tiers it was reported that one which was asked for has to wait.
+        # For this generation: the last saved step of each tier, the last vote's result on saves,
+        # and the tiers for which a delayed request has already been reported.
         self._saved: dict[Tier, int] = {}
         self._save_vote: tuple[frozenset[Tier], int] = (frozenset(), 0)
         self._told_to_wait: set[Tier] = set()
         self.reports_at_once = False
         self._step_started = (0, 0, 0.0)
         self.compute_seconds = 0.0
+        """The duration of the most recently measured forward and backward passes."""
 
     @property
     def generation(self) -> int:
-        """Generation of the current plan; 0 before the first."""
+        """The generation of the current plan, or 0 before the first plan."""
         return self.plan.generation if self.plan else 0
 
     @property
     def step_began_at(self) -> float:
-        """When the step in flight began, by the job's clock."""
+        """The time on the job's clock at which the current step began."""
         return self._step_started[2]
 
     @property
@@ -157,7 +155,7 @@ class WorkerMachine:
 
     @property
     def stop_requested(self) -> bool:
-        """Whether a new generation is announced that does not wait for the step in flight."""
+        """Whether a new generation is announced that does not wait for the current step."""
         announcement = self.announcement
         return (
             announcement is not None
@@ -166,16 +164,19 @@ class WorkerMachine:
         )
 
     def seconds_to_stop(self, limit: float) -> float:
-        """How long this worker can need to reach the boundary if its whole replica does, up to
-        `limit`. Nothing is known in the first step of a generation, and little in the second: the
-        first may have kept most of its gradients."""
+        """Return the time that this worker's replica can need to reach the boundary, up to `limit`.
+
+        The first step of a generation has no estimate. The second has none if the first step
+        continued from kept gradients.
+        """
         plan = self.plan
         if self.cold or plan is None or plan.is_continued(self.session.step - 1):
             return limit
         return min(limit, LEAST_SECONDS_TO_STOP + 2 * self.compute_seconds)
 
     def wants_save(self, tier: Tier) -> bool:
-        """Whether the controller asked for a checkpoint of `tier` that was not saved yet."""
+        """Return whether the controller has requested a checkpoint of `tier` that is not yet
+        saved."""
         request = self.save_requests.get(tier)
         return (
             request is not None
@@ -185,17 +186,16 @@ class WorkerMachine:
 
     @property
     def wants_pause(self) -> bool:
-        """Whether all ranks are to stop after the step in flight: a new generation is announced, or
-        the job ends with the checkpoint of this step."""
+        """Whether all ranks must stop after this step, for a new generation or a final save."""
         request = self.save_requests.get(Tier.SHARED)
         ends = request is not None and request.last and self.wants_save(Tier.SHARED)
         return self.pause_requested or ends
 
     def receive(self, message: object) -> list[EffectAtOnce]:
-        """A message has arrived from the agent: end what cannot complete any more, and begin what
-        does not concern the training thread.
+        """Return the immediate effects of a message from the agent.
 
-        The message is then handled once the training thread awaits a plan.
+        These effects abort operations that cannot complete, or start work that does not involve the
+        training thread. `handle` gets the message later, once that thread awaits a plan.
         """
         match message:
             case FaultFiredNotice(fault):
@@ -219,26 +219,27 @@ class WorkerMachine:
         return []
 
     def _finalizes(self, plan: Plan, tier: Tier) -> bool:
-        """Whether this worker writes the manifest of a checkpoint: the first one of all does, and
-        on the nodes' disks the first one of each node."""
+        """Return whether this worker is the first of the job, or of its node for the local tier."""
         if tier is Tier.SHARED:
             return plan.placement[0].member == self.member
-        here = (each for _, each in plan.placement if each.device.node == self.member.device.node)
+        here = (
+            member for _, member in plan.placement if member.device.node == self.member.device.node
+        )
         return next(here, None) == self.member
 
     def handle(self, event: Event, now: float) -> list[Effect]:
-        """Handle one event at `now`, by the job's clock; returns the effects, in order.
+        """Handle one event at time `now` on the job's clock, and return its effects in order.
 
         Raises WorkerProtocolError for an event that the state does not allow.
         """
         kind = event if isinstance(event, Progress) else type(event)
         handler = _TABLE.get((self.activity, kind))
         if handler is None:
-            raise WorkerProtocolError(f"{event} while {self.activity}")
+            raise WorkerProtocolError(f"{event} is not allowed in the state {self.activity}.")
         return handler(self, event, now)
 
     def leave(self) -> list[Effect]:
-        """The others go on without this worker: hold nothing, as a fresh process does."""
+        """Drop all state and communicators, because the job continues without this worker."""
         return [*self._forget(), Order.CLOSE_GROUPS]
 
     # While a plan is awaited.
@@ -261,14 +262,18 @@ class WorkerMachine:
         plan = adopt.plan
         if plan.generation <= self.generation:
             return []
-        ranks = (rank for rank, each in enumerate(plan.participants) if each.member == self.member)
+        ranks = (
+            rank
+            for rank, assignment in enumerate(plan.participants)
+            if assignment.member == self.member
+        )
         rank = next(ranks, None)
         if rank is None:
             self._answered = max(self._answered, plan.generation)
             return self.leave()
         if not self.may_adopt(plan):
             return []
-        # Kept, as each step asks for them, and there may be tens of thousands of participants.
+        # Cached, because each step needs them and there may be tens of thousands of participants.
         self.plan, self._rank = plan, rank
         self._saved, self._told_to_wait = {}, set()
         self.coordinate = plan.participants[rank].coordinate
@@ -277,7 +282,8 @@ class WorkerMachine:
         return self._settle(plan)
 
     def may_adopt(self, plan: Plan) -> bool:
-        """Whether no announcement that this worker answered has overtaken the plan."""
+        """Return whether the plan is not superseded by an announcement that this worker
+        answered."""
         return plan.generation >= self._answered
 
     def _ignore(self, event: Event, now: float) -> list[Effect]:
@@ -286,7 +292,7 @@ class WorkerMachine:
     # The adoption of a plan.
 
     def _settle(self, plan: Plan) -> list[Effect]:
-        """Bring this worker to where the plan says that all survivors are."""
+        """Bring this worker to the step and the layout that the plan assumes for all survivors."""
         effects: list[Effect] = [Order.DROP_SAVE]
         if plan.source_generation and plan.source_generation == self.pending_generation:
             effects.append(Order.PROMOTE)
@@ -295,8 +301,8 @@ class WorkerMachine:
             effects.append(Order.DISCARD)
         self.pending_generation = 0
         if not plan.survives(self.member):
-            # What it holds, if anything, is of a time when others went on without it, or of a
-            # layout of which others lost too much.
+            # Any state of this worker is stale: either the job continued without the worker, or
+            # too many other shards of that layout were lost.
             effects.append(Order.RELEASE)
             self.session, self.layout_generation = Session(), 0
         has_state = self.layout_generation > 0
@@ -337,7 +343,7 @@ class WorkerMachine:
         return [self._phase_done(RecoveryPhase.RESHARD, now), Order.PASS_BARRIER]
 
     def _refuse(self, event: events.CheckpointUnusable, now: float) -> list[Effect]:
-        """The others wait for this worker, in groups that stay whole, until they are to stop."""
+        """Report an unusable checkpoint. Other ranks wait in intact groups until told to stop."""
         assert self.plan is not None and self.plan.checkpoint is not None
         refused = CheckpointRefused(
             self.generation, self.member, self.plan.checkpoint, event.reason, self.plan.tier
@@ -348,7 +354,7 @@ class WorkerMachine:
     def _passed(self, event: Progress, now: float) -> list[Effect]:
         done = self._phase_done(RecoveryPhase.RESUME, now)
         if self._donates:
-            # Its connections stay: to close one could break the barrier for those still in it.
+            # The connections stay open, because closing one could break the barrier for others.
             effects = [done, *self._forget()]
             self._await_plan()
             return effects
@@ -402,11 +408,10 @@ class WorkerMachine:
         return []
 
     def _give_up(self, event: events.StepGivenUp, now: float) -> list[Effect]:
-        """All ranks stop here. One whose state is to be repaired gets it from others, as a fresh
-        process does."""
+        """Stop, as all ranks do. A rank that needs repair drops its state to get it from others."""
         report: list[Effect] = [events.Send(event.anomaly)] if self.reports_at_once else []
         if event.anomaly.remedy is Remedy.REPAIR and self.member in event.anomaly.suspects:
-            # Its connections stay: others may still be in the collective that found this out.
+            # The connections stay open, because others may still be in the check's collective.
             report += self._forget()
         self._await_plan()
         return report
@@ -467,7 +472,8 @@ class WorkerMachine:
         ]
 
     def _save_last(self, request: SaveRequested, now: float) -> list[Effect]:
-        """All ranks stopped after the same step, and none follows whose vote could decide this."""
+        """Save the final checkpoint without a vote, because all ranks stopped after the same
+        step."""
         is_current = request.generation == self._answered == self.layout_generation
         saved = self._saved.get(request.tier, -1)
         if not request.last or not is_current or saved > request.after:
@@ -490,19 +496,19 @@ class WorkerMachine:
         return effects
 
     def may_keep_groups(self) -> bool:
-        """Whether an interrupted worker knows that none of its mates waits for it in their groups.
+        """Return whether an interrupted worker knows that no rank waits for it in their groups.
 
-        Not in the model, where such a group broke; nor in the vote or the barrier, which mates may
-        have passed.
+        The worker cannot know that inside the model, where such a group broke, or in the vote or
+        the barrier, which other ranks of its replica may have passed.
         """
         in_barrier = self.pending_generation > 0
         return self.activity not in (Activity.COMPUTING, Activity.VOTE) and not in_barrier
 
     def _replica_groups(self, lost: tuple[Member, ...] = ()) -> frozenset[GroupKey]:
-        """The groups inside this worker's replica; none if the replica lost a member."""
-        # Both threads ask, so the plan is read once.
+        """Return the groups inside this worker's replica, or none if the replica lost a worker."""
+        # Both threads call this method, so the plan is read once.
         plan = self.plan
-        if plan is None or any(each.member in lost for each in replica_mates(plan, self.member)):
+        if plan is None or any(mate.member in lost for mate in replica_mates(plan, self.member)):
             return frozenset()
         return frozenset(replica_groups(plan, self.member))
 
@@ -519,13 +525,13 @@ class WorkerMachine:
 
 
 def replica_mates(plan: Plan, member: Member) -> tuple[Assignment, ...]:
-    """Assignments of the team that `member` works for, its own included; () if it has none."""
+    """Return the assignments of a worker's EP group or replica, or () if it has no position."""
     place = next((a.coordinate for a in plan.placement if a.member == member), None)
     return () if place is None else plan.ep_group_row(plan.ep_group_of(place.replica))
 
 
 def replica_groups(plan: Plan, member: Member) -> dict[GroupKey, tuple[str, ...]]:
-    """The groups of `member` in forward and backward, with the names of their members."""
+    """Return the groups that a worker uses in forward and backward, with their members' names."""
     ep_group = replica_mates(plan, member)
     place = next((a.coordinate for a in ep_group if a.member == member), None)
     if place is None:

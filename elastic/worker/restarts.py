@@ -1,12 +1,13 @@
-"""What a worker of Megatron's own loop decides, as a pure state machine: events in, effects out.
+"""The decisions of a worker on Megatron's loop, as a pure state machine from events to effects.
 
-Such a worker is a standby process that has all imports and never touches the GPU. For each plan
-that places it, it forks a *rank*: a process that runs the user's script. A new generation ends that
-process, as all state that counts is in the agents' memory (`elastic.snapshots`). So the worker
-answers an announcement as soon as its rank is gone, and holds nothing.
+Such a worker is a standby process that has done all imports and never touches the GPU. For each
+plan that includes the worker, it forks a *rank*, a process that runs the user's script. A new
+generation ends the rank, because all state that matters is in the agents' memory
+(`elastic.snapshots`). The worker holds no state, and answers an announcement as soon as its rank
+has exited.
 
-An announcement that is not urgent lets the ranks finish their step and commit it first. They get
-`pause_seconds` for that: an evaluation or a save may take longer than the controller waits.
+After a non-urgent announcement, the ranks may first finish and commit their step. They get only
+`pause_seconds` for that, because an evaluation or a save may take longer than the controller waits.
 """
 
 from __future__ import annotations
@@ -22,18 +23,20 @@ from everstep.ntp.layout.groups import Coordinate
 
 @dataclass(frozen=True, slots=True)
 class RankEnded:
-    """Event: the rank's process is gone, and had reported why, or was killed by the worker. If it
-    dies in any other way, the worker dies with it, and the agent reports a failure."""
+    """The event that the rank exited after reporting why, or that the worker killed it.
+
+    If the rank dies in any other way, the worker dies with it, and the agent reports a failure.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Tick:
-    """Event: time passed."""
+    """The event that time has passed."""
 
 
 @dataclass(frozen=True, slots=True)
 class StartRank:
-    """Effect: fork the process that runs the script at `place` of `plan`."""
+    """The effect that forks the process that runs the script at `place` of `plan`."""
 
     plan: Plan
     place: Coordinate
@@ -41,35 +44,35 @@ class StartRank:
 
 @dataclass(frozen=True, slots=True)
 class PauseRank:
-    """Effect: ask the rank to end, together with all others, once their step is committed."""
+    """The effect that asks the rank to exit with all other ranks once their step is committed."""
 
 
 @dataclass(frozen=True, slots=True)
 class KillRank:
-    """Effect: kill the rank's process. RankEnded follows."""
+    """The effect that kills the rank's process. `RankEnded` follows."""
 
 
 Event: TypeAlias = Quiesce | Adopt | RankEnded | Tick
 Effect: TypeAlias = StartRank | PauseRank | KillRank | Quiesced
-"""A Quiesced is to be sent to the agent."""
+"""The effects of `Restarts`. A `Quiesced` among them must be sent to the agent."""
 
 
 class Restarts:
-    """The decisions of one worker. `now` is a time of the job's clock."""
+    """The state machine that starts and ends one worker's ranks. `now` is on the job's clock."""
 
     def __init__(self, member: Member, pause_seconds: float) -> None:
         self.has_rank = False
         self._member = member
         self._pause_seconds = pause_seconds
         self._generation = 0
-        """The newest one that was announced or planned."""
+        """The latest generation that was announced or planned."""
         self._planned = 0
         self._unanswered: int | None = None
         self._next: StartRank | None = None
         self._kill_at: float | None = None
 
     def handle(self, event: Event, now: float) -> list[Effect]:
-        """Handle one event; returns the effects, in order."""
+        """Handle one event, and return its effects in order."""
         match event:
             case Quiesce(generation, urgent) if generation > self._generation:
                 self._generation = self._unanswered = generation

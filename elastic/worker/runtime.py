@@ -1,11 +1,12 @@
-"""The runtime inside a worker process: performs what the worker's machine decides.
+"""The runtime inside a worker process, which performs what the worker's state machine decides.
 
-The training thread waits for messages from the agent, adopts plans and runs steps; whatever happens
-goes to the machine (`elastic.worker.machine`) as an event, and the machine's effects are performed
-in their order. When the agent announces a new generation, the link's thread severs the groups that
-cannot go on, which ends whatever collective the training thread is blocked in. That thread then
-reports where it stands, waits for the plan, and adopts it. A further failure during any of this
-ends it with an exception, and the worker stands ready for the next generation.
+The training thread waits for messages from the agent, adopts plans and runs steps. It passes each
+event to the state machine (`elastic.worker.machine`) and performs the resulting effects in order.
+
+When the agent announces a new generation, the link's reader thread aborts the process groups that
+cannot continue. That ends any collective in which the training thread is blocked. The training
+thread then reports its progress, waits for the plan and adopts it. Another failure during this
+recovery raises an exception, after which the worker is ready for the next generation.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ from everstep.ntp.comm.stable_group import StableGroup
 
 
 class StepAborted(RuntimeError):
-    """The step in flight was given up because a new generation was announced."""
+    """The current step was abandoned because a new generation was announced."""
 
 
 class PlanMismatch(RuntimeError):
@@ -56,9 +57,9 @@ class PlanMismatch(RuntimeError):
 
 
 class Worker:
-    """One worker process in the cluster, which runs `steps` steps of what is attached to it.
+    """The runtime of one worker process, which trains an attached `Trainable` for `steps` steps.
 
-    `save_every`: see `elastic.worker.machine.WorkerMachine`. `token` is that of the job.
+    `save_every` is passed to `WorkerMachine`, and `token` is the job's token.
     `most_seconds_to_stop` must leave time to answer before the controller kills a late worker.
     """
 
@@ -85,7 +86,7 @@ class Worker:
         self._token = token
         self._most_seconds_to_stop = most_seconds_to_stop
         self.add_fault: Callable[[Fault], None] = lambda _: None
-        """Takes the faults that are injected while the job runs, in the link's thread."""
+        """Receives the faults that are injected into the running job, in the link's thread."""
         self.heal_fault: Callable[[int], None] = lambda _: None
         self._rendezvous: RendezvousStore | None = None
         self._compute_began = self._valid_seconds = self._user_seconds = 0.0
@@ -94,13 +95,16 @@ class Worker:
         self._shown = Activity.AWAITING_PLAN
 
     def attach(self, trainable: Trainable, at: Callable[[FaultPhase], None]) -> None:
-        """Train `trainable`. `at` is called in the middle of each phase of an adoption, while
-        others wait for this worker: injected faults strike there."""
+        """Attach the `trainable` to train, and the hook `at` in which injected faults fire.
+
+        The hook is called in each phase of adopting a plan, while other ranks wait for this worker.
+        """
         self._trainable = trainable
         self._at = at
 
     def start(self, accelerator: str = "", defect: str = "") -> None:
-        """Begin to listen, and say that this worker is ready, or that its device has a `defect`."""
+        """Start listening, and report that this worker is ready or that its device has a
+        `defect`."""
         self._link.start(self._receive)
         self._heartbeats.start(
             partial(stack_snapshot, self.member.device, self.groups, FlightRecorder()), self._clock
@@ -121,7 +125,7 @@ class Worker:
         return True
 
     def handle(self, event: Event) -> None:
-        """Pass an event to the machine, perform what follows, and so on with what that leads to."""
+        """Pass an event to the state machine, perform its effects, and handle follow-up events."""
         following: Event | None = event
         while following is not None:
             effects = self._decide(following)
@@ -131,19 +135,19 @@ class Worker:
                 following = self._perform(effect)
 
     def begin_step(self) -> None:
-        """A step starts."""
+        """Record the start of a step."""
         self._decide(Progress.STEP_BEGUN)
 
     def begin_validation(self) -> None:
-        """The step measures the loss on some validation data first.
+        """Record that the step starts by computing a validation loss.
 
-        Raises StepAborted if this worker is to stop: others would wait for too long.
+        Raises StepAborted if this worker must stop, because other ranks would wait too long.
         """
         self._check()
         self._show(Activity.VALIDATION)
 
     def begin_computing(self, valid_seconds: float = 0.0) -> None:
-        """What precedes forward and backward is done; validation took `valid_seconds` of it."""
+        """Record the start of the forward pass, after `valid_seconds` of validation."""
         self._valid_seconds = valid_seconds
         self._check()
         self._show(self.machine.activity)
@@ -152,8 +156,11 @@ class Worker:
 
     @contextmanager
     def in_user_code(self, activity: Activity) -> Iterator[None]:
-        """Wait for data, or run a callback. That has its own deadline, and does not count as
-        compute time, which would make this GPU look like a straggler."""
+        """Mark a block that waits for data or runs a callback.
+
+        The block has its own deadline. It does not count as compute time, which would make this GPU
+        look like a straggler.
+        """
         before, began, clock = self._shown, time.perf_counter(), self.groups.collective_log.clock
         clock.pause()
         self._show(activity)
@@ -165,9 +172,9 @@ class Worker:
             self._user_seconds += time.perf_counter() - began
 
     def reach_boundary(self, unmixed: bool) -> None:
-        """Forward and backward are done. Raises StepAborted if this worker is to stop at once.
+        """Record the end of the backward pass. Raises StepAborted if this worker must stop at once.
 
-        `unmixed`: no other replica's gradients may have come into this rank's.
+        `unmixed` means that no other replica's gradients can have been added to this rank's.
         """
         groups = self.groups
         groups.collective_log.reach_boundary()
@@ -176,8 +183,8 @@ class Worker:
             self._wait_for(groups.tensor, groups.pipeline, groups.ep_group)
         seconds = time.perf_counter() - self._compute_began - self._user_seconds
         self._launch_seconds = seconds if runs_ahead else None
-        # A stop may be announced just now, and a backward pass that is aborted later leaves any
-        # numbers. So gradients are kept only after a wait for them.
+        # A stop may be announced at this moment, and a queued backward pass that is aborted leaves
+        # garbage. Gradients are therefore kept only if the host has waited for them.
         reached = events.BoundaryReached(
             unmixed and not runs_ahead, None if runs_ahead else seconds
         )
@@ -186,19 +193,21 @@ class Worker:
             raise StepAborted(effect.reason)
 
     def run_ahead(self, of: StableGroup) -> bool:
-        """Continue without a wait for this group, if it queues; returns whether it does."""
+        """Continue without waiting for a group if it queues operations, and return whether it
+        does."""
         if of.queues:
             self.groups.collective_log.run_ahead(of.newest, self.groups.communicators)
         return of.queues
 
     def _wait_for(self, *groups: StableGroup | None) -> None:
-        """Have these groups settled. Raises GroupSevered if one was severed before that."""
+        """Wait for the queued operations of these groups. Raises if a group was aborted first."""
         for group in groups:
             if group is not None:
                 group.settle(self._device)
 
     def hold_gradients(self) -> None:
-        """The reduced gradients are held. Waits for the GPU, unless a later result was read."""
+        """Record that the gradients are reduced. Waits for the GPU unless a later result was
+        read."""
         collective_log = self.groups.collective_log
         if collective_log.ahead:
             self._wait_for(self.groups.stage)
@@ -208,20 +217,21 @@ class Worker:
         self._decide(Progress.GRADIENTS_REDUCED)
 
     def forget_step_times(self) -> None:
-        """The next step may take much longer than those before, and is no hang if it does."""
+        """Allow the next step to take much longer than earlier steps without counting as a hang."""
         self.machine.cold = True
 
     def repeat_step(self) -> None:
-        """The result of the vote is not believed: the step runs again, on all ranks."""
+        """Record that all ranks run the step again, because the vote's result is suspicious."""
         self._decide(Progress.STEP_REPEATED)
         self._compute_began, self._user_seconds = time.perf_counter(), 0.0
 
     def give_up_step(self, anomaly: Anomaly) -> None:
-        """Leave the step to the controller, as all ranks do."""
+        """Abandon the step together with all other ranks, and leave the anomaly to the
+        controller."""
         self.handle(events.StepGivenUp(anomaly))
 
     def report(self, anomaly: Anomaly) -> None:
-        """Report what was wrong with a step that goes on."""
+        """Report an anomaly that does not stop the step."""
         if self.machine.reports_at_once:
             self._link.send(anomaly)
 
@@ -233,40 +243,40 @@ class Worker:
         save: frozenset[Tier] = frozenset(),
         writing: int = 0,
     ) -> None:
-        """Apply the step in flight with its vote, and report it. `pause`: stop after it; `save` and
-        `writing`: see `events.VoteHeld`."""
+        """Apply the current step with its vote, and report it. See `VoteHeld` for the arguments."""
         self.handle(events.VoteHeld(vote, pause, save, writing))
 
     def interrupted(self, error: Exception) -> None:
-        """The step or the adoption ended with `error`: wake whoever waits for this worker."""
+        """Handle an `error` in a step or an adoption, and unblock the ranks that wait for this
+        one."""
         self.groups.collective_log.clock.end()
         # The replica's groups count as intact only once backward has left them.
         self.groups.tensor.catch_up()
-        # torch's own error of a broken group describes the group; its root says what happened.
+        # torch's error only describes the broken group. The root cause says what happened.
         root = connection_error(error) or error
         self.handle(events.Interrupted(f"{type(root).__name__}: {root}"))
 
     def leave(self) -> None:
-        """Others go on without this worker."""
+        """Free the state and the communicators, because the job continues without this worker."""
         for effect in self.machine.leave():
             self._perform(effect)
 
     def announce_fault(self, fault: int, step: int, phase: str) -> None:
-        """Say that an injected fault strikes this process now."""
+        """Report that an injected fault is about to fire in this process."""
         self._link.send(FaultFired(fault, self.member, step, phase, self._clock.now()))
 
-    # A method, as gradient sync asks it again and again.
+    # This is a method so that gradient sync can poll it as a callback.
     def stop_requested(self) -> bool:
-        """Whether a new generation is announced that does not wait."""
+        """Return whether a new generation is announced that does not wait for the current step."""
         return self.machine.stop_requested
 
     def _receive(self, message: Received) -> None:
-        """In the link's thread: what must not wait for the training thread."""
+        """Handle the parts of a message that cannot wait for the training thread."""
         if isinstance(message, HealRequested):
             self.heal_fault(message.fault)
             return
         fault = injected(message) if isinstance(message, NewFault) else None
-        # What is to strike now is not for a spare, whenever that gets a place.
+        # A spare ignores an immediate fault, which would otherwise fire once it gets a position.
         if fault is not None and (fault.at_step is not None or self.machine.plan is not None):
             self.add_fault(fault)
         for effect in self.machine.receive(message):
@@ -285,7 +295,7 @@ class Worker:
         self.groups.abort(keep=effect.keep)
 
     def _abort_all_if_late(self) -> None:
-        """Sever the kept groups too, unless this worker stops in time. The machine says why."""
+        """Abort the kept groups too if this worker is late to stop (`elastic.worker.machine`)."""
         machine, generation = self.machine, self.machine.generation
 
         def check() -> None:
@@ -297,26 +307,26 @@ class Worker:
         timer.start()
 
     def _decide(self, event: Event) -> list[Effect]:
-        decided = self.machine
-        before = decided.activity
-        effects = decided.handle(event, self._clock.now())
-        if decided.activity is not before:
-            self._show(decided.activity)
+        machine = self.machine
+        before = machine.activity
+        effects = machine.handle(event, self._clock.now())
+        if machine.activity is not before:
+            self._show(machine.activity)
         return effects
 
     def _show(self, activity: Activity) -> None:
-        """What heartbeats report from now on."""
-        decided, self._shown = self.machine, activity
+        """Set the activity that heartbeats report."""
+        machine, self._shown = self.machine, activity
         self._heartbeats.log.begin(
             activity,
-            decided.session.step,
+            machine.session.step,
             time.monotonic(),
-            generation=decided.generation,
-            cold=decided.cold,
+            generation=machine.generation,
+            cold=machine.cold,
         )
 
     def _perform(self, effect: Effect) -> Event | None:
-        """Perform one effect; returns the event that it leads to, if any."""
+        """Perform one effect, and return the event that it leads to, if any."""
         trainable = self._trainable
         match effect:
             case events.Send(message):
@@ -329,7 +339,7 @@ class Worker:
                 self.groups.close()
             case Order.PROMOTE:
                 trainable.promote()
-                # The old state is in the cache now, and the first step makes new connections.
+                # The old state is in torch's cache, and the first step needs memory to connect.
                 self.groups.release_cached_memory()
             case Order.DISCARD:
                 trainable.discard()
@@ -358,7 +368,7 @@ class Worker:
             case Order.PASS_BARRIER:
                 flag = torch.zeros(1, device=self._device)
                 dist.all_reduce(flag, group=self.groups.meeting)
-                # Only now is it known that all have received what was sent to them.
+                # Only this read proves that all ranks have received their shards.
                 self.groups.meeting.read_together(flag)
                 return Progress.BARRIER_PASSED
             case events.Apply(step, vote):
@@ -373,7 +383,7 @@ class Worker:
         store = RendezvousStore(plan.rendezvous, timeout, self._token)
         self._rendezvous = store
         try:
-            # From here on the link's thread can end a wait for the store; it may have tried before.
+            # The link's thread can now abort a wait for the store, but may have tried earlier.
             self._check()
             self._at(FaultPhase.REBUILD)
             self.groups.adopt(
@@ -387,7 +397,7 @@ class Worker:
         finally:
             self._rendezvous = None
             store.close()
-        # The link's thread may have severed the groups before these were among them.
+        # The link's thread may have aborted the groups before the new ones were added.
         self._check()
         self._compare_digests(plan)
 
@@ -402,4 +412,4 @@ class Worker:
         dist.all_reduce(both, op=dist.ReduceOp.MAX, group=self.groups.meeting)
         most, least = self.groups.meeting.read_together(both).tolist()
         if most != -least:
-            raise PlanMismatch(f"generation {plan.generation}: the ranks hold different plans")
+            raise PlanMismatch(f"The ranks hold different plans for generation {plan.generation}.")

@@ -1,4 +1,4 @@
-"""Where the training thread stands, as another thread of its process sees it."""
+"""Snapshots of the training thread's stack and pending collective, taken from another thread."""
 
 from __future__ import annotations
 
@@ -23,21 +23,21 @@ PLUMBING = re.compile(r"/ntp/comm/|/torch/(distributed/|nn/modules/module|autogr
 RARE = re.compile(
     r"/(convert_frame|compile_fx|autotuner|cpp_extension)\.py|/triton/compiler/|/trainer/checkpoint/"
 )
-"""Files in which kernels are compiled, or state is saved."""
+"""The source files that compile kernels or save state."""
 
 
 def stack_snapshot(
     device: DeviceId, groups: ProcessGroups, recorder: FlightRecorder
 ) -> StackSnapshot:
-    """Those of the worker on `device`."""
+    """Return the stack snapshot of this process, which is the worker on `device`."""
     frames = training_frames()
     wait = None
     operation, begun = (
         groups.collective_log.waits_in,
-        {e: e.begun.copy() for e in groups.communicators},
+        {group: group.begun.copy() for group in groups.communicators},
     )
     if behind := next(
-        (each for each in groups.collective_log.awaited if not each.is_reached()), None
+        (marker for marker in groups.collective_log.awaited if not marker.is_reached()), None
     ):
         operation, begun = behind.operation, behind.begun
     if operation is not None:
@@ -51,8 +51,8 @@ def stack_snapshot(
         stack=tuple("/".join(f.split("/")[-2:]) for f in frames if not PLUMBING.search(f))[:FRAMES],
         wait=wait,
         begun={
-            _name(each, channel): number
-            for each, numbers in begun.items()
+            _name(communicator, channel): number
+            for communicator, numbers in begun.items()
             for channel, number in numbers.items()
         },
         strays=groups.collective_log.strays,
@@ -62,9 +62,9 @@ def stack_snapshot(
 
 
 def training_frames() -> list[str]:
-    """The Python frames of the training, innermost first, each as ``file:line function``."""
-    # On a GPU backward runs in a thread of torch, which Python has not started.
-    started = {each.ident for each in threading.enumerate() if "Dummy" not in each.name}
+    """Return the training's Python frames, innermost first, each as ``file:line function``."""
+    # On a GPU, the backward pass runs in a torch thread that Python did not start.
+    started = {known.ident for known in threading.enumerate() if "Dummy" not in known.name}
     tops, main = sys._current_frames(), threading.main_thread().ident
     threads = [*(tops.keys() - started), main or 0]
     try:
@@ -90,8 +90,10 @@ def _device(within: Communicator, rank: int) -> str:
 
 
 class FlightRecorder:
-    """NCCL's record of what the device has not finished. It is read in a thread of its own, as that
-    may hang with the device."""
+    """A reader of NCCL's flight recorder, which lists the collectives that a GPU has not finished.
+
+    The recorder is read in a separate thread, because the read may hang when the GPU does.
+    """
 
     def __init__(self) -> None:
         self._says = ""
@@ -99,7 +101,7 @@ class FlightRecorder:
         self._reading = threading.Thread()
 
     def says(self, wait: Wait | None) -> str:
-        """What the reading before found; nothing without NCCL, or unless a wait lasts."""
+        """Return the result of the previous read, or "" without NCCL or without a lasting wait."""
         self._waits.append(wait)
         if wait is None or self._waits.count(wait) != self._waits.maxlen:
             self._says = ""
@@ -107,7 +109,7 @@ class FlightRecorder:
         dump = getattr(torch._C._distributed_c10d, "_dump_nccl_trace_json", None)
 
         def read() -> None:
-            with suppress(Exception):  # Its form is not public.
+            with suppress(Exception):  # The format of the dump is not a public API.
                 active = json.loads(dump(True, True)).get("entries", ()) if dump else ()
                 form = "(NCCL: {profiling_name} {collective_seq_id} is {state})"
                 self._says = form.format_map(active[0]) if active else ""

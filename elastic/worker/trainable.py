@@ -1,4 +1,4 @@
-"""What the runtime inside a worker asks of the thing that is trained."""
+"""The interface through which a worker's runtime drives the trainer."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from everstep.ntp.layout.groups import Coordinate
 
 @dataclass(frozen=True, slots=True)
 class StepOutcome:
-    """A committed step as the trainer describes it; the other fields are those of `StepDone`."""
+    """The trainer's results for a committed step. `StepDone` documents the fields."""
 
     figures: StepMetrics
     sharded_digest: int | None
@@ -26,45 +26,48 @@ class StepOutcome:
 
 
 class CheckpointUnusable(Exception):
-    """The checkpoint that a plan goes back to cannot be used; the message says what is wrong."""
+    """The checkpoint that a plan loads cannot be used. The message gives the reason."""
 
 
 class Trainable(Protocol):
-    """What the runtime asks of the thing that is trained."""
+    """The operations on the training state that the runtime needs from the trainer."""
 
     def apply(self, step: int, vote: tuple[float, ...]) -> None:
         """Update parameters from the reduced gradients held for `step`, with its vote."""
 
     def describe(self, step: int, vote: tuple[float, ...]) -> StepOutcome:
-        """Describe `step`, which was just applied."""
+        """Return the metrics and digests of `step`, which was just applied."""
 
     def reshard(self, plan: Plan, place: Coordinate) -> None:
-        """Receive the shards of `plan` beside the present ones, which stay valid.
+        """Receive the shards of `plan` in addition to the current shards, which stay valid.
 
-        Raises CheckpointUnusable where they come from a checkpoint that cannot be used.
+        Raises CheckpointUnusable if the shards come from a checkpoint that cannot be used.
         """
 
     def donate(self, plan: Plan, place: Coordinate) -> None:
-        """Send what others need of the shards held at `place`, which `plan` does not fill."""
+        """Send the shards that other ranks need from `place`, a position that `plan` vacates."""
 
     def promote(self) -> None:
-        """Switch to the shards received last."""
+        """Switch to the most recently received shards."""
 
     def discard(self) -> None:
-        """Forget the shards received last, if any."""
+        """Discard the most recently received shards, if any."""
 
     def release(self) -> None:
-        """Forget all shards: others go on without this worker."""
+        """Free all shards, because the job continues without this worker."""
 
     def save(self, checkpoint: CheckpointId, tiers: frozenset[Tier]) -> None:
-        """Write this slot's share of `checkpoint`, of the present shards, which is due for `tiers`.
+        """Start writing this slot's current state as its shard of `checkpoint`, for these `tiers`.
 
-        Returns before it is written, and reports that by itself. No trouble is raised.
+        The call returns before the write finishes, and raises no errors. The implementation reports
+        the result itself.
         """
 
     def drop_save(self) -> None:
-        """Give up what `save` has begun, if anything. When this returns, shards may change."""
+        """Abandon the running save, if any. The shards may change once this call returns."""
 
     def finalize(self, plan: Plan, finalize: Finalize) -> None:
-        """Make the checkpoint complete that was saved under `plan`. Another thread may call this at
-        any time; returns at once."""
+        """Finalize a checkpoint that was saved under `plan`.
+
+        Another thread may call this method at any time, and it returns at once.
+        """
